@@ -31,7 +31,7 @@ from hpack import Encoder
 
 from lb.http2.sender import PREFACE
 from lb.http2.translate import lines_to_fields
-from lb.ipc.shared_table import SharedTables
+from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig
 from lb.proxy.backends.connection import DEFAULT_KEY
@@ -124,7 +124,7 @@ def carry(raw: list[bytes], kind: str) -> None:
     http2 = kind == "http2"
     loop = asyncio.new_event_loop()
     memory, tables = create_metrics_memory(), create_tables(64)
-    server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table)
+    server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTableMemory(tables).table)
     plans = WorkerConfig(
         node="bench",
         via="lb-00000000",

@@ -20,9 +20,9 @@ import uvloop
 from lb.config.load import load
 from lb.control.certificates import CertificateStore
 from lb.ipc.config_snapshot import TLS
-from lb.ipc.shared_table import SharedTables
+from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
-from lb.ipc.worker_config import build_worker_config, sources_by_digest
+from lb.ipc.worker_config import build_worker_config, plugins_and_pages_by_digest
 from lb.model import Endpoint
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
@@ -38,7 +38,7 @@ async def serve(path: str) -> None:
     store = CertificateStore(time.time, lambda: None)
     await store.preload(config)
     store.activate(config)
-    meters, tables = MetricsWriter(create_metrics_memory()), SharedTables(create_tables(64))
+    meters, tables = MetricsWriter(create_metrics_memory()), SharedTableMemory(create_tables(64))
     server = ProxyServer(loop, 0, 1, meters, random.Random(7), tables.table)
     server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     listeners = Listeners(loop, server)
@@ -48,7 +48,7 @@ async def serve(path: str) -> None:
         for name, upstream in config.upstream.items()
     }
     material = {name.removeprefix(TLS): pem for name, pem in store.current.parts.items()}
-    server.config.install(plans, endpoints, {}, material, None, sources_by_digest(config))
+    server.config.install(plans, endpoints, {}, material, None, plugins_and_pages_by_digest(config))
     for listener in plans.listeners:
         for address in listener.addresses:
             host, _, port = address.rpartition(":")

@@ -31,7 +31,7 @@ from lb.http.local_reply import BODILESS, Reply, has_body, reply_body
 from lb.http.message import RequestHead, head_from_pairs
 from lb.http1.parser import parse_request_head, parse_response_head
 from lb.plugin.api import Count, Plugin, Request, Response, Result, Table, Transform, Try
-from lb.plugin.loader import build_config, find_plugin_class, load_source
+from lb.plugin.loader import build_config, exec_source_as_module, find_plugin_class
 
 __all__ = ["FakeContext", "Got", "Outcome", "Sent", "call", "call_async", "make"]
 
@@ -328,7 +328,7 @@ def _build_response(
 
 
 def _load_plugin_class(path: Path) -> type[Plugin[Any]]:
-    cls = find_plugin_class(load_source(path.stem, path.read_bytes(), str(path)))
+    cls = find_plugin_class(exec_source_as_module(path.stem, path.read_bytes(), str(path)))
     if cls is None:
         raise OperatorError(f"{path} does not define a plugin", "define a subclass of Plugin")
     return cls

@@ -19,7 +19,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.middleware import wall_time
 from lb.admin.peer_calls import config_hash
-from lb.admin.server import AdminServer, ProbeServer
+from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.registry_store import RefusedError, RegistryStore
@@ -477,7 +477,7 @@ class AdminHarness:
     async def _open(self) -> None:
         await self.instance.apply_file()
         self.admin = AdminServer(self.instance)
-        self._probe = ProbeServer(self.instance, self.admin.alarms)
+        self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
         self.instance.memory_store.on_applied.append(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)

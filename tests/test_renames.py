@@ -10,7 +10,7 @@ from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
 from lb import renames
-from lb.admin.middleware import as_problem
+from lb.admin.middleware import error_to_api_problem
 from lb.admin.problems import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import lb
@@ -203,7 +203,7 @@ def test_stored_rollout_with_an_old_plugin_setting_prevents_the_start(
 
 @pytest.mark.parametrize("stored", [*RefusalCode, "in-a-store"])
 def test_every_stored_error_code_has_a_public_one(stored: str) -> None:
-    code = as_problem(RefusedError(stored, "refused")).code
+    code = error_to_api_problem(RefusedError(stored, "refused")).code
 
     assert code == renames.STORED.get(stored, stored)
     assert code in PROBLEM_KINDS

@@ -30,7 +30,7 @@ import uvloop
 
 from lb.config.schema import Config
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs
-from lb.ipc.shared_table import SharedTables
+from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import Health
 from lb.proxy.server import ProxyServer
@@ -134,7 +134,7 @@ class Worker:
             for name, body in edition.parts.items()
             if before.get(name) != body
         ]
-        steps += [partial(self.assembly.drop, name) for name in before.keys() - edition.parts.keys()]
+        steps += [partial(self.assembly.remove_part, name) for name in before.keys() - edition.parts.keys()]
         steps.append(lambda: self.commit(edition.number))
         took = []
         for step in steps:
@@ -156,7 +156,7 @@ async def measure(balance: str, what: str, count: int) -> list[float]:
     loop = asyncio.get_running_loop()
     memory = create_metrics_memory()
     tables = create_tables(64)
-    server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTables(tables).table)
+    server = ProxyServer(loop, 0, 1, MetricsWriter(memory), random.Random(7), SharedTableMemory(tables).table)
     os.close(tables)
     worker = Worker(SnapshotAssembler(), server)
     os.close(memory)

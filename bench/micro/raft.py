@@ -75,7 +75,7 @@ class Trio:
             if log.last - log.first > KEPT_MAX:
                 meta = SnapMeta(index, log.term(index), node.conf_at(index))
                 log.put_snapshot(Snapshot(meta, b""))
-                log.compact(node.prepare_compaction(index))
+                log.compact(node.prepare_safe_compaction_index(index))
 
 
 def measure(batch: int, seconds: float, data: bytes) -> tuple[float, float]:

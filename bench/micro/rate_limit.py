@@ -25,7 +25,7 @@ from typing import Any, Final
 from lb.http.client_info import ClientInfo, direct_client
 from lb.http.message import RequestHead
 from lb.http1.parser import parse_request_head
-from lb.ipc.shared_table import SharedTables, create_table_memory
+from lb.ipc.shared_table import SharedTableMemory, create_table_memory
 from lb.plugin import Plugin, Request, Table
 from lb.testing import FakeContext, make
 
@@ -69,7 +69,7 @@ class Exchange:
 class Clocked(FakeContext):
     """A context with the clock and the tables of a worker."""
 
-    def __init__(self, tables: SharedTables | None) -> None:
+    def __init__(self, tables: SharedTableMemory | None) -> None:
         super().__init__()
         self._shared = tables
 
@@ -105,7 +105,7 @@ def cost_us(hook: Callable[[Request], Any], given: list[Request], seconds: float
     return (best - empty) / len(given) * 1e6
 
 
-def hook_of(key: str, tables: SharedTables | None) -> Callable[[Request], Any]:
+def hook_of(key: str, tables: SharedTableMemory | None) -> Callable[[Request], Any]:
     """Return the hook of a plugin whose limit is never reached."""
     plugin: Plugin[Any] = make(PLUGIN, {"rate": "1000000/s", "key": key}, Clocked(tables))
     hook: Callable[[Request], Any] = plugin.on_request  # type: ignore[attr-defined]
@@ -136,7 +136,7 @@ def main() -> int:
         figures = []
         for shared in (False, True):
             descriptor = create_table_memory()
-            hook = hook_of(key, SharedTables(descriptor) if shared else None)
+            hook = hook_of(key, SharedTableMemory(descriptor) if shared else None)
             os.close(descriptor)
             runs = [cost_us(hook, asked, given.seconds) for _ in range(given.rounds)]
             figures.append(min(runs))

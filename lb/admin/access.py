@@ -31,7 +31,7 @@ from lb.admin.middleware import (
 )
 from lb.admin.operations import Operation, Permission, required_permission, role_allows
 from lb.admin.problems import ApiProblem
-from lb.admin.register_token import role_error, validate_register_target
+from lb.admin.register_token import check_register_token_scope, insufficient_role_error
 from lb.admin.sessions import (
     SESSION_TTL_S,
     SessionStore,
@@ -68,7 +68,8 @@ class AccessControl:
 
     def middleware(self) -> Any:
         """
-        Return the middleware that authenticates and authorizes requests. It runs after `browser_guard`.
+        Return the middleware that authenticates and authorizes requests. It runs after
+        `cross_site_guard_middleware`.
         """
 
         @web.middleware
@@ -83,9 +84,9 @@ class AccessControl:
             )
             with connection.protect_from_eviction():
                 if not role_allows(caller.role, permission):
-                    raise _role_error(caller, permission)
+                    raise _missing_permission_error(caller, permission)
                 if permission is Permission.REGISTER and caller.role == "register":
-                    validate_register_target(request, caller, self._registry())
+                    check_register_token_scope(request, caller, self._registry())
                 return await handler(request)
 
         return check
@@ -97,7 +98,9 @@ class AccessControl:
         if self._needs_no_auth(request):
             return True
         tokens, presented = self._config().admin.tokens, _bearer_token(request)
-        token = find_token(tokens, presented) if presented else self._session_token(request, tokens)
+        token = (
+            find_token(tokens, presented) if presented else self._token_for_session_cookie(request, tokens)
+        )
         return token is not None and role_allows(token.role, _required_permission(request))
 
     # Dashboard sessions
@@ -143,7 +146,7 @@ class AccessControl:
             return False  # The real client is unknown and may be remote.
         admin = self._config().admin
         # A reload may have removed the tokens while a new address waits for a restart.
-        return is_unix_socket(request) or (not admin.tokens and _is_local(admin.address))
+        return is_unix_socket(request) or (not admin.tokens and _is_local_listen_address(admin.address))
 
     def _authenticate(self, request: web.Request) -> Caller:
         tokens, presented = self._config().admin.tokens, _bearer_token(request)
@@ -152,7 +155,7 @@ class AccessControl:
             return Caller("admin", named.name if named else "", _client_cert_subject(request))
         if presented:
             return _caller_from_token(self._verify_token(request, presented), request)
-        token = self._session_token(request, tokens)
+        token = self._token_for_session_cookie(request, tokens)
         if token is None:
             detail = "the session has expired" if get_cookie(request) else "this request requires a token"
             hint = "set LB_TOKEN or LB_TOKEN_FILE, or send the header Authorization: Bearer TOKEN"
@@ -165,7 +168,7 @@ class AccessControl:
             raise ApiProblem("unauthorized", detail, hint)
         return _caller_from_token(token, request)
 
-    def _session_token(self, request: web.Request, tokens: Sequence[Token]) -> Token | None:
+    def _token_for_session_cookie(self, request: web.Request, tokens: Sequence[Token]) -> Token | None:
         """
         Return the token behind the request's session, or None.
 
@@ -202,7 +205,7 @@ class AccessControl:
 
 
 @lru_cache(maxsize=4)
-def _is_local(address: str) -> bool:
+def _is_local_listen_address(address: str) -> bool:
     return parse_listen_address(address).is_local
 
 
@@ -219,7 +222,7 @@ def is_anonymous(request: web.Request) -> bool:
 
 def token_required_error(reason: str) -> ApiProblem:
     """Return the 403 for an anonymous caller; `reason` says what is refused and why."""
-    return role_error(
+    return insufficient_role_error(
         f"{reason}, so it requires a token or the Unix socket",
         'add tokens = [{ name = "ops", token_file = "ops.token", role = "admin" }] to [admin],'
         " create the file with `(umask 077; openssl rand -hex 32 > ops.token)`, run `lb reload`"
@@ -257,8 +260,8 @@ def _client_cert_subject(request: web.Request) -> str:
     return subject[:SUBJECT_MAX]
 
 
-def _role_error(caller: Caller, permission: Permission) -> ApiProblem:
-    return role_error(
+def _missing_permission_error(caller: Caller, permission: Permission) -> ApiProblem:
+    return insufficient_role_error(
         f'the token "{caller.token}" has the role {caller.role}, but this operation requires '
         f"the role {permission.value}",
         "use a token with that role",

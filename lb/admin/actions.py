@@ -15,14 +15,14 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain import (
     DecodedSnapshot,
     add_plugin_results,
-    cache_queries,
+    build_worker_cache_queries,
     decode_snapshot,
     explain_request,
-    listed_plugin_uses,
     parse_explain_request,
+    plugin_uses_in_explanation,
     to_plugin_request,
 )
-from lb.admin.explain_static import add_file_lookup
+from lb.admin.explain_static import add_static_file_explanation
 from lb.admin.middleware import (
     JsonResponse,
     parse_seconds,
@@ -77,13 +77,13 @@ class ActionHandlers:
     async def explain(self, request: web.Request) -> JsonResponse[api.Explanation]:
         """Explain how a request would be routed, without sending it."""
         query = parse_explain_request(await read_json_body(request))
-        decoded = await self._latest_snapshot()
+        decoded = await self._latest_decoded_snapshot()
         stopping = self._instance.status().stopping
         # `explain` builds a router from every route, so run it in a thread.
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
-        result = await add_file_lookup(result, decoded.config, query.values().get)
+        result = await add_static_file_explanation(result, decoded.config, query.values().get)
         changes = None
-        if uses := listed_plugin_uses(result, decoded.config):
+        if uses := plugin_uses_in_explanation(result, decoded.config):
             code = self._instance.config.plugins.code
             if self._waiting >= WAITING_MAX:
                 detail = f"{WAITING_MAX} explain requests are already waiting to run plugins"
@@ -96,7 +96,7 @@ class ActionHandlers:
                 self._waiting -= 1
             changes = pop_request_changes(tried)
             result = add_plugin_results(result, tried)
-        for fields in cache_queries(result, query, decoded.config):
+        for fields in build_worker_cache_queries(result, query, decoded.config):
             entries = await self._instance.query_workers("cache", **fields, changes=changes)
             result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
         return respond(cast("api.Explanation", result))
@@ -153,7 +153,7 @@ class ActionHandlers:
         who = caller_name(request) or "a local user"
         log.info("audit: %s of %s requested by %s", what, self._instance.name, who)
 
-    async def _latest_snapshot(self) -> DecodedSnapshot:
+    async def _latest_decoded_snapshot(self) -> DecodedSnapshot:
         snapshot, known = self._instance.snapshot, self._decoded
         if known is None or known[0] != snapshot.number:
             # Decoding is slow with thousands of upstreams.

@@ -14,7 +14,7 @@ from statistics import median
 from typing import Final, NamedTuple, cast
 
 from lb.admin import api_types as api
-from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.recent_stats import RecentStats
 from lb.admin.traffic import COLUMNS, STATUS_CLASSES, TrafficHistory
 from lb.cluster.status import ClusterStatus
@@ -57,7 +57,9 @@ class AlarmMonitor:
         """
         while True:
             cluster = self._instance.cluster.status()
-            self.for_peers = await with_counters(partial(self._alarms_for_peers, cluster), self._instance)
+            self.for_peers = await compute_from_counters_in_thread(
+                partial(self._alarms_for_peers, cluster), self._instance
+            )
             await asyncio.sleep(REFRESH_S)
 
     def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:
@@ -73,7 +75,11 @@ class AlarmMonitor:
 
     def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[Alarm]:
         """Return the alarms that are currently active."""
-        return [*self._traffic_alarms(reading), *self._instance_alarms(reading), *_cluster_alarms(cluster)]
+        return [
+            *self._traffic_alarms(reading),
+            *self._disk_and_log_file_alarms(reading),
+            *_cluster_alarms(cluster),
+        ]
 
     def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
         return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
@@ -94,10 +100,10 @@ class AlarmMonitor:
             text = f"plugin {name} is disabled because it failed too often; see the daemon log"
             yield Alarm("plugin-off", text, "requests")
         if lost := problems["log_lines_lost"]:
-            reason = _describe_open_error(self._instance.config.access_log.output)
+            reason = _describe_log_open_error(self._instance.config.access_log.output)
             text = f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
             yield Alarm("log-lost", text, "instance")
-        if more := self._client_error_alarm(reading):
+        if more := self._describe_4xx_spike(reading):
             yield Alarm("client-errors", more, "changes")
         for name, count in self._recent.untrusted_proxy_listeners(reading).items():
             yield Alarm(
@@ -108,7 +114,7 @@ class AlarmMonitor:
                 "requests",
             )
 
-    def _client_error_alarm(self, reading: MetricsSnapshot) -> str:
+    def _describe_4xx_spike(self, reading: MetricsSnapshot) -> str:
         """Return an alarm text if the 4xx rate is far above normal, as after a route is removed."""
         before, points = self._history.previous, tuple(self._history.points)
         if before is None:
@@ -129,7 +135,7 @@ class AlarmMonitor:
             "events` to see whether a recent change removed a route"
         )
 
-    def _instance_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
+    def _disk_and_log_file_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
         if _is_disk_full(self._instance.config.node.data_dir):
             text = (
                 "the disk that holds node.data_dir is full; free some space, or recent changes "
@@ -140,7 +146,7 @@ class AlarmMonitor:
         for path in (daemon_log.unreopenable_path(), access * bool(reading.total("lb_access_log_stale"))):
             if path:
                 reason = (
-                    _describe_open_error(path)
+                    _describe_log_open_error(path)
                     or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
                 )
                 yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
@@ -159,7 +165,7 @@ def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
         yield Alarm("configs-differ", text, "cluster")
 
 
-def _describe_open_error(path: str) -> str:
+def _describe_log_open_error(path: str) -> str:
     """Return why a log file cannot be opened and how to fix it, or "" if it can be."""
     reason = "" if path in ("off", *INHERITED) else diagnose_log_path(path)
     return reason and f"{path} cannot be opened: {reason}, then send SIGUSR1 to lb"

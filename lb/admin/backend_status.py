@@ -123,7 +123,7 @@ def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list
     resolved = instance.resolved()  # Read once, because it can change between calls.
     endpoints = _endpoint_check_statuses(instance, upstream, address, resolved)
     ejections = instance.ejected().get(upstream, {})
-    addresses = endpoints_of(address, resolved, _has_discovered_tls(instance, upstream))
+    addresses = endpoints_of(address, resolved, _uses_tls_for_discovered_endpoints(instance, upstream))
     return [
         {
             "address": address,
@@ -141,7 +141,7 @@ def _endpoint_check_statuses(
 ) -> dict[str, CheckStatus]:
     """Return the health check state of each of a backend's endpoints, by endpoint ID."""
     default = CheckStatus(Health.CHECKING if _has_health_check(instance, upstream) else Health.UNCHECKED)
-    found = endpoint_ids_of(address, resolved, _has_discovered_tls(instance, upstream))
+    found = endpoint_ids_of(address, resolved, _uses_tls_for_discovered_endpoints(instance, upstream))
     return {each: instance.check_status(upstream, each) or default for each in found}
 
 
@@ -150,7 +150,7 @@ def _has_health_check(instance: ControllerApi, upstream: str) -> bool:
     return configured is not None and has_health_check(configured.health)
 
 
-def _has_discovered_tls(instance: ControllerApi, upstream: str) -> bool:
+def _uses_tls_for_discovered_endpoints(instance: ControllerApi, upstream: str) -> bool:
     configured = instance.config.upstream.get(upstream)
     return configured is not None and configured.tls.discovered
 

@@ -12,8 +12,8 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import (
     JsonResponse,
-    is_admin_host,
-    parse_value,
+    is_admin_api_hostname,
+    parse_config_value_or_400,
     query_flag,
     read_json_body,
     reject_unknown_fields,
@@ -25,7 +25,7 @@ from lb.admin.problems import ApiProblem
 from lb.admin.purge_request import parse_purge_request
 from lb.admin.writes import WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
-from lb.http.routing import normalise_pattern
+from lb.http.routing import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, Reply
 from lb.registry.purges import TAGS_MAX, check_purge, format_purge
 
@@ -47,7 +47,7 @@ class CacheHandlers:
         body = reject_unknown_fields(await read_json_body(request), *PURGE_FIELDS)
         command = PurgeCache(
             tags=parse_tags(body.get("tag")),
-            host=parse_value(HostPattern(), body["host"], "host") if "host" in body else "",
+            host=parse_config_value_or_400(HostPattern(), body["host"], "host") if "host" in body else "",
             path=parse_purge_path(body["path"]) if "path" in body else "",
             route=self._validate_route(body["route"]) if "route" in body else "",
             **self._writes.common_command_fields(request),
@@ -72,7 +72,7 @@ class CacheHandlers:
         bare = request.clone(rel_url="/")  # The query belongs to the cached URL.
         fields = self._writes.common_command_fields(bare)
         if not wanted.tags:
-            host = "" if wanted.all_hosts else self._purged_host(request)
+            host = "" if wanted.all_hosts else self._host_to_purge(request)
             command = PurgeCache(host=host, path=parse_purge_path(wanted.path), **fields)
             return await self._writes.write(bare, command)
         # One command holds fewer tags than a shop sends. A purge can be repeated, so it needs no key.
@@ -86,14 +86,14 @@ class CacheHandlers:
             await self._writes.write(bare, command)
         return await self._writes.write(bare, commands[-1])
 
-    def _purged_host(self, request: web.Request) -> str:
+    def _host_to_purge(self, request: web.Request) -> str:
         """Return the site that a PURGE request names, or "" if its Host is the admin API itself."""
         host = request.headers.get("Host", "")
         local = request.get_extra_info("sockname")
         has_admin_port = isinstance(local, tuple) and host.endswith(f":{local[1]}")
-        if not host or has_admin_port or is_admin_host(host, self._instance.config.admin.hosts):
+        if not host or has_admin_port or is_admin_api_hostname(host, self._instance.config.admin.hosts):
             return ""
-        name: str = parse_value(HostPattern(), strip_port(host), "host")
+        name: str = parse_config_value_or_400(HostPattern(), strip_port(host), "host")
         return name
 
     async def _purge_locally(self, command: PurgeCache) -> JsonResponse[api.WriteResult]:
@@ -137,11 +137,11 @@ def parse_tags(value: Any) -> tuple[str, ...]:
 
 def parse_purge_path(value: object) -> str:
     """Parse a purge path and normalize it in the same way as route paths."""
-    text = parse_value(PathPattern(), value, "path")
+    text = parse_config_value_or_400(PathPattern(), value, "path")
     if text[:1] == "~":
         hint = (
             'use "/shop/" for a prefix or "=/shop" for an exact path; for anything else, tag '
             "the responses and purge by tag"
         )
         raise ApiProblem("bad-request", "a purge path must not be a regular expression", hint)
-    return normalise_pattern(text) or ""
+    return normalise_path_pattern(text) or ""

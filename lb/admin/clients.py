@@ -39,7 +39,7 @@ class ClientHandlers:
         """List the busiest clients across all instances, and the blocked clients."""
         responses = await query_members(self._instance, "clients", {}, PEER_TIMEOUT_S)
         rows: dict[str, api.Client] = {}
-        for response in (await self.on_peer_query(None, {}), *responses.values()):
+        for response in (await self.local_busiest_clients(None, {}), *responses.values()):
             for each in response.get("clients", ()):
                 row = rows.setdefault(each["client"], _empty_row(each["client"]))
                 row["requests_per_s"] += each["requests_per_s"]
@@ -64,7 +64,7 @@ class ClientHandlers:
         unreachable = sorted(name for name, response in responses.items() if "clients" not in response)
         return respond({"clients": list(shown.values()), "unreachable": unreachable})
 
-    async def on_peer_query(self, _: object, __: JsonDict) -> JsonDict:
+    async def local_busiest_clients(self, _: object, __: JsonDict) -> JsonDict:
         """Peer call: return this instance's busiest clients."""
         return {"clients": await self._instance.query_workers("clients")}
 
@@ -93,12 +93,12 @@ class BlockHandlers:
         return await self._propose_block(request, 0.0)
 
     async def _propose_block(self, request: web.Request, duration: float) -> JsonResponse[api.WriteResult]:
-        client = parse_client(request.match_info["client"])
+        client = parse_client_network(request.match_info["client"])
         command = BlockClient(client=client, lasts=duration, **self._writes.common_command_fields(request))
         return await self._writes.write(request, command)
 
 
-def parse_client(text: str) -> str:
+def parse_client_network(text: str) -> str:
     """Return the canonical form of an address or network. An IPv6 address becomes its /64."""
     try:
         network = unmap_ipv4_network(ip_network(text, strict=False))

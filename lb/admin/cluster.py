@@ -20,7 +20,7 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
     JsonResponse,
     is_unix_socket,
-    parse_value,
+    parse_config_value_or_400,
     query_flag,
     read_json_body,
     reject_unknown_fields,
@@ -33,7 +33,7 @@ from lb.admin.writes import WriteHandlers, request_actor
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
 from lb.config.cluster import MemberAddress
-from lb.config.privileged_settings import privileged_settings
+from lb.config.privileged_settings import find_settings_requiring_token
 from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict
@@ -65,15 +65,17 @@ class ClusterHandlers:
         """Add a member to the cluster; it joins as a learner."""
         name = _parse_member_name(request.match_info["name"])
         body = reject_unknown_fields(await read_json_body(request), "address")
-        address = parse_value(MemberAddress(), body.get("address"), "address")
-        return await self._run_action(self._instance.cluster.add_member(name, address, self._actor(request)))
+        address = parse_config_value_or_400(MemberAddress(), body.get("address"), "address")
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.add_member(name, address, self._actor(request))
+        )
 
     @Operation("DELETE", "/v1/cluster/members/{name}", Permission.ADMIN, params="force_member note")
     async def delete_member(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Remove a member from the cluster permanently."""
         name = _parse_member_name(request.match_info["name"])
         force = query_flag(request, "force")
-        return await self._run_action(
+        return await self._await_with_timeout_and_respond(
             self._instance.cluster.remove_member(name, self._actor(request), force=force)
         )
 
@@ -91,7 +93,7 @@ class ClusterHandlers:
         if to is not None and not isinstance(to, str):
             raise ApiProblem("bad-request", '"to" must be the name of a member')
         by = self._actor(request)
-        return await self._run_action(
+        return await self._await_with_timeout_and_respond(
             self._instance.cluster.transfer(None if to is None else _parse_member_name(to), by)
         )
 
@@ -99,7 +101,9 @@ class ClusterHandlers:
     async def bootstrap(self, request: web.Request) -> JsonResponse[api.NewCluster]:
         """Bootstrap the cluster now, without waiting for every listed member."""
         reject_unknown_fields(await read_json_body(request))
-        return await self._run_action(self._instance.cluster.bootstrap(self._actor(request)))
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.bootstrap(self._actor(request))
+        )
 
     @Operation("POST", "/v1/cluster/recover", Permission.ADMIN, body="RecoverRequest", params="note")
     async def recover(self, request: web.Request) -> JsonResponse[api.NewCluster]:
@@ -118,13 +122,17 @@ class ClusterHandlers:
                 "if no voting member was lost, recovery is not needed",
             )
         names = tuple(_parse_member_name(each) for each in lost)
-        return await self._run_action(self._instance.cluster.recover(names, self._actor(request)))
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.recover(names, self._actor(request))
+        )
 
     @Operation("POST", "/v1/cluster/bump-revision", Permission.ADMIN, params="note")
     async def bump_revision(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Bump the revision after machines were restored from snapshots."""
         reject_unknown_fields(await read_json_body(request))
-        return await self._run_action(self._instance.cluster.bump_revision(self._actor(request)))
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.bump_revision(self._actor(request))
+        )
 
     @Operation("POST", "/v1/store/migrate", Permission.ADMIN, body="MigrateRequest", params="note")
     async def migrate_store(self, request: web.Request) -> JsonResponse[api.Migration]:
@@ -143,7 +151,9 @@ class ClusterHandlers:
             )
         if to not in ("", EMBEDDED_LOG) and is_anonymous(request):
             raise token_required_error("a migration sends the secrets in rolled-out configs to that store")
-        return await self._run_action(self._instance.cluster.migrate(to, self._actor(request), password))
+        return await self._await_with_timeout_and_respond(
+            self._instance.cluster.migrate(to, self._actor(request), password)
+        )
 
     @Operation("GET", "/v1/cluster/ok-to-stop", Permission.READ)
     async def ok_to_stop(self, request: web.Request) -> JsonResponse[api.OkToStop]:
@@ -180,10 +190,10 @@ class ClusterHandlers:
             ) from None
         if is_anonymous(request):  # Restored rollouts take effect without a vote.
             for rollout in registry.rollouts:
-                await run_in_thread(partial(check_anonymous_rollout, rollout.config))
+                await run_in_thread(partial(reject_privileged_rollout_settings, rollout.config))
         return await self._writes.restore(request, content)
 
-    async def _run_action(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
+    async def _await_with_timeout_and_respond(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
         try:
             async with asyncio.timeout(ACTION_TIMEOUT_S):
                 return respond(await work)
@@ -198,7 +208,7 @@ class ClusterHandlers:
         return request_actor(request, self._instance)
 
 
-def check_anonymous_rollout(text: str) -> None:
+def reject_privileged_rollout_settings(text: str) -> None:
     """Raise ApiProblem unless a caller without a token may roll out this config text."""
     try:
         tree = tomllib.loads(text)
@@ -206,7 +216,7 @@ def check_anonymous_rollout(text: str) -> None:
         raise ApiProblem(
             "config-invalid", "the config file in the rollout is not valid TOML", "see `lb check`"
         ) from None
-    if setting := next(privileged_settings(tree), ""):
+    if setting := next(find_settings_requiring_token(tree), ""):
         raise token_required_error(f"this rollout could disclose the daemon's secrets ({setting})")
 
 

@@ -182,7 +182,7 @@ class AdminConnection(web.RequestHandler):
             self._listener.mark_idle(self)
 
     @property
-    def disconnected(self) -> asyncio.Future[None]:
+    def disconnect_future(self) -> asyncio.Future[None]:
         """A future that completes when the client disconnects, for long-running handlers."""
         if self._lost is None:
             self._lost = asyncio.get_running_loop().create_future()

@@ -135,7 +135,7 @@ class ControllerApi(Protocol):
         - `exchanges` (`id`): the access log record of a request, or of failed ones if `id` is
           empty.
         - `clients`: the busiest clients.
-        - `cache` (see `cache_queries` in `explain`): what the cache would do with a request.
+        - `cache` (see `build_worker_cache_queries` in `explain`): what the cache would do with a request.
         - `purge` (`scopes`): purge the matching cached responses and acknowledge.
         """
         ...
@@ -184,7 +184,8 @@ class ControllerApi(Protocol):
 
     def read_counters(self) -> MetricsSnapshot:
         """
-        Return all workers' counters. There may be very many, so process them with `with_counters`.
+        Return all workers' counters. There may be very many, so process them with
+        `compute_from_counters_in_thread`.
         """
         ...
 
@@ -234,7 +235,7 @@ class ControllerApi(Protocol):
         ...
 
 
-async def with_counters(work: Callable[[MetricsSnapshot], T], instance: ControllerApi) -> T:
+async def compute_from_counters_in_thread(work: Callable[[MetricsSnapshot], T], instance: ControllerApi) -> T:
     """
     Run `work` on the current counters in a thread.
 
@@ -247,7 +248,7 @@ async def with_counters(work: Callable[[MetricsSnapshot], T], instance: Controll
 
 
 async def run_in_thread(work: Callable[[], T]) -> T:
-    """Run slow work in a thread, like `with_counters` but without counters."""
+    """Run slow work in a thread, like `compute_from_counters_in_thread` but without counters."""
 
     def run() -> T:
         with gc_young_only():

@@ -66,7 +66,7 @@ REVISION_DIGITS_MAX: Final = 18
 
 
 @dataclass(frozen=True, slots=True)
-class RevisionFrame:
+class EncodedRevisionEvent:
     """One revision, encoded as an event. `at` is the monotonic time when it was received."""
 
     revision: int
@@ -87,7 +87,7 @@ class EventLog:
         self.compacted = self.newest = registry.revision
         self.total_bytes = 0  # Running total, including discarded events.
         self._now = now
-        self._events: deque[RevisionFrame] = deque()
+        self._events: deque[EncodedRevisionEvent] = deque()
         self._bytes = 0
 
     def append(self, applied: AppliedEntry) -> bool:
@@ -98,7 +98,7 @@ class EventLog:
             return False
         if registry.id != self.id or revision != self.newest + 1:
             self._reset(registry.id, revision - 1)
-        event = RevisionFrame(revision, encode_revision(applied), self._now())
+        event = EncodedRevisionEvent(revision, encode_revision(applied), self._now())
         self._events.append(event)
         self.newest = revision
         self.total_bytes += len(event.frame)
@@ -106,19 +106,19 @@ class EventLog:
         self.trim()
         return True
 
-    def catch_up(self, registry: Registry) -> bool:
+    def reset_if_behind_registry(self, registry: Registry) -> bool:
         """Catch up with a registry that was replaced as a whole. Return True if that left a gap."""
         if registry.id == self.id and registry.revision <= self.newest:
             return False
         self._reset(registry.id, registry.revision)
         return True
 
-    def events_after(self, revision: int) -> Sequence[RevisionFrame]:
+    def events_after(self, revision: int) -> Sequence[EncodedRevisionEvent]:
         """
         Return the next batch of events after `revision`, which must be in [compacted, newest].
         """
         assert self.compacted <= revision <= self.newest
-        found: list[RevisionFrame] = []
+        found: list[EncodedRevisionEvent] = []
         size = 0
         for index in range(revision - self.compacted, len(self._events)):
             event = self._events[index]
@@ -256,7 +256,7 @@ class EventHandlers:
             # A resuming client may be ahead of this instance, so catch up with the leader first.
             await linearize_read(self._instance)
             await self._catch_up_event_log()
-        self._require_history(start)
+        self._require_revision_available(start)
         watcher = EventStream(log, start - 1, partial(self._is_authorized, request))
         self.watchers.add(watcher)
         try:
@@ -273,7 +273,7 @@ class EventHandlers:
             await watcher.send(response, self._stream_opened_event(watcher))
             while not watcher.close_reason:
                 await self._send_next(response, watcher)
-            await self._send_closed(request, response, watcher)
+            await self._send_stream_closed_event(request, response, watcher)
         except ConnectionError:
             watcher.close("gone")  # The client disconnected, which is how most streams end.
         return response
@@ -296,7 +296,7 @@ class EventHandlers:
             bookmark = {"revision": watcher.sent}
             await watcher.send(response, encode_sse("bookmark", bookmark, watcher.sent))
 
-    async def _send_closed(
+    async def _send_stream_closed_event(
         self, request: web.Request, response: web.StreamResponse, watcher: EventStream
     ) -> None:
         data = {
@@ -323,14 +323,14 @@ class EventHandlers:
         """Bring the event log up to the revision that registry readers currently see."""
         registry = self._instance.store.registry
         await asyncio.sleep(0)  # Applied entries are delivered by the next loop iteration.
-        self._sync_log(registry)
+        self._reset_event_log_if_behind(registry)
 
-    def _sync_log(self, registry: Registry) -> None:
-        if self._log.catch_up(registry):
+    def _reset_event_log_if_behind(self, registry: Registry) -> None:
+        if self._log.reset_if_behind_registry(registry):
             for watcher in self.watchers:
                 watcher.notify()
 
-    def _require_history(self, start: int) -> None:
+    def _require_revision_available(self, start: int) -> None:
         log = self._log
         if log.compacted < start <= log.newest + 1:
             return
@@ -355,7 +355,7 @@ class EventHandlers:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(TICK_S, self._tick)
         self._log.trim()
-        loop.call_soon(self._sync_log, self._instance.store.registry)
+        loop.call_soon(self._reset_event_log_if_behind, self._instance.store.registry)
         if self._is_leader_lost():
             for watcher in self.watchers:
                 watcher.close("no-leader")

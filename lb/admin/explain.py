@@ -21,7 +21,7 @@ from lb.config.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
-from lb.http.value_patterns import RequestValues
+from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.model import UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
@@ -43,14 +43,14 @@ class ExplainRequest:
     listener: str = ""
     client: str = ""
 
-    def values(self) -> RequestValues:
+    def values(self) -> HeaderCookieQueryLookup:
         """Return the lookup for headers, cookies and query parameters that a worker would use."""
         headers = list(self.headers)
         url = urlsplit(self.url if "://" in self.url or self.url[:1] == "/" else f"//{self.url}")
         if url.netloc and not any(name.lower() == "host" for name, _ in headers):
             headers.append(("Host", url.netloc.rpartition("@")[2]))
         block = "".join(f"\r\n{name}: {value}" for name, value in headers).encode(errors="replace")
-        return RequestValues(block, encode_non_ascii(f"/?{url.query}".encode(errors="replace")))
+        return HeaderCookieQueryLookup(block, encode_non_ascii(f"/?{url.query}".encode(errors="replace")))
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +270,7 @@ def _candidate_dict(endpoint: Endpoint, health: Health, reason: str) -> api.Cand
     }
 
 
-def cache_queries(
+def build_worker_cache_queries(
     result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig
 ) -> list[dict[str, str]]:
     """Return the workers' `cache` query for each upstream that may get the request, if it has a cache."""
@@ -284,7 +284,7 @@ def cache_queries(
 # Plugin results
 
 
-def listed_plugin_uses(result: Mapping[str, Any], config: WorkerConfig) -> list[PluginUse]:
+def plugin_uses_in_explanation(result: Mapping[str, Any], config: WorkerConfig) -> list[PluginUse]:
     """Return the plugin uses that an explanation lists, in the same order."""
     sections: tuple[Any, ...] = (config, *config.listeners, *config.routes)
     known = {(use.plugin, use.place): use for each in sections for use in each.plugins}

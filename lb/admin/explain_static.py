@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from lb.http.file_guards import FileRequest, GuardTable
+from lb.http.file_guards import FileGuardFactory, RoutingInputs
 from lb.http.routing import path_matches
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import HTML_SUFFIX, INDEX, NOT_FOUND, wants_fallback_page
@@ -19,7 +19,7 @@ LOOKUP_TIMEOUT_S: Final = 2.0  # Timeout for the file lookup.
 _NO_UPSTREAM: Final[dict[str, Any]] = {"upstream": None, "split": None, "candidates": []}
 
 
-async def add_file_lookup(
+async def add_static_file_explanation(
     result: dict[str, Any], config: WorkerConfig, values: ValueLookup
 ) -> dict[str, Any]:
     """Add the result of the file lookup to an explanation, if its route serves static files."""
@@ -29,7 +29,7 @@ async def add_file_lookup(
         return result | {"reason": f"route {route.name} is internal, so only X-Accel-Redirect can reach it"}
     if route is None or route.files is None:
         return result
-    table = await asyncio.to_thread(GuardTable, config, config.listeners)
+    table = await asyncio.to_thread(FileGuardFactory, config, config.listeners)
     mount = Mount(route.path, route.files, table.plugins_of(result["listener"], route))
     name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
     try:
@@ -38,9 +38,9 @@ async def add_file_lookup(
     except TimeoutError:
         missing, file, real = "the disk did not respond in time", "", ""
     if not missing and result["method"] in ("GET", "HEAD"):
-        request = FileRequest(result["host"], result["path"], result["method"], values)
+        request = RoutingInputs(result["host"], result["path"], result["method"], values)
         guards = table.for_route(result["listener"], route)
-        guard = guards and guards.find_guard(request, file, real, file.removeprefix(name or ""))
+        guard = guards and guards.find_forbidding_route(request, file, real, file.removeprefix(name or ""))
         if guard:
             reason = f"{result['reason']}, but {file} is protected by route {guard.name}"
             return result | _NO_UPSTREAM | {"answer": "refuse", "status": 404, "reason": reason}

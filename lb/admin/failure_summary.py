@@ -40,12 +40,12 @@ def format_failures(
     shared = len(total) == 1 and all(key for _, key in total)
     parts = []
     for kind in worst[:KINDS_MAX]:
-        at = "" if shared else _format_locations(kinds[kind], names, attempts)
+        at = "" if shared else _format_failing_backends(kinds[kind], names, attempts)
         parts.append(f"{kinds[kind].total()} {kind}{at}")
     if more := sum(kinds[kind].total() for kind in worst[KINDS_MAX:]):
         parts.append(f"{more} other")
     line = f"{total.total()} of {max(requests, total.total())} recent requests failed: "
-    line += ", ".join(parts) + (f", all{_format_locations(total, names, attempts)}" if shared else "")
+    line += ", ".join(parts) + (f", all{_format_failing_backends(total, names, attempts)}" if shared else "")
     if stale:
         methods = ", ".join(f"{count} {method}" for method, count in stale.most_common())
         who = " and ".join(names[backend] for backend, _ in kinds[STALE].most_common(BACKENDS_MAX))
@@ -65,7 +65,7 @@ def _display_names(backends: Mapping[BackendKey, int]) -> dict[BackendKey, str]:
     }
 
 
-def _format_locations(
+def _format_failing_backends(
     backends: Counter[BackendKey], names: Mapping[BackendKey, str], attempts: Mapping[BackendKey, int]
 ) -> str:
     """Return " at ..." listing the backends, or the upstream if no backend was tried."""

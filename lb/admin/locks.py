@@ -36,7 +36,7 @@ from lb.admin.problems import ApiProblem
 from lb.admin.reads import linearize_read
 from lb.admin.writes import propose_command, raise_if_refused, request_actor
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
-from lb.config.value_types import coerce_int
+from lb.config.value_types import whole_float_to_int
 from lb.registry import (
     AcquireLock,
     Actor,
@@ -105,7 +105,7 @@ class LockHandlers:
     )
     async def put(self, request: web.Request) -> JsonResponse[api.Lock]:
         """Acquire a lock, or renew it by sending its fencing `token`."""
-        name = _reject_reserved(request.match_info["name"])
+        name = _reject_reserved_lock_name(request.match_info["name"])
         body = reject_unknown_fields(await read_json_body(request), "owner", "ttl", "token")
         if "token" in body:
             return await self._renew(name, parse_fencing_token(body["token"]))
@@ -127,7 +127,11 @@ class LockHandlers:
         )
         deadline = self._clock() + command.wait
         lock = await self._acquire(request, command)
-        while lock is None and self._clock() < deadline - REQUEUE_MIN_S and not self._is_aborted(request):
+        while (
+            lock is None
+            and self._clock() < deadline - REQUEUE_MIN_S
+            and not self._is_disconnected_or_stopping(request)
+        ):
             # The lock was granted while this machine was paused and has been lost since, so queue
             # again.
             left = max(deadline - self._clock(), 0.0)
@@ -152,7 +156,7 @@ class LockHandlers:
     @Operation("DELETE", "/v1/locks/{name}", Permission.WRITE, params="token note key")
     async def delete(self, request: web.Request) -> JsonResponse[api.Revision]:
         """Release a lock."""
-        _reject_reserved(request.match_info["name"])
+        _reject_reserved_lock_name(request.match_info["name"])
         if "token" not in request.query:
             raise ApiProblem(
                 "bad-request",
@@ -206,15 +210,15 @@ class LockHandlers:
             if await self._wait_in_queue(request, command):
                 lock = await self._renew_granted_lock(command)
         finally:
-            if lock is None and not self._has_other_waiter(command):
-                await asyncio.shield(self._abandon(command))
+            if lock is None and not self._has_waiter_with_same_id(command):
+                await asyncio.shield(self._release_or_leave_queue(command))
         return lock
 
-    def _is_aborted(self, request: web.Request) -> bool:
+    def _is_disconnected_or_stopping(self, request: web.Request) -> bool:
         """Return whether the client has disconnected or this instance is shutting down."""
         connection = request.protocol
         assert isinstance(connection, AdminConnection), "internal error: the request has no admin connection"
-        return connection.disconnected.done() or self._stopping
+        return connection.disconnect_future.done() or self._stopping
 
     async def _wait_in_queue(self, request: web.Request, command: AcquireLock) -> bool:
         """
@@ -236,15 +240,17 @@ class LockHandlers:
         self._wake_waiters(self._instance.store.registry)
         try:
             await asyncio.wait(
-                {dequeued, connection.disconnected}, timeout=command.wait, return_when=asyncio.FIRST_COMPLETED
+                {dequeued, connection.disconnect_future},
+                timeout=command.wait,
+                return_when=asyncio.FIRST_COMPLETED,
             )
         finally:
             del waiters[dequeued]
             if not waiters:
                 self._waiters.pop(command.lock, None)
-        return dequeued.done() and not connection.disconnected.done() and not self._stopping
+        return dequeued.done() and not connection.disconnect_future.done() and not self._stopping
 
-    def _has_other_waiter(self, command: AcquireLock) -> bool:
+    def _has_waiter_with_same_id(self, command: AcquireLock) -> bool:
         """Return whether another handler on this instance waits with the same request ID."""
         return command.request in self._waiters.get(command.lock, {}).values()
 
@@ -274,7 +280,7 @@ class LockHandlers:
                 return lock
         return None
 
-    async def _abandon(self, command: AcquireLock) -> None:
+    async def _release_or_leave_queue(self, command: AcquireLock) -> None:
         """Give up this request's lock or queue position. If that fails, it expires later."""
         ends = ((command.lock, command.request),)
         by = Actor(command.by.token, self._instance.name, "lock")
@@ -295,7 +301,7 @@ class LockHandlers:
         )
 
 
-def _reject_reserved(name: str) -> str:
+def _reject_reserved_lock_name(name: str) -> str:
     if is_reserved_lock(name):
         raise ApiProblem(
             "insufficient-role",
@@ -328,7 +334,7 @@ def parse_fencing_token(value: object) -> int:
     """Parse a fencing token from a JSON value or a query parameter."""
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 20:
         return int(value)
-    value = coerce_int(value)
+    value = whole_float_to_int(value)
     if type(value) is int and value >= 0:
         return value
     raise ApiProblem(

@@ -17,7 +17,7 @@ from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.alarms import ALARMS, AlarmMonitor
 from lb.admin.backend_status import backend_status
-from lb.admin.controller_api import ControllerApi, InstanceStatus, with_counters
+from lb.admin.controller_api import ControllerApi, InstanceStatus, compute_from_counters_in_thread
 from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operations import Operation, Permission
 from lb.admin.reads import upstream_entry
@@ -26,12 +26,12 @@ from lb.model import REPORTED_HEALTHS, State
 from lb.telemetry.exposition import (
     OPENMETRICS,
     RenderedFamily,
+    build_and_process_metrics,
     format_labels,
     make_family,
     render_metrics,
-    standard_metrics,
     wants_openmetrics,
-    worker_metrics,
+    worker_process_metrics,
 )
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -41,7 +41,7 @@ ON_DISK = ("same", "changed", "invalid", "unknown")  # `FileWatcher` states, wit
 def controller_metrics(instance: ControllerApi, cluster: ClusterStatus) -> Iterator[RenderedFamily]:
     """Yield the controller's metric families, except those of `backend_metrics`."""
     status = instance.status()
-    yield from standard_metrics(__version__)
+    yield from build_and_process_metrics(__version__)
     yield from _config_metrics(status)
     yield from _worker_metrics(status)
     yield from _certificate_metrics(status)
@@ -70,7 +70,7 @@ def _worker_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
     yield make_family(
         "lb_worker_restarts_total", [({"worker": str(each.slot)}, each.restarts) for each in workers]
     )
-    yield from worker_metrics({str(each.slot): each.pid for each in workers if each.up})
+    yield from worker_process_metrics({str(each.slot): each.pid for each in workers if each.up})
 
 
 def _certificate_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
@@ -157,7 +157,7 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     )
 
 
-class ProbeHandlers:
+class ProbeAndMetricsHandlers:
     """The probe and metrics handlers. They are the only ones served on `admin.probe_address`."""
 
     def __init__(self, instance: ControllerApi, alarms: AlarmMonitor) -> None:
@@ -206,4 +206,4 @@ class ProbeHandlers:
             own = chain(controller_metrics(instance, cluster), self._alarm_metrics(cluster, reading))
             return render_metrics(reading, chain(own, backend_metrics(instance)), accept)
 
-        return await with_counters(render, instance)
+        return await compute_from_counters_in_thread(render, instance)

@@ -25,7 +25,7 @@ from pydantic_core import PydanticCustomError
 
 from lb.admin.operations import PURGE
 from lb.admin.problems import PROBLEM_KINDS, ApiProblem
-from lb.cluster.registry_store import NoQuorum, NotStored, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
@@ -95,10 +95,10 @@ class JsonResponse(web.Response, Generic[T]):
 
 def respond(data: T, status: int = 200, **headers: str) -> JsonResponse[T]:
     """Return a JSON response. Underscores in header names become hyphens."""
-    return respond_text(orjson.dumps(data).decode(), status, headers)
+    return respond_encoded_json(orjson.dumps(data).decode(), status, headers)
 
 
-def respond_text(text: str, status: int, headers: Mapping[str, str]) -> JsonResponse[Any]:
+def respond_encoded_json(text: str, status: int, headers: Mapping[str, str]) -> JsonResponse[Any]:
     """Like `respond`, for a body that is already encoded as JSON."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     return JsonResponse(text=text, status=status, headers=named, content_type="application/json")
@@ -137,7 +137,7 @@ async def error_middleware(request: web.Request, handler: Handler) -> web.Stream
         if response.status == 405 and "Allow" in error.headers:
             response.headers["Allow"] = error.headers["Allow"]
     except AccordError as error:
-        response = problem_response(as_problem(error))
+        response = problem_response(error_to_api_problem(error))
     # Catch everything else here, so that a bug still produces a response.
     except Exception:
         log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
@@ -153,7 +153,7 @@ async def error_middleware(request: web.Request, handler: Handler) -> web.Stream
     return response
 
 
-def as_problem(error: AccordError) -> ApiProblem:
+def error_to_api_problem(error: AccordError) -> ApiProblem:
     """Convert an internal error to the corresponding API problem."""
     match error:
         case ApiProblem():
@@ -163,7 +163,7 @@ def as_problem(error: AccordError) -> ApiProblem:
             return ApiProblem("config-invalid", error.message, error.hint, **data)
         case NoQuorum():
             return ApiProblem("no-quorum", error.message, error.hint)
-        case NotStored():
+        case WriteNotStored():
             return ApiProblem("not-applied", error.message, error.hint)
         case UnknownOutcome():
             hint = error.hint or "retry with the same idempotency_key; the change will not be applied twice"
@@ -173,7 +173,7 @@ def as_problem(error: AccordError) -> ApiProblem:
             return ApiProblem(code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint)
 
 
-def browser_guard(hosts: Callable[[], Collection[str]]) -> Any:
+def cross_site_guard_middleware(hosts: Callable[[], Collection[str]]) -> Any:
     """Return the middleware that checks Host, Origin and Content-Type on TCP requests."""
 
     @web.middleware
@@ -192,7 +192,7 @@ def browser_guard(hosts: Callable[[], Collection[str]]) -> Any:
 
 def check_host(host: str, allowed: Collection[str]) -> None:
     """Reject a Host that is not an IP literal, `localhost` or in `admin.hosts`."""
-    if is_admin_host(host, allowed):
+    if is_admin_api_hostname(host, allowed):
         return
     raise ApiProblem(
         "host-not-allowed",
@@ -201,7 +201,7 @@ def check_host(host: str, allowed: Collection[str]) -> None:
     )
 
 
-def is_admin_host(host: str, allowed: Collection[str]) -> bool:
+def is_admin_api_hostname(host: str, allowed: Collection[str]) -> bool:
     """Return whether a Host header refers to the admin API rather than to some other site."""
     name = strip_port(host)
     return name == "localhost" or any(host_matches(each, name) for each in allowed) or _is_ip(name)
@@ -289,7 +289,7 @@ def reject_unknown_fields(body: Mapping[str, Any], *names: str) -> Mapping[str, 
     return body
 
 
-def parse_value(kind: ValueType, value: object, name: str = "") -> Any:
+def parse_config_value_or_400(kind: ValueType, value: object, name: str = "") -> Any:
     """Parse a value in config file syntax, or raise a `bad-request` problem."""
     try:
         return kind.parse(value)
@@ -301,7 +301,7 @@ def parse_value(kind: ValueType, value: object, name: str = "") -> Any:
 
 def parse_seconds(value: object, name: str) -> float | None:
     """Parse an optional duration from a body or a query, in seconds."""
-    return None if value is None else float(parse_value(Duration(), value, name))
+    return None if value is None else float(parse_config_value_or_400(Duration(), value, name))
 
 
 def query_flag(request: web.Request, name: str) -> bool:

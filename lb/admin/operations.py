@@ -54,7 +54,7 @@ def role_allows(role: str, permission: Permission) -> bool:
     return permission in ROLE_PERMISSIONS[role]
 
 
-class PurgeRoute(web.RouteDef):
+class CatchAllPurgeRoute(web.RouteDef):
     """The catch-all PURGE route. Other methods still get 404, not 405, for unknown paths."""
 
     def register(self, router: web.UrlDispatcher) -> list[web.AbstractRoute]:
@@ -105,7 +105,7 @@ class Operation:
         """Return the aiohttp route. Backend addresses and client networks may contain slashes."""
         path = self.path.replace("{backend}", "{backend:.+}").replace("{client}", "{client:.+}")
         if self.method == PURGE:
-            return PurgeRoute(PURGE, path.replace("{page}", "{page:.*}"), handler, {})
+            return CatchAllPurgeRoute(PURGE, path.replace("{page}", "{page:.*}"), handler, {})
         if self.method == "GET":
             return web.get(path, handler, allow_head=self.media != EVENTS)
         return web.route(self.method, path, handler)

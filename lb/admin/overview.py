@@ -21,16 +21,16 @@ from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.cluster import cluster_status_dict
-from lb.admin.controller_api import ControllerApi, with_counters
-from lb.admin.middleware import JsonResponse, respond, respond_text
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.middleware import JsonResponse, respond, respond_encoded_json
 from lb.admin.operations import Operation, Permission
 from lb.admin.peer_calls import query_members
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
     Views,
+    instance_status_dict,
     removed_backends_in_flight,
     require_upstream,
-    status_dict,
     upstream_entry,
     upstream_names,
 )
@@ -46,7 +46,7 @@ from lb.admin.traffic import (
 from lb.cluster.status import ClusterStatus
 from lb.config.schema import Config, Route
 from lb.config.value_types import Percentage
-from lb.http.value_patterns import mask_pattern
+from lb.http.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import runtime_split_shares
 from lb.registry import BackendEntry, Split, UpstreamEntry
 from lb.support.json_types import JsonDict
@@ -130,21 +130,21 @@ class OverviewHandlers:
         wanted = _parse_filter(request)
         if wanted.upstream:
             require_upstream(self._instance, wanted.upstream)
-        text = await self._get_cached(wanted, partial(self._render_overview, wanted))
-        return respond_text(text, 200, {})
+        text = await self._get_or_build_response(wanted, partial(self._render_overview, wanted))
+        return respond_encoded_json(text, 200, {})
 
     @Operation("GET", "/v1/traffic", Permission.READ)
     async def history(self, request: web.Request) -> JsonResponse[api.Traffic]:
         """Get this instance's traffic history for the last hour."""
         return respond(
-            await with_counters(
+            await compute_from_counters_in_thread(
                 lambda reading: self._history.to_dict(CounterSample(monotonic(), reading)), self._instance
             )
         )
 
     async def summary(self, _: object = None, __: object = None) -> JsonDict:
         """Peer call: return a few key figures for this instance."""
-        summary: JsonDict = await self._get_cached(None, self._build_summary)
+        summary: JsonDict = await self._get_or_build_response(None, self._build_summary)
         return summary
 
     async def _member_summaries(self) -> Views:
@@ -154,7 +154,7 @@ class OverviewHandlers:
         )
         return {self._instance.name: own, **others}
 
-    async def _get_cached(self, wanted: BackendFilter | None, build: Builder) -> Any:
+    async def _get_or_build_response(self, wanted: BackendFilter | None, build: Builder) -> Any:
         """Return the shared response for `wanted`, building it if it is missing or stale."""
         cached = self._cache.get(wanted)
         if cached is None or not cached.is_fresh(monotonic(), self._state_version()):
@@ -169,7 +169,9 @@ class OverviewHandlers:
     async def _build(self, cached: CachedResponse, build: Builder, lock: asyncio.Lock) -> Any:
         async with lock:
             cached.mark_started(monotonic(), self._state_version())
-            result = await with_counters(partial(build, self._instance.cluster.status()), self._instance)
+            result = await compute_from_counters_in_thread(
+                partial(build, self._instance.cluster.status()), self._instance
+            )
             cached.build_s = monotonic() - cached.at
             return result
 
@@ -179,18 +181,18 @@ class OverviewHandlers:
     def _render_overview(
         self, wanted: BackendFilter, cluster: ClusterStatus, reading: MetricsSnapshot
     ) -> str:
-        span = self._rate_interval(reading)
+        span = self._sample_interval_for_rates(reading)
         instance = self._instance
         names = [wanted.upstream] if wanted.upstream else upstream_names(instance)
-        table = _BackendTable(instance, self._recent, span, wanted, len(names))
+        table = _UpstreamRowBuilder(instance, self._recent, span, wanted, len(names))
         upstreams = [table.upstream_row(name, upstream_entry(instance, name)) for name in names]
         data: api.Overview = {
-            **status_dict(instance, cluster),
+            **instance_status_dict(instance, cluster),
             "cluster": cluster_status_dict(cluster),
             "revision": instance.store.registry.revision,
             "traffic": {
                 **traffic_rates(span),
-                **self._latency(reading),
+                **self._recent_latency_percentiles(reading),
                 **self._recent.problem_summary(reading),
             },
             "alarms": self._alarms.to_dicts(cluster, reading),
@@ -202,7 +204,7 @@ class OverviewHandlers:
         return orjson.dumps(data).decode()
 
     def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> api.MemberSummary:
-        instance, span = self._instance, self._rate_interval(reading)
+        instance, span = self._instance, self._sample_interval_for_rates(reading)
         status = instance.status()
         backends = 0
         troubled: dict[str, str] = {}
@@ -222,14 +224,14 @@ class OverviewHandlers:
             "backends": backends,
             "troubled": dict(islice(troubled.items(), PROBLEMS_MAX)),
             **traffic_rates(span),
-            **self._latency(reading),
+            **self._recent_latency_percentiles(reading),
         }
 
-    def _latency(self, reading: MetricsSnapshot) -> api.Percentiles:
+    def _recent_latency_percentiles(self, reading: MetricsSnapshot) -> api.Percentiles:
         recent = self._recent.request_latency(reading)
         return {"p50_ms": recent["p50"], "p99_ms": recent["p99"]}
 
-    def _rate_interval(self, reading: MetricsSnapshot) -> SampleInterval:
+    def _sample_interval_for_rates(self, reading: MetricsSnapshot) -> SampleInterval:
         """
         Return the interval up to `reading`, from a sample `FRESH_S` old if there is one.
         """
@@ -253,7 +255,7 @@ def _parse_filter(request: web.Request) -> BackendFilter:
     return BackendFilter(request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows))
 
 
-class _BackendTable:
+class _UpstreamRowBuilder:
     """Builds upstream and backend rows from metric tables that are computed once."""
 
     def __init__(
@@ -390,7 +392,7 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
     for key, rate in span.rates("lb_requests_total", "route", "upstream", "code").items():
         name, upstream, _ = key
         codes.setdefault((name, "" if name else upstream), {})[key] = rate
-    cached = cache_hit_rates(span)
+    cached = cache_hits_per_second(span)
     config, splits = instance.config, instance.store.registry.splits  # A reload may replace them.
     known = config.route
     unrouted = sorted(upstream for name, upstream in codes if not name)
@@ -403,7 +405,7 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
         yield {
             "name": name,
             "to": to if split is None else list(split["shares"]),
-            "match": [] if route is None else describe_match(route),
+            "match": [] if route is None else describe_route_conditions(route),
             "plugins": [] if route is None else [each.use for each in route.plugins],
             "split": split,
             **rates_by_status_class(codes.get((name, upstream), {})),
@@ -425,14 +427,14 @@ def _active_split(config: Config, name: str, split: Split | None) -> api.ActiveS
     }
 
 
-def describe_match(route: Route) -> list[str]:
+def describe_route_conditions(route: Route) -> list[str]:
     """Describe each of a route's conditions, without values that could be credentials."""
     lists = {"listener": route.listener, "host": route.host, "path": route.path, "method": route.method}
     tables = {"header": route.header, "cookie": route.cookie, "query": route.query}
     return [
         *(f"{key} {' or '.join(values)}" for key, values in lists.items() if values),
         *(
-            f"{key} {name} = {mask_pattern(pattern)}"
+            f"{key} {name} = {redact_pattern_if_secret(pattern)}"
             for key, table in tables.items()
             for name, pattern in table.items()
         ),
@@ -440,7 +442,7 @@ def describe_match(route: Route) -> list[str]:
 
 
 def _cache_overview(instance: ControllerApi, span: SampleInterval) -> api.CacheOverview:
-    reading, rates = span.now.reading, cache_hit_rates(span)
+    reading, rates = span.now.reading, cache_hits_per_second(span)
     results: dict[str, dict[str, int]] = {
         name: {} for name, route in instance.config.route.items() if route.cache is not None
     }
@@ -463,7 +465,7 @@ def _hit_ratio(results: Mapping[str, int]) -> float | None:
     return round(hits / sum(results.values()), 3) if results else None
 
 
-def cache_hit_rates(span: SampleInterval) -> dict[str, float]:
+def cache_hits_per_second(span: SampleInterval) -> dict[str, float]:
     """Return the requests per second served from the cache, by route."""
     found: dict[str, float] = {}
     for (route, result), rate in span.rates("lb_cache_requests_total", "route", "result").items():

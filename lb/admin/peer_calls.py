@@ -15,9 +15,9 @@ from typing import Any, Final
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.backend_status import BackendStatus, backend_status
-from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import wall_time
-from lb.admin.peer_fields import from_peer_fields
+from lb.admin.peer_fields import to_public_field_names
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import upstream_entry, upstream_names
 from lb.config.schema import Config
@@ -37,7 +37,7 @@ HASH_LENGTH: Final = 12
 Method = Callable[[object, JsonDict], Awaitable[JsonDict]]
 
 
-class MemberApi:
+class PeerCallHandlers:
     """
     The peer calls that this instance serves. Other members invoke them with `call_all_members`.
     """
@@ -49,7 +49,7 @@ class MemberApi:
         """Return the handlers by method name. None of them depends on the calling member."""
         return {
             "routed": self.wait_routed,
-            "view": self.get_view,
+            "view": self.get_backend_statuses,
             "standing": self.get_status,
             "cut": self.abort_requests,
         }
@@ -66,9 +66,9 @@ class MemberApi:
                     "a request to wait for a change must specify a revision and a timeout in seconds",
                 )
 
-    async def get_view(self, _: object, params: JsonDict) -> JsonDict:
+    async def get_backend_statuses(self, _: object, params: JsonDict) -> JsonDict:
         """Report this instance's view of an upstream's backends."""
-        return await local_view(self._instance, params)
+        return await local_backend_statuses(self._instance, params)
 
     async def abort_requests(self, _: object, params: JsonDict) -> JsonDict:
         """Abort in-flight requests to a removed backend, after the workers apply the removal."""
@@ -99,7 +99,7 @@ class MemberApi:
         }
 
 
-async def local_view(instance: ControllerApi, params: JsonDict) -> JsonDict:
+async def local_backend_statuses(instance: ControllerApi, params: JsonDict) -> JsonDict:
     """Return backend health and in-flight counts for an upstream, or for all if its name is ""."""
     name = params.get("upstream")
     if not isinstance(name, str):
@@ -112,12 +112,12 @@ async def local_view(instance: ControllerApi, params: JsonDict) -> JsonDict:
     def build(reading: MetricsSnapshot) -> JsonDict:
         active = reading.sum_by("lb_backend_requests_in_flight", "upstream", "backend")
         if not name:
-            shown = {each: _upstream_view(instance, each, active) for each in known}
+            shown = {each: _upstream_backend_statuses(instance, each, active) for each in known}
             return {"revision": revision, "upstreams": shown}
-        backends = _upstream_view(instance, name, active) if name in known else {}
+        backends = _upstream_backend_statuses(instance, name, active) if name in known else {}
         return {"revision": revision, "backends": backends}
 
-    return await with_counters(build, instance)
+    return await compute_from_counters_in_thread(build, instance)
 
 
 def config_hash(config: Config, directory: str = "") -> str:
@@ -133,16 +133,16 @@ def config_hash(config: Config, directory: str = "") -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:HASH_LENGTH]
 
 
-def _upstream_view(
+def _upstream_backend_statuses(
     instance: ControllerApi, upstream: str, active: Mapping[tuple[str, ...], float]
 ) -> JsonDict:
     return {
-        key: _backend_view(backend_status(instance, upstream, backend), active.get((upstream, key), 0))
+        key: _backend_status_dict(backend_status(instance, upstream, backend), active.get((upstream, key), 0))
         for key, backend in upstream_entry(instance, upstream).backends.items()
     }
 
 
-def _backend_view(status: BackendStatus, active: float) -> api.BackendView:
+def _backend_status_dict(status: BackendStatus, active: float) -> api.BackendView:
     return {
         "health": status.health,
         "usable": status.usable,
@@ -154,14 +154,14 @@ def _backend_view(status: BackendStatus, active: float) -> api.BackendView:
 # Calling other members
 
 
-async def cluster_view(instance: ControllerApi, upstream: str) -> dict[str, JsonDict]:
+async def backend_statuses_by_member(instance: ControllerApi, upstream: str) -> dict[str, JsonDict]:
     """Return every member's view, including ours. An unresponsive member has an error entry."""
     params = {"upstream": upstream}
     responses = await query_members(instance, "view", params, VIEW_TIMEOUT_S)
-    return {instance.name: await local_view(instance, params), **responses}
+    return {instance.name: await local_backend_statuses(instance, params), **responses}
 
 
-async def wait_all_members(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
+async def wait_all_members_applied(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
     """
     Wait until every live member's workers have applied `revision`.
 
@@ -179,7 +179,7 @@ async def wait_all_members(instance: ControllerApi, revision: int) -> tuple[list
     return sorted(late), sorted(unreachable)
 
 
-async def abort_on_all_members(instance: ControllerApi, upstream: str, key: str) -> None:
+async def abort_backend_requests_cluster_wide(instance: ControllerApi, upstream: str, key: str) -> None:
     """Make all live members abort in-flight requests to a backend that was just removed."""
     params: JsonDict = {"upstream": upstream, "key": key, "revision": instance.store.registry.revision}
     instance.abort_requests(upstream, key)
@@ -206,7 +206,7 @@ async def query_members(
     """Call all other members. Return each one's result by name, or `{"error": ...}` for it."""
     own = instance.name
     results = await instance.cluster.call_all_members(method, params, seconds)
-    responses = {name: from_peer_fields(method, result) for name, result in results.items()}
+    responses = {name: to_public_field_names(method, result) for name, result in results.items()}
     members = [each.name for each in instance.cluster.status().members if each.name != own]
     no_response = {"error": "not responding"}
     return {name: responses.get(name, no_response) for name in (*members, *(responses.keys() - set(members)))}

@@ -35,7 +35,7 @@ FIELDS: Final[Mapping[str, Mapping[str, Mapping[str, str]]]] = {
 }
 
 
-def with_peer_fields(
+def wrap_with_peer_field_names(
     name: str, method: Callable[[Caller, JsonDict], Awaitable[JsonDict]]
 ) -> Callable[[Caller, JsonDict], Awaitable[JsonDict]]:
     """Wrap the peer method `name` so that its result uses the peer format's field names."""
@@ -51,7 +51,7 @@ def with_peer_fields(
     return translated
 
 
-def from_peer_fields(name: str, result: JsonDict) -> JsonDict:
+def to_public_field_names(name: str, result: JsonDict) -> JsonDict:
     """Return another member's result of the peer method `name` with the public field names."""
     for location, names in FIELDS.get(name, {}).items():
         public = {peer: field for field, peer in names.items()}

@@ -86,7 +86,7 @@ def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _request_changes(req: Request) -> JsonDict:
-    """Describe how the plugins so far have changed a request. See `replay_request_changes`."""
+    """Describe how the plugins so far have changed a request. See `apply_dry_run_changes`."""
     return {
         "headers": {name: req.headers.all(name) for name in req.headers.claimed},
         "target": (req.new_target or b"").decode("latin-1"),

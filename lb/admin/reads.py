@@ -13,8 +13,8 @@ from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import backend_status, endpoint_dicts
-from lb.admin.controller_api import ControllerApi, run_in_thread, with_counters
-from lb.admin.middleware import JsonResponse, query_flag, respond, respond_text, wall_time
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json, wall_time
 from lb.admin.operations import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.recent_stats import RecentStats
@@ -59,8 +59,8 @@ class ReadHandlers:
         """Get the status of this instance."""
         instance = self._instance
         cluster = instance.cluster.status()
-        summary = status_dict(instance, cluster)
-        traffic, alarms = await with_counters(
+        summary = instance_status_dict(instance, cluster)
+        traffic, alarms = await compute_from_counters_in_thread(
             lambda reading: (self._traffic_dict(reading), self._alarms.to_dicts(cluster, reading)), instance
         )
         return respond(
@@ -80,7 +80,7 @@ class ReadHandlers:
     async def upstreams(self, request: web.Request) -> JsonResponse[api.Upstreams]:
         """List all upstreams."""
         instance = self._instance
-        views = await self._handle_read_params(request, "")
+        views = await self._apply_consistent_and_view_params(request, "")
         revision = instance.store.registry.revision
         entries = {name: upstream_entry(instance, name) for name in upstream_names(instance)}
 
@@ -93,17 +93,17 @@ class ReadHandlers:
                 chunks.append(orjson.dumps(shown))
             return (b'{"revision":%d,"upstreams":[%b]}' % (revision, b",".join(chunks))).decode()
 
-        text = await with_counters(render, instance)
-        return respond_text(text, 200, self._revision_headers(revision))
+        text = await compute_from_counters_in_thread(render, instance)
+        return respond_encoded_json(text, 200, self._revision_headers(revision))
 
     @Operation("GET", UPSTREAM, Permission.READ, params=READ_PARAMS)
     async def upstream(self, request: web.Request) -> JsonResponse[api.Upstream]:
         """Get an upstream and its backends."""
         name = request.match_info["upstream"]
-        views = await self._handle_read_params(request, name)
+        views = await self._apply_consistent_and_view_params(request, name)
         instance, recent = self._instance, self._recent
         entry = upstream_entry(instance, require_upstream(instance, name))
-        data = await with_counters(
+        data = await compute_from_counters_in_thread(
             lambda reading: upstream_dict(instance, recent, reading, name, entry), instance
         )
         if views is not None:
@@ -114,11 +114,11 @@ class ReadHandlers:
     async def backend(self, request: web.Request) -> JsonResponse[api.Backend]:
         """Get a backend."""
         name = request.match_info["upstream"]
-        views = await self._handle_read_params(request, name)
+        views = await self._apply_consistent_and_view_params(request, name)
         instance, recent = self._instance, self._recent
         entry = upstream_entry(instance, require_upstream(instance, name))
         key = require_backend_key(name, entry, request.match_info["backend"])
-        data = await with_counters(
+        data = await compute_from_counters_in_thread(
             lambda reading: backend_dict(instance, recent, reading, name, entry.backends[key]), instance
         )
         if views is not None:
@@ -151,7 +151,7 @@ class ReadHandlers:
         found = self._instance.changes(float(since or 0), min(int(float(rows or 200)), CHANGES_MAX))
         return respond({"changes": found})
 
-    async def _handle_read_params(self, request: web.Request, upstream: str) -> Views | None:
+    async def _apply_consistent_and_view_params(self, request: web.Request, upstream: str) -> Views | None:
         """Handle `?consistent` and `?view`. Return the members' views if they were requested."""
         if query_flag(request, "consistent"):
             await linearize_read(self._instance)
@@ -167,7 +167,7 @@ class ReadHandlers:
 
     def _respond_with_etag(self, data: T, revision: int) -> JsonResponse[T]:
         text = orjson.dumps(data).decode()
-        return respond_text(text, 200, self._revision_headers(revision))
+        return respond_encoded_json(text, 200, self._revision_headers(revision))
 
     def _revision_headers(self, revision: int) -> dict[str, str]:
         return {"ETag": f'"{revision}"', "X_Revision": str(self._instance.routed_revision())}
@@ -264,7 +264,7 @@ def upstream_entry(instance: ControllerApi, name: str) -> UpstreamEntry:
 
 def require_backend_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
     """Return the key of the backend with this name or address, or raise a `not-found` problem."""
-    for key in (text, canonical_key(text)):
+    for key in (text, canonical_backend_key(text)):
         if key in entry.backends:
             return key
     raise ApiProblem(
@@ -274,7 +274,7 @@ def require_backend_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
     )
 
 
-def canonical_key(text: str) -> str:
+def canonical_backend_key(text: str) -> str:
     """Return the canonical form of an address, or `text` unchanged if it is not an address."""
     try:
         return str(parse_backend_address(text))
@@ -289,7 +289,7 @@ def _registry_upstreams(instance: ControllerApi) -> Mapping[str, UpstreamEntry]:
 # JSON representations
 
 
-def status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api.InstanceSummary:
+def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api.InstanceSummary:
     """Return the instance status, without the cluster and the traffic statistics."""
     status = instance.status()
     unready = instance.not_ready_reason()
@@ -463,7 +463,7 @@ class PluginHandlers:
     @Operation("GET", "/v1/plugins", Permission.READ)
     async def get(self, request: web.Request) -> JsonResponse[api.Plugins]:
         """List the plugins in use, with their error and event counts."""
-        return respond({"plugins": await with_counters(self._plugin_rows, self._instance)})
+        return respond({"plugins": await compute_from_counters_in_thread(self._plugin_rows, self._instance)})
 
     def _plugin_rows(self, reading: MetricsSnapshot) -> list[api.Plugin]:
         config = self._instance.config

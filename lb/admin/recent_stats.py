@@ -12,7 +12,7 @@ from lb.admin import api_types as api
 from lb.admin import failure_summary
 from lb.admin.anomalies import BackendSample, find_anomalies
 from lb.admin.backend_status import backend_status
-from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import wall_time
 from lb.health.ejections import CAUSES
 from lb.registry import BackendEntry
@@ -82,7 +82,7 @@ class RecentStats:
     async def run(self) -> None:
         """Take samples until cancelled."""
         while True:
-            await with_counters(self.take_sample, self._instance)
+            await compute_from_counters_in_thread(self.take_sample, self._instance)
             await asyncio.sleep(SAMPLE_S)
 
     def take_sample(self, reading: MetricsSnapshot) -> None:
@@ -92,9 +92,11 @@ class RecentStats:
             latency[labels] = reading.histogram(BACKEND, **dict(labels))
         lost = reading.total("lb_access_log_dropped_total")
         codes, proxies = (reading.sum_by("lb_requests_total", "code"), reading.sum_by(*UNKNOWN_PROXIES))
-        rejected = _rejected_count(reading)
+        rejected = _connection_limit_rejections(reading)
         failed = reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
-        sample = StatsSample(latency, _outcome_counts(reading), codes, lost, rejected, proxies, failed)
+        sample = StatsSample(
+            latency, _backend_attempt_outcome_counts(reading), codes, lost, rejected, proxies, failed
+        )
         # Counts from before the first sample are not recent.
         known = () if self._oldest is EMPTY_SAMPLE else self._samples[-WINDOW_SAMPLES:]
         self._samples = (*known, sample)
@@ -111,11 +113,11 @@ class RecentStats:
                 took = now.latency.get(labels, NO_OBSERVATIONS)
                 p50 = took.minus(before.latency.get(labels, NO_OBSERVATIONS)).quantile(0.5)
                 total, failed = attempts.get((name, key), (0, Counter()))
-                weight = self._stable_weight(name, backend)
+                weight = self._weight_if_stable_in_window(name, backend)
                 upstreams[name][key] = BackendSample(total, failed.total(), p50, weight)
         return {name: found for name, each in upstreams.items() if (found := find_anomalies(each))}
 
-    def _stable_weight(self, upstream: str, backend: BackendEntry) -> int:
+    def _weight_if_stable_in_window(self, upstream: str, backend: BackendEntry) -> int:
         """Return the weight that set a backend's share for the whole window, or 0 if none did."""
         configured = self._instance.config.upstream.get(upstream)
         if configured is None or configured.balance == "hash" or backend.backup:
@@ -143,7 +145,9 @@ class RecentStats:
         cached_for, found, total = self._cache
         if cached_for is not reading:
             attempts = dict(
-                _attempts_by_backend(_counter_deltas(self._oldest.outcomes, _outcome_counts(reading)))
+                _attempts_by_backend(
+                    _counter_deltas(self._oldest.outcomes, _backend_attempt_outcome_counts(reading))
+                )
             )
             found = self._slow | dict(_failing_backends(attempts))
             total = {ident: count for ident, (count, _) in attempts.items()}
@@ -174,7 +178,7 @@ class RecentStats:
         requests = int(sum(codes.values()))
         return {
             "accept_paused": int(reading.total("lb_worker_accept_paused")),
-            "turned_away": int(_rejected_count(reading) - older.rejected),
+            "turned_away": int(_connection_limit_rejections(reading) - older.rejected),
             "log_lines_lost": int(reading.total("lb_access_log_dropped_total") - older.lines_lost),
             "plugins_off": sorted(name for (name,), uses in off.items() if uses),
             "requests_lately": requests,
@@ -197,12 +201,12 @@ class RecentStats:
         return {"p50": to_millis(delta.quantile(0.5)), "p99": to_millis(delta.quantile(0.99))}
 
 
-def _rejected_count(reading: MetricsSnapshot) -> float:
+def _connection_limit_rejections(reading: MetricsSnapshot) -> float:
     """Return the number of clients rejected by the connection limit."""
     return reading.total("lb_limit_rejections_total", limit="connections")
 
 
-def _outcome_counts(reading: MetricsSnapshot) -> dict[tuple[str, ...], float]:
+def _backend_attempt_outcome_counts(reading: MetricsSnapshot) -> dict[tuple[str, ...], float]:
     """Return attempt counts by (upstream, backend, status class or error kind)."""
     ident = "upstream", "backend"
     return {

@@ -14,57 +14,57 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.middleware import query_flag, wall_time
 from lb.admin.problems import ApiProblem
-from lb.admin.reads import canonical_key
+from lb.admin.reads import canonical_backend_key
 from lb.admin.tokens import Caller
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.ipc.endpoints import needs_resolving
 from lb.registry import BackendEntry, BackendFields, Registry
 
 
-def role_error(detail: str, hint: str) -> ApiProblem:
+def insufficient_role_error(detail: str, hint: str) -> ApiProblem:
     """Return the 403 for a caller whose token does not permit the operation."""
     return ApiProblem("insufficient-role", detail, hint)
 
 
-def validate_register_target(request: web.Request, caller: Caller, registry: Registry) -> None:
+def check_register_token_scope(request: web.Request, caller: Caller, registry: Registry) -> None:
     """Reject another upstream, `?force`, or an existing backend without a lease."""
     upstream = request.match_info["upstream"]
     if upstream not in caller.upstreams:
-        raise role_error(
+        raise insufficient_role_error(
             f'the token "{caller.token}" is not allowed to use the upstream "{upstream}"',
             f"allowed upstreams: {', '.join(caller.upstreams)}",
         )
     if query_flag(request, "force"):
-        raise role_error(
+        raise insufficient_role_error(
             'a token with the role "register" must not use ?force', "remove ?force from the request"
         )
     entry = registry.upstreams.get(upstream)
     text = request.match_info["backend"]
     backends = entry.backends if entry is not None else {}
-    existing = backends.get(text) or backends.get(canonical_key(text))
+    existing = backends.get(text) or backends.get(canonical_backend_key(text))
     if existing is not None and existing.ttl is None:
-        raise role_error(
+        raise insufficient_role_error(
             f'"{text}" has no lease (ttl), and a token with the role "register" can only '
             "manage backends with a lease",
             "the backend was added by an operator or by the config file",
         )
 
 
-def validate_register_fields(caller: Caller, fields: BackendFields) -> None:
+def check_register_ttl_and_weight(caller: Caller, fields: BackendFields) -> None:
     """Reject a backend that has no TTL, or a weight above the token's limit."""
     if not fields.ttl:
-        raise role_error(
+        raise insufficient_role_error(
             'a token with the role "register" must set a ttl (time to live) on the backend',
             'add "ttl": "15s"',
         )
     if fields.weight is not None and fields.weight > caller.weight_max:
-        raise role_error(
+        raise insufficient_role_error(
             f'the token "{caller.token}" allows a weight of at most {caller.weight_max}',
             "use a lower weight, or raise the token's weight_max",
         )
 
 
-def is_renewal(existing: BackendEntry, fields: BackendFields, networks: tuple[str, ...] | None) -> bool:
+def is_lease_renewal(existing: BackendEntry, fields: BackendFields, networks: tuple[str, ...] | None) -> bool:
     """
     Return whether a PUT merely re-registers a leased backend, and so counts as a renewal.
 

@@ -29,7 +29,7 @@ PEER_TIMEOUT_S: Final = 2.0
 ROWS_MAX: Final = 100
 
 
-class RequestLookup:
+class RecentRequestHandlers:
     """Handlers for `/v1/requests`, and the peer call behind them."""
 
     def __init__(self, instance: ControllerApi) -> None:
@@ -47,7 +47,7 @@ class RequestLookup:
         """Get the outcome of a recent request, and which backends were eligible for it."""
         id_ = request.match_info["id"]
         params = {"id": id_}
-        if found := await self.on_peer_query(None, params):
+        if found := await self.find_local_request_record(None, params):
             return respond(cast("api.Request", found))
         responses = await query_members(self._instance, "exchange", params, PEER_TIMEOUT_S)
         if found := next((each for each in responses.values() if "id" in each), {}):
@@ -61,7 +61,7 @@ class RequestLookup:
             "it remembers only failed ones",
         )
 
-    async def on_peer_query(self, _: object, params: JsonDict) -> JsonDict:
+    async def find_local_request_record(self, _: object, params: JsonDict) -> JsonDict:
         """Peer call: return this instance's record of a request, or an empty dict."""
         match params:
             case {"id": str(id_)} if id_:

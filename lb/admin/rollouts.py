@@ -10,7 +10,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import is_anonymous
-from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S, check_anonymous_rollout
+from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S, reject_privileged_rollout_settings
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
     JsonResponse,
@@ -70,7 +70,7 @@ class RolloutHandlers:
     @Operation("GET", "/v1/rollouts/{id}", Permission.READ)
     async def get(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Get a rollout, and the rollout that each member is running."""
-        return respond(await self._rollout_with_members(self._require_rollout(request)))
+        return respond(await self._rollout_dict_with_member_states(self._require_rollout(request)))
 
     @Operation(
         "POST", "/v1/rollouts", Permission.ADMIN, body="Config", params="force note key", statuses="201"
@@ -86,7 +86,7 @@ class RolloutHandlers:
             raise ApiProblem("bad-request", '"name" must be a string: the name of the config file')
         text, own = _strip_instance_sections(body.get("config"), name)
         if is_anonymous(request):
-            await run_in_thread(lambda: check_anonymous_rollout(text))
+            await run_in_thread(lambda: reject_privileged_rollout_settings(text))
         command = ProposeRollout(
             by=request_actor(request, self._instance),
             at=wall_time(),
@@ -105,7 +105,7 @@ class RolloutHandlers:
                 "fix the problem and start the rollout again",
                 rollout=rollout_dict(rollout),
             )
-        data = await self._rollout_with_members(rollout, APPLY_TIMEOUT_S)
+        data = await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S)
         return respond({**data, "left_out": own}, 201)
 
     @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note key")
@@ -127,9 +127,9 @@ class RolloutHandlers:
         reject_unknown_fields(await read_json_body(request))
         id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
         rollout = await self._instance.rollouts.end(id_, how, by, idempotency_key(request))
-        return respond(await self._rollout_with_members(rollout, APPLY_TIMEOUT_S))
+        return respond(await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S))
 
-    async def _rollout_with_members(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
+    async def _rollout_dict_with_member_states(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
         members = await self._instance.rollouts.member_states(seconds)
         registry = self._instance.store.registry  # Read after the wait: it may have changed.
         data = rollout_dict(registry.rollout(rollout.id) or rollout)

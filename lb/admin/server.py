@@ -29,21 +29,21 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
 from lb.admin.events import EventHandlers
 from lb.admin.locks import LockHandlers
-from lb.admin.metrics import ProbeHandlers
+from lb.admin.metrics import ProbeAndMetricsHandlers
 from lb.admin.middleware import (
     BODY_BYTES_MAX,
     JsonResponse,
-    browser_guard,
+    cross_site_guard_middleware,
     error_middleware,
     reject_unsupported_options,
     respond,
 )
 from lb.admin.operations import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
-from lb.admin.peer_calls import cluster_view
+from lb.admin.peer_calls import backend_statuses_by_member
 from lb.admin.reads import PluginHandlers, ReadHandlers
 from lb.admin.recent_stats import RecentStats
-from lb.admin.request_history import RequestLookup
+from lb.admin.request_history import RecentRequestHandlers
 from lb.admin.rollouts import RolloutHandlers
 from lb.admin.splits import SplitHandlers
 from lb.admin.traffic import TrafficHistory
@@ -89,7 +89,7 @@ class AdminServer(Server):
         self._history = TrafficHistory(instance)
         self.alarms = AlarmMonitor(instance, self._recent, self._history)
         self.overview = OverviewHandlers(instance, self._recent, self._history, self.alarms)
-        self.requests = RequestLookup(instance)
+        self.requests = RecentRequestHandlers(instance)
         self.clients = ClientHandlers(instance)
         self._samplers: RestartingTasks | None = None
         # The caller must subscribe this to applied log entries.
@@ -119,13 +119,13 @@ class AdminServer(Server):
             client_max_size=BODY_BYTES_MAX,
             middlewares=[
                 error_middleware,
-                browser_guard(lambda: instance.config.admin.hosts),
+                cross_site_guard_middleware(lambda: instance.config.admin.hosts),
                 self._access.middleware(),
                 reject_unsupported_options,
             ],
         )
         app.on_response_prepare.append(revision_header_hook(instance))
-        view = functools.partial(cluster_view, instance)
+        view = functools.partial(backend_statuses_by_member, instance)
         reads = ReadHandlers(instance, self._recent, self.alarms, view)
         writes = WriteHandlers(instance, self._recent)
         handlers = (
@@ -133,18 +133,18 @@ class AdminServer(Server):
             *(reads, writes, ActionHandlers(instance), PluginHandlers(instance), BlockHandlers(writes)),
             CacheHandlers(instance, writes),
             *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
-            *(ProbeHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),
+            *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),
         )
         app.add_routes(collect_routes(*handlers))
         return app
 
 
-class ProbeServer(Server):
+class ProbeAndMetricsServer(Server):
     """`admin.probe_address`: plain HTTP without tokens, only for probes and metrics."""
 
     def __init__(self, instance: ControllerApi, alarms: AlarmMonitor) -> None:
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[error_middleware])
-        app.add_routes(collect_routes(ProbeHandlers(instance, alarms)))
+        app.add_routes(collect_routes(ProbeAndMetricsHandlers(instance, alarms)))
         super().__init__(app, no_tls)
 
 

@@ -6,7 +6,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.admin.middleware import JsonResponse, parse_value, read_json_body, respond
+from lb.admin.middleware import JsonResponse, parse_config_value_or_400, read_json_body, respond
 from lb.admin.operations import Operation, Permission
 from lb.admin.problems import ApiProblem
 from lb.admin.writes import WriteHandlers
@@ -40,9 +40,9 @@ class SplitHandlers:
                 'for example {"splits": {"shop": {"green": "100%"}, "api": null}}',
             )
         splits = tuple(
-            (self._require_resettable(route), ())
+            (self._require_split_or_route(route), ())
             if shares is None
-            else (self._require_route(route), self._parse_shares(route, shares))
+            else (self._require_forwarding_route(route), self._parse_shares(route, shares))
             for route, shares in wanted.items()
         )
         return await self._writes.write(
@@ -52,14 +52,16 @@ class SplitHandlers:
     @Operation("PUT", "/v1/splits/{name}", Permission.WRITE, body="Shares", params="note wait if_match key")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Split a route's traffic between upstreams."""
-        route = self._require_route(request.match_info["name"])
+        route = self._require_forwarding_route(request.match_info["name"])
         shares = self._parse_shares(route, (await read_json_body(request)).get("shares"))
         return await self._propose_split(request, route, shares)
 
     @Operation("DELETE", "/v1/splits/{name}", Permission.WRITE, params="note wait if_match key")
     async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Reset a route's traffic split to the one in the config file."""
-        return await self._propose_split(request, self._require_resettable(request.match_info["name"]), ())
+        return await self._propose_split(
+            request, self._require_split_or_route(request.match_info["name"]), ()
+        )
 
     async def _propose_split(
         self, request: web.Request, route: str, shares: Shares
@@ -85,13 +87,13 @@ class SplitHandlers:
         # Keep the config file's order, so that an upstream keeps its clients as its share grows.
         order = [name for name in config.route[route].upstream_names() if name in shares]
         order += [name for name in shares if name not in order]
-        return tuple((name, parse_value(Percentage(), shares[name])) for name in order)
+        return tuple((name, parse_config_value_or_400(Percentage(), shares[name])) for name in order)
 
-    def _require_resettable(self, name: str) -> str:
-        """Like `_require_route`, but a split can also be reset after its route was removed."""
-        return name if name in self._instance.store.registry.splits else self._require_route(name)
+    def _require_split_or_route(self, name: str) -> str:
+        """Like `_require_forwarding_route`, but a split can also be reset after its route was removed."""
+        return name if name in self._instance.store.registry.splits else self._require_forwarding_route(name)
 
-    def _require_route(self, name: str) -> str:
+    def _require_forwarding_route(self, name: str) -> str:
         route = self._instance.config.route.get(name)
         if route is None:
             raise ApiProblem("not-found", f"the config has no route {name[:80]}")

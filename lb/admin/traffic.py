@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 
 from lb.admin import api_types as api
-from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import wall_time
 from lb.admin.recent_stats import REQUEST, to_millis
 from lb.support.json_types import JsonDict
@@ -102,7 +102,7 @@ class TrafficHistory:
     async def run(self) -> None:
         """Record points until cancelled."""
         while True:
-            await with_counters(self.take_sample, self._instance)
+            await compute_from_counters_in_thread(self.take_sample, self._instance)
             await asyncio.sleep(POINT_INTERVAL_S)
 
     def take_sample(self, reading: MetricsSnapshot) -> None:

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import CALLER, caller_name
-from lb.admin.controller_api import ControllerApi, with_counters
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import (
     JsonResponse,
     idempotency_key,
@@ -27,11 +27,15 @@ from lb.admin.middleware import (
     wall_time,
 )
 from lb.admin.operations import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
-from lb.admin.peer_calls import abort_on_all_members, members_using_upstream, wait_all_members
+from lb.admin.peer_calls import (
+    abort_backend_requests_cluster_wide,
+    members_using_upstream,
+    wait_all_members_applied,
+)
 from lb.admin.problems import ApiProblem
 from lb.admin.reads import (
     backend_dict,
-    canonical_key,
+    canonical_backend_key,
     linearize_read,
     require_upstream,
     upstream_dict,
@@ -39,14 +43,14 @@ from lb.admin.reads import (
 )
 from lb.admin.recent_stats import RecentStats
 from lb.admin.register_token import (
-    is_renewal,
+    check_register_token_scope,
+    check_register_ttl_and_weight,
+    is_lease_renewal,
     registration_dict,
-    validate_register_fields,
-    validate_register_target,
 )
 from lb.cluster.registry_store import UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
-from lb.config.value_types import NAME, coerce_int
+from lb.config.value_types import NAME, whole_float_to_int
 from lb.model import State
 from lb.registry import (
     Actor,
@@ -63,7 +67,7 @@ from lb.registry import (
     Restore,
     restorable_parts,
 )
-from lb.registry.deregistration import force_if_deregistration, removed_keys
+from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.renames import public_name
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -103,13 +107,13 @@ class WriteHandlers:
     async def put_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Add or replace a backend; its `state` is unchanged unless the body sets it."""
         key = parse_backend_key(request)
-        fields = parse_fields(await read_json_body(request), key)
+        fields = parse_backend_fields(await read_json_body(request), key)
         caller = request[CALLER]
         networks = None
         if caller.role == "register":
             # Check again: the registry may have changed while the body was read.
-            validate_register_target(request, caller, self._instance.store.registry)
-            validate_register_fields(caller, fields)
+            check_register_token_scope(request, caller, self._instance.store.registry)
+            check_register_ttl_and_weight(caller, fields)
             networks = caller.networks
         none_match = request.headers.get("If-None-Match")
         if none_match not in (None, "*"):
@@ -119,7 +123,7 @@ class WriteHandlers:
         common = self.common_command_fields(request)
         entry = self._instance.store.registry.upstreams.get(common["upstream"])
         existing = entry.backends.get(key) if entry and not none_match else None
-        if existing is not None and is_renewal(existing, fields, networks):
+        if existing is not None and is_lease_renewal(existing, fields, networks):
             try:
                 renewal = PatchBackend(key=key, fields=BackendFields(ttl=fields.ttl), **common)
                 return await self.write(request, renewal)
@@ -135,8 +139,8 @@ class WriteHandlers:
     @Operation("PATCH", BACKEND, Permission.WRITE, body="BackendSpec", params=f"for {WRITE_PARAMS}")
     async def patch_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update the given fields of a backend."""
-        key = self._existing_backend_key(request)
-        fields = parse_fields(await read_json_body(request), key)
+        key = self._backend_key_from_path(request)
+        fields = parse_backend_fields(await read_json_body(request), key)
         duration = parse_seconds(request.query.get("for"), "for")
         return await self.write(
             request,
@@ -146,18 +150,18 @@ class WriteHandlers:
     @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
     async def delete_backend(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Remove a backend; its in-flight requests finish unless `now` is set."""
-        key = self._existing_backend_key(request)
+        key = self._backend_key_from_path(request)
         now = query_flag(request, "now")
         response = await self.write(request, RemoveBackend(key=key, **self.common_command_fields(request)))
         if now:
-            await abort_on_all_members(self._instance, request.match_info["upstream"], key)
+            await abort_backend_requests_cluster_wide(self._instance, request.match_info["upstream"], key)
         return response
 
     @Operation("PATCH", UPSTREAM, Permission.WRITE, body="UpstreamPatch", params=WRITE_PARAMS)
     async def patch_upstream(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Update several backends of an upstream atomically."""
         body = await read_json_body(request)
-        edits = parse_edits(body)
+        edits = parse_upstream_patch_body(body)
         return await self.write(request, PatchUpstream(edits=edits, **self.common_command_fields(request)))
 
     @Operation("DELETE", UPSTREAM, Permission.ADMIN, params=WRITE_PARAMS)
@@ -176,7 +180,7 @@ class WriteHandlers:
     async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:
         """Renew a backend's lease for its full TTL; on 404, register the backend again."""
         reject_unknown_fields(await read_json_body(request))
-        key = self._existing_backend_key(request)
+        key = self._backend_key_from_path(request)
         by = request_actor(request, self._instance)
         data = await self._instance.cluster.renew(request.match_info["upstream"], key, by)
         return respond({"ttl": data["ttl"], "suspect": data["suspect"], "expires": wall_time() + data["ttl"]})
@@ -186,14 +190,14 @@ class WriteHandlers:
         wait = request.query.get("wait")
         if wait not in (None, "all"):
             raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
-        await self._wait_for_upstream(command.upstream)
+        await self._wait_for_upstream_in_registry(command.upstream)
         reply = await propose_command(instance, await self._force_if_deregistration(command))
         raise_if_refused(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)
         data: api.WriteResult = {"revision": reply.revision, "routed": routed}
         is_register = request[CALLER].role == "register"
         if wait == "all":
-            behind, unreachable = await wait_all_members(instance, reply.revision)
+            behind, unreachable = await wait_all_members_applied(instance, reply.revision)
             if is_register:
                 data["routed"] = not (behind or unreachable)
             else:
@@ -221,7 +225,7 @@ class WriteHandlers:
         """Return the command to propose: removing leased backends may empty an upstream."""
         store = self._instance.store
         entry = store.registry.upstreams.get(command.upstream)
-        if entry is not None and any(key not in entry.backends for key in removed_keys(command)):
+        if entry is not None and any(key not in entry.backends for key in removed_backend_keys(command)):
             # It may just have been registered through another member.
             with suppress(ApiProblem):  # Without a quorum, the proposal reports that.
                 await linearize_read(self._instance)
@@ -235,13 +239,13 @@ class WriteHandlers:
         if self._reading is None or start >= self._reading_expires:
             # Concurrent writes use the old counters during the refresh.
             self._reading_expires = start + COUNTERS_TTL_MAX_S if self._reading is not None else 0.0
-            self._reading = await with_counters(lambda reading: reading, self._instance)
+            self._reading = await compute_from_counters_in_thread(lambda reading: reading, self._instance)
             elapsed = time.monotonic() - start
             age = min(max(elapsed / COUNTERS_FRACTION, COUNTERS_TTL_S), COUNTERS_TTL_MAX_S)
             self._reading_expires = start + age
         return self._reading
 
-    async def _wait_for_upstream(self, upstream: str) -> None:
+    async def _wait_for_upstream_in_registry(self, upstream: str) -> None:
         """
         Wait briefly for an upstream that is in the config but not yet in the registry.
 
@@ -270,14 +274,14 @@ class WriteHandlers:
             "idempotency_key": idempotency_key(request),
         }
 
-    def _existing_backend_key(self, request: web.Request) -> str:
+    def _backend_key_from_path(self, request: web.Request) -> str:
         """Return the backend key from the path. The registry checks whether the backend exists."""
         require_upstream(self._instance, request.match_info["upstream"])
         entry = self._instance.store.registry.upstreams.get(request.match_info["upstream"])
         text = request.match_info["backend"]
         if entry is not None and text in entry.backends:
             return text
-        return canonical_key(text)
+        return canonical_backend_key(text)
 
 
 def request_actor(request: web.Request, instance: ControllerApi) -> Actor:
@@ -324,7 +328,7 @@ def parse_address(text: object) -> str:
         raise ApiProblem("bad-request", str(error), error.hint) from None
 
 
-def parse_fields(body: Mapping[str, Any], key: str) -> BackendFields:
+def parse_backend_fields(body: Mapping[str, Any], key: str) -> BackendFields:
     """Parse a backend's fields. Raise a `bad-request` problem for an unknown or invalid one."""
     for name in body:
         if name not in FIELDS:
@@ -348,7 +352,7 @@ def parse_fields(body: Mapping[str, Any], key: str) -> BackendFields:
     )
 
 
-def parse_edits(body: Mapping[str, Any]) -> tuple[tuple[str, BackendFields | None], ...]:
+def parse_upstream_patch_body(body: Mapping[str, Any]) -> tuple[tuple[str, BackendFields | None], ...]:
     """
     Parse the body of an upstream PATCH: `{"backends": {KEY: {...} or null}}`.
 
@@ -364,10 +368,10 @@ def parse_edits(body: Mapping[str, Any]) -> tuple[tuple[str, BackendFields | Non
         raise ApiProblem("bad-request", '"backends" must be an object or a list')
     edits: list[tuple[str, BackendFields | None]] = []
     for text, spec in backends.items():
-        key = canonical_key(text)
+        key = canonical_backend_key(text)
         if spec is not None and not isinstance(spec, dict):
             raise ApiProblem("bad-request", f'the value for "{text}" must be an object or null')
-        edits.append((key, None if spec is None else parse_fields(spec, key)))
+        edits.append((key, None if spec is None else parse_backend_fields(spec, key)))
     return tuple(edits)
 
 
@@ -389,7 +393,7 @@ def _backend_key(spec: Any) -> str:
 
 
 def _parse_int(body: Mapping[str, Any], name: str) -> int | None:
-    value = coerce_int(body.get(name))
+    value = whole_float_to_int(body.get(name))
     if value is None or (isinstance(value, int) and not isinstance(value, bool)):
         return value
     raise ApiProblem("bad-request", f"{name} must be an integer")

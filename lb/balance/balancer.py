@@ -96,7 +96,7 @@ def first_untried(candidates: Sequence[C], start: int, tried: Container[C]) -> C
     return None
 
 
-def cumulative_weights(candidates: Sequence[C]) -> list[float]:
+def cumulative_weight_fractions(candidates: Sequence[C]) -> list[float]:
     """Return the cumulative weights, normalised to end at 1, for weighted draws by bisection."""
     total = sum(candidate.weight for candidate in candidates)
     edges = [reached / total for reached in accumulate(one.weight for one in candidates)]

@@ -27,19 +27,19 @@ class FailurePenalty:
     def add_failure(self, streak: int, now: float) -> None:
         """Hold a slot for a failed request. `streak` is the number of consecutive failures."""
         if not self.count:
-            self._period_end = now + _hold_time(streak)
+            self._period_end = now + _penalty_duration_s(streak)
         self.count += 1
         self._newest += 1
 
-    def release_expired(self, streak: int, now: float) -> int:
+    def release_expired_slots(self, streak: int, now: float) -> int:
         """Release the slots whose hold time has passed, and return their number."""
         if now < self._period_end:
             return 0
         freed = self.count - self._newest
         self.count, self._newest = self._newest, 0
-        self._period_end = now + _hold_time(streak)
+        self._period_end = now + _penalty_duration_s(streak)
         return freed
 
 
-def _hold_time(streak: int) -> float:
+def _penalty_duration_s(streak: int) -> float:
     return min(HOLD_S * max(streak, 1), HOLD_S_MAX)

@@ -86,7 +86,7 @@ class HealthState:
         """Whether a check has established the status."""
         return self.state in (Health.HEALTHY, Health.UNHEALTHY)
 
-    def next_delay(self, interval: float, rng: random.Random) -> float:
+    def next_check_delay(self, interval: float, rng: random.Random) -> float:
         """Return the seconds until the next check, which is sooner if the status may change."""
         if self.streak or not self.is_status_known:
             interval = min(interval, UNDECIDED_INTERVAL_S)

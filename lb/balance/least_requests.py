@@ -80,7 +80,7 @@ class LeastRequests(Balancer[C]):
         if busy > 0:
             idlest = self._peek_least_loaded()
             if idlest.candidate in tried:
-                return self._pick_least_loaded(due, tried)
+                return self._pick_due_or_less_loaded(due, tried)
             if idlest.load <= busy * due.turn_step:
                 return idlest.candidate
         return candidate
@@ -156,14 +156,14 @@ class LeastRequests(Balancer[C]):
         if due is None:
             found = None if self._backups is None else self._backups.pick(tried, key, now)
         elif due.candidate.in_flight > 0:
-            found = self._pick_least_loaded(due, tried)
+            found = self._pick_due_or_less_loaded(due, tried)
         else:
             found = due.candidate
         for entry in popped:
             heappush(self._by_turn, entry)
         return found
 
-    def _pick_least_loaded(self, due: _CandidateState[C], tried: Container[C]) -> C:
+    def _pick_due_or_less_loaded(self, due: _CandidateState[C], tried: Container[C]) -> C:
         popped = []
         while (idlest := self._peek_least_loaded()).candidate in tried:
             popped.append(heappop(self._by_load))

@@ -26,7 +26,7 @@ PATHS_MAX: Final = 256
 _ABORTS: Final = frozenset({Failure.CLOSED, Failure.RESET, Failure.STREAM})
 
 
-def is_deadline_missed(outcome: Failure | int, waited: float, timeout: float) -> bool:
+def failed_at_client_deadline(outcome: Failure | int, waited: float, timeout: float) -> bool:
     """Whether an attempt that ended with `outcome` after `waited` seconds ran into `timeout`."""
     if waited < timeout * MARGIN:
         return False
@@ -35,7 +35,7 @@ def is_deadline_missed(outcome: Failure | int, waited: float, timeout: float) ->
     return outcome >= 500
 
 
-class MissedDeadlines:
+class ClientDeadlineHistory:
     """What one worker knows about the deadlines that the backends of one upstream have met."""
 
     __slots__ = ("_met", "watching_until")

@@ -149,7 +149,7 @@ class Ejections:
             self._ended[address] = (ejection.times, now)
         return ejection
 
-    def retain(self, addresses: Collection[str]) -> bool:
+    def forget_endpoints_except(self, addresses: Collection[str]) -> bool:
         """Forget endpoints that are not in `addresses`. Return True if any was ejected."""
         for address in self._ended.keys() - addresses:
             del self._ended[address]

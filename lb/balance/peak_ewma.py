@@ -42,7 +42,7 @@ class PeakEwma(TwoChoices[C]):
         seen: dict[tuple[str, str], float] = {}
         if isinstance(before, PeakEwma):
             self._now = before._now
-            seen = before.sample_times()
+            seen = before.last_sample_times()
         self._sampled_at = {one: seen.get(candidate_id(one), self._now) for one in candidates}
         self._probe_delay = dict.fromkeys(candidates, PROBE_DELAY_S)  # seconds until an idle one is probed
 
@@ -67,10 +67,10 @@ class PeakEwma(TwoChoices[C]):
             seconds = latency + (seconds - latency) * (1 - exp((seen - now) / DECAY_S))
         candidate.latency = seconds
 
-    def sample_times(self) -> dict[tuple[str, str], float]:
+    def last_sample_times(self) -> dict[tuple[str, str], float]:
         """Return the time of each candidate's latest sample, including backups."""
         backups = self._backups
-        known = backups.sample_times() if isinstance(backups, PeakEwma) else {}
+        known = backups.last_sample_times() if isinstance(backups, PeakEwma) else {}
         known.update((candidate_id(one), seen) for one, seen in self._sampled_at.items())
         return known
 

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.balancer import Balancer, C, cumulative_weights, first_untried
+from lb.balance.balancer import Balancer, C, cumulative_weight_fractions, first_untried
 
 if TYPE_CHECKING:
     import random
@@ -21,7 +21,7 @@ class RandomChoice(Balancer[C]):
 
     def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         self._candidates = candidates
-        self._edges = cumulative_weights(candidates)
+        self._edges = cumulative_weight_fractions(candidates)
         self._draw = rng.random
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:

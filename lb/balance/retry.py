@@ -54,7 +54,9 @@ class RetryDecision(Enum):
     ELSEWHERE = "elsewhere"  # like FREE, but only on a backend that has not been tried
 
 
-def may_retry(failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, responded: bool) -> bool:
+def is_safe_to_retry(
+    failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, responded: bool
+) -> bool:
     """
     Whether it is safe to send the request again, ignoring the attempt limit and the budget.
 
@@ -83,14 +85,14 @@ def decide_retry(
     responded: bool,
 ) -> RetryDecision:
     """
-    Decide whether to retry, ignoring the budget. See `may_retry` for the flags.
+    Decide whether to retry, ignoring the budget. See `is_safe_to_retry` for the flags.
 
     `outcomes` holds the outcome of every attempt so far, ending with `failure`, and `attempts` is
     the configured limit. The first stale pooled connection is free, because it implies nothing
     about the backend. A refused connection costs the backend nothing, so such a request may still
     go to untried backends after `attempts` is used up.
     """
-    allowed = may_retry(
+    allowed = is_safe_to_retry(
         failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=responded
     )
     if not allowed:

@@ -71,7 +71,7 @@ class RoundRobin(Balancer[C]):
     def waits_by_candidate(self) -> dict[tuple[str, str], float]:
         """Return each candidate's wait for its next turn, as a fraction of its turn interval."""
         if not self._schedule:
-            return waits_by_class(self._classes)
+            return candidate_waits_from_classes(self._classes)
         found: dict[tuple[str, str], float] = {}
         count = len(self._schedule)
         total = sum(self._weights)
@@ -207,7 +207,7 @@ def pick_from_classes(classes: list[_WeightClass[C]]) -> C:
     return candidate
 
 
-def waits_by_class(classes: Sequence[_WeightClass[C]]) -> dict[tuple[str, str], float]:
+def candidate_waits_from_classes(classes: Sequence[_WeightClass[C]]) -> dict[tuple[str, str], float]:
     """Return each candidate's wait for its next turn, as `RoundRobin.waits_by_candidate` does."""
     if not classes:
         return {}

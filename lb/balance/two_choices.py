@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING
 
-from lb.balance.balancer import Balancer, C, cumulative_weights, first_untried
+from lb.balance.balancer import Balancer, C, cumulative_weight_fractions, first_untried
 
 if TYPE_CHECKING:
     import random
@@ -31,7 +31,7 @@ class TwoChoices(Balancer[C]):
         self._candidates = candidates
         self._count = len(candidates)
         equal = len({one.weight for one in candidates}) <= 1
-        self._edges = [] if equal else cumulative_weights(candidates)
+        self._edges = [] if equal else cumulative_weight_fractions(candidates)
         self._draw = rng.random
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:

@@ -46,7 +46,11 @@ def find_admin_endpoint(given: str | None) -> AdminEndpoint | None:
             continue
         try:
             endpoint = read_admin_endpoint(path, trusted_only=path == LOCAL_CONFIG != explicit)
-            if path == explicit or path != LOCAL_CONFIG or not (reason := _reason_to_ignore(path, endpoint)):
+            if (
+                path == explicit
+                or path != LOCAL_CONFIG
+                or not (reason := _untrusted_local_config_reason(path, endpoint))
+            ):
                 return endpoint
             echo_err(f"ignoring ./{path} because it {reason}; to use it anyway, pass it with -c")
         except (OSError, UnicodeError) as error:
@@ -59,7 +63,7 @@ def find_admin_endpoint(given: str | None) -> AdminEndpoint | None:
     return None
 
 
-def _reason_to_ignore(path: str, endpoint: AdminEndpoint | None) -> str:
+def _untrusted_local_config_reason(path: str, endpoint: AdminEndpoint | None) -> str:
     """
     Return why an implicitly found ./lb.toml must be ignored, or "" if it is safe to use.
 

@@ -45,7 +45,7 @@ class UnreachableError(OperatorError):
     exit_status = ExitCode.UNREACHABLE
 
 
-class ProblemError(OperatorError):
+class ApiProblemError(OperatorError):
     """An RFC 9457 problem response from the admin API, with the matching `exit_status`."""
 
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
@@ -64,7 +64,7 @@ class UnknownOutcomeError(OperatorError):
     exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
-class ResponseDict(dict[str, Any]):
+class RequiredFieldsDict(dict[str, Any]):
     """
     A JSON response object in which a missing key raises UnreachableError.
 
@@ -138,23 +138,23 @@ class AdminClient:
         Send one request and return the response. `timeout_s` is the socket timeout.
 
         Raises:
-            ProblemError: The response has an error status.
+            ApiProblemError: The response has an error status.
             UnreachableError: The connection failed, a GET got no response, or the server is not
                 Accord.
             UnknownOutcomeError: A write was sent but got no response.
         """
-        target = _build_target(path, query or {})
+        target = _path_with_query(path, query or {})
         status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
         if status >= 400:
             problem = parsed if isinstance(parsed, dict) else {}
-            raise ProblemError(status, problem)
+            raise ApiProblemError(status, problem)
         return ApiResponse(status, parsed)
 
     def check_ready(self, timeout_s: float = REQUEST_TIMEOUT_S) -> tuple[bool, str]:
         """Return whether the instance is ready and, if not, the reason."""
         status, parsed = self._send_request("GET", "/readyz", None, {}, timeout_s)
         if status in (401, 403, 429):  # Waiting would not fix an access error.
-            raise ProblemError(status, parsed if isinstance(parsed, dict) else {})
+            raise ApiProblemError(status, parsed if isinstance(parsed, dict) else {})
         reason = parsed.get("reason", "") if isinstance(parsed, dict) else ""
         return status == 200, str(reason)
 
@@ -166,11 +166,11 @@ class AdminClient:
         all_headers = {**_default_headers(), "Accept": "text/event-stream", **headers}
         with closing(self._open_connection(read_timeout_s)) as connection:
             with self._convert_errors("GET"):
-                connection.request("GET", self.base_path + _build_target(path, query), headers=all_headers)
+                connection.request("GET", self.base_path + _path_with_query(path, query), headers=all_headers)
                 response = connection.getresponse()
                 if response.status >= 400:
                     parsed = _parse_json(_read_body(response), self.address)
-                    raise ProblemError(response.status, parsed if isinstance(parsed, dict) else {})
+                    raise ApiProblemError(response.status, parsed if isinstance(parsed, dict) else {})
             yield response
 
     def _send_request(
@@ -193,7 +193,7 @@ class AdminClient:
             return status, parsed
         if not isinstance(parsed, dict):
             raise _not_admin_api_error(self.address)  # For example, a redirect to a login page.
-        result = ResponseDict(parsed)
+        result = RequiredFieldsDict(parsed)
         result.address = self.address
         return status, result
 
@@ -320,7 +320,7 @@ def _read_body(response: HTTPResponse) -> bytes:
     return body
 
 
-def _build_target(path: str, query: Query) -> str:
+def _path_with_query(path: str, query: Query) -> str:
     params = {name: "true" if value is True else value for name, value in query.items() if value}
     return f"{path}?{urlencode(params)}" if params else path
 
@@ -397,7 +397,7 @@ def _read_token_file() -> str:
 # Selecting the instance
 
 
-def find_admin(address_option: str | None = None, config: str | None = None) -> AdminClient:
+def resolve_admin_client(address_option: str | None = None, config: str | None = None) -> AdminClient:
     """Return the admin API from `--admin`, $LB_ADMIN, the config file or the default, in order."""
     if chosen := address_option or get_option("admin") or os.environ.get("LB_ADMIN"):
         return make_admin_client(chosen)
@@ -449,7 +449,7 @@ def normalize_admin_address(text: str) -> str:
     return join_host_port(host or "127.0.0.1", port)
 
 
-def send_write(
+def send_write_request(
     method: str,
     path: str,
     body: dict[str, Any] | None = None,
@@ -463,7 +463,7 @@ def send_write(
     option_headers = {
         header: value for name, header in OPTION_HEADERS.items() if (value := query.pop(name, None))
     }
-    instance = find_admin()
+    instance = resolve_admin_client()
     return instance.request(
         method, path, body, query=query, headers={**option_headers, **(headers or {})}, timeout_s=timeout_s
     )

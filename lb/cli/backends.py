@@ -10,14 +10,21 @@ from typing import Any, ClassVar, Final
 import click
 
 from lb.admin import api_types as api
-from lb.cli.admin_client import AdminClient, ApiResponse, ProblemError, api_path, find_admin, send_write
+from lb.cli.admin_client import (
+    AdminClient,
+    ApiProblemError,
+    ApiResponse,
+    api_path,
+    resolve_admin_client,
+    send_write_request,
+)
 from lb.cli.completion import backend_names, upstream_names
 from lb.cli.events import format_admin_state
 from lb.cli.lifecycle import poll_until
 from lb.cli.options import admin_options, combine_options, note_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
 from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.errors import OperatorError, UsageError
 
 HEADERS = (
@@ -43,7 +50,7 @@ STATS_DELAY_S: Final = 0.5  # Workers report in-flight counts only a few times p
 NOT_APPLIED: Final = "possibly some requests"  # For a member that has not applied the drain yet.
 
 
-class BackendGroup(CommandGroup):
+class BackendCommandGroup(SuggestingCommandGroup):
     """The `lb backend` group, with hints for command names that users often try."""
 
     SUGGESTIONS: ClassVar[dict[str, str]] = {
@@ -61,7 +68,7 @@ class BackendGroup(CommandGroup):
     NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"remove"})
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def upstream() -> None:
     """List, show, export or remove upstreams.
 
@@ -72,7 +79,7 @@ def upstream() -> None:
     """
 
 
-@click.group(cls=BackendGroup)
+@click.group(cls=BackendCommandGroup)
 def backend() -> None:
     """Add, change, drain or remove backends at runtime.
 
@@ -150,7 +157,7 @@ def list_upstreams() -> None:
     Examples:
       lb upstream list
     """
-    data = find_admin().get("/v1/upstreams").data
+    data = resolve_admin_client().get("/v1/upstreams").data
     rows = []
     for each in data["upstreams"]:
         backends = each["backends"]
@@ -178,7 +185,7 @@ def show(upstream: str | None, consistent: bool, view: str | None) -> None:
       lb backend list app --view cluster
     """
     path = api_path("v1", "upstreams", *([upstream] if upstream else []))
-    data = find_admin().get(path, consistent=consistent, view=view).data
+    data = resolve_admin_client().get(path, consistent=consistent, view=view).data
     print_result(data, lambda: (_print_upstream if upstream else _print_upstreams)(data, view))
 
 
@@ -195,7 +202,7 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
     if data["panic"]:
         echo_err("panic mode: too few backends are healthy, so health status is ignored")
     if view:
-        _print_cluster_view(data)
+        _print_backend_health_by_member(data)
     else:
         width = len(HEADERS) - (not any(each["reason"] for each in data["backends"]))
         print_table(HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]])
@@ -219,7 +226,7 @@ def export(upstream: str) -> None:
     Examples:
       lb upstream export app
     """
-    data = find_admin().get(api_path("v1", "upstreams", upstream)).data
+    data = resolve_admin_client().get(api_path("v1", "upstreams", upstream)).data
     entries = []
     for each in data["backends"]:
         entry: dict[str, Any] = {"address": each["address"]}
@@ -252,7 +259,7 @@ def remove_upstream(upstream: str) -> None:
       lb upstream remove old-app
     """
     print_write_result(
-        send_write("DELETE", api_path("v1", "upstreams", upstream)), f"removed upstream {upstream}"
+        send_write_request("DELETE", api_path("v1", "upstreams", upstream)), f"removed upstream {upstream}"
     )
 
 
@@ -305,7 +312,7 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
     if name:
         body["address"] = address
     headers = {"If-None-Match": "*"} if new else {}
-    response = send_write("PUT", _backend_path(upstream, name or address), body, headers=headers)
+    response = send_write_request("PUT", _backend_path(upstream, name or address), body, headers=headers)
     message = "added" if response.status == 201 else "updated existing backend"
     print_write_result(response, f"{message} {name or address}")
 
@@ -352,7 +359,9 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
             "nothing to set: no backend setting was given",
             "add --weight, --backup, --address, --ttl or --label",
         )
-    print_write_result(send_write("PATCH", _backend_path(upstream, address), body), f"changed {address}")
+    print_write_result(
+        send_write_request("PATCH", _backend_path(upstream, address), body), f"changed {address}"
+    )
 
 
 @backend.command()
@@ -383,7 +392,7 @@ def drain(upstream: str, address: str, wait: float | str | None) -> None:
     response = _set_state(upstream, address, "draining", wait=everywhere)
     print_write_result(response, f"draining {address}")
     if isinstance(wait, float):
-        _wait_drained(find_admin(), upstream, address, wait, response.data["revision"])
+        _wait_drained(resolve_admin_client(), upstream, address, wait, response.data["revision"])
 
 
 @backend.command()
@@ -441,7 +450,7 @@ def remove(upstream: str, address: str) -> None:
     Examples:
       lb backend remove app 10.0.0.4:8080
     """
-    print_write_result(send_write("DELETE", _backend_path(upstream, address)), f"removed {address}")
+    print_write_result(send_write_request("DELETE", _backend_path(upstream, address)), f"removed {address}")
 
 
 @backend.command()
@@ -462,7 +471,7 @@ def force(to: str, upstream: str, address: str) -> None:
       lb backend force down app 10.0.0.4:8080
       lb backend force auto app 10.0.0.4:8080
     """
-    data = send_write("POST", f"{_backend_path(upstream, address)}/force", {"to": to}).data
+    data = send_write_request("POST", f"{_backend_path(upstream, address)}/force", {"to": to}).data
     where = f"on instance {data['member']} only"
     message = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
     if to == "auto":
@@ -472,8 +481,8 @@ def force(to: str, upstream: str, address: str) -> None:
 
 def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiResponse:
     try:
-        return send_write("PATCH", _backend_path(upstream, address), {"state": state}, **params)
-    except ProblemError as error:
+        return send_write_request("PATCH", _backend_path(upstream, address), {"state": state}, **params)
+    except ApiProblemError as error:
         if error.code == "no-quorum":
             to = "up" if state == "active" else "down"
             force = f"`lb backend force {to} {upstream} {address}` works without a quorum, on one instance"
@@ -587,14 +596,16 @@ def _backend_row(entry: api.Backend) -> tuple[str, ...]:
     )
 
 
-def _print_cluster_view(data: api.Upstream) -> None:
+def _print_backend_health_by_member(data: api.Upstream) -> None:
     """Print each member's view of each backend, and list unresponsive or lagging members."""
     members = data["members"]
     headers = ("BACKEND", "WEIGHT", "STATE", *members)
     rows = []
     for each in data["backends"]:
         key = each["name"] or each["address"]
-        seen = [format_member_view(view.get("backends", {}).get(key)) for view in members.values()]
+        seen = [
+            format_backend_health_on_member(view.get("backends", {}).get(key)) for view in members.values()
+        ]
         rows.append((key, str(each["weight"]), each["state"], *seen))
     print_table(headers, rows)
     for name, view in members.items():
@@ -607,7 +618,7 @@ def _print_cluster_view(data: api.Upstream) -> None:
             )
 
 
-def format_member_view(view: api.BackendView | None) -> str:
+def format_backend_health_on_member(view: api.BackendView | None) -> str:
     """Format one member's view of a backend."""
     if not view or not view.get("health"):
         return "-"

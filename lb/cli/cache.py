@@ -6,16 +6,16 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import send_write
+from lb.cli.admin_client import send_write_request
 from lb.cli.backends import print_write_result
 from lb.cli.completion import route_names
 from lb.cli.options import query_param_option
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.cli.split import write_options
 from lb.errors import UsageError
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def cache() -> None:
     """Purge cached responses on all instances.
 
@@ -69,7 +69,7 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
             "give --tag, --host, --path or --route; to purge everything, use --path /",
         )
     summary = ", ".join(f"{key} {' or '.join(tag) if key == 'tag' else filters[key]}" for key in filters)
-    response = send_write("POST", "/v1/cache/purges", filters)
+    response = send_write_request("POST", "/v1/cache/purges", filters)
     print_write_result(response, f"purged: {summary}")
     if response.data.get("behind") or response.data.get("unreachable"):
         click.get_current_context().exit(1)  # Scripts must notice an incomplete purge.

@@ -5,17 +5,17 @@ from __future__ import annotations
 import click
 
 from lb.admin import api_types as api
-from lb.cli.admin_client import api_path, find_admin, send_write
+from lb.cli.admin_client import api_path, resolve_admin_client, send_write_request
 from lb.cli.backends import print_write_result
 from lb.cli.events import format_actor
 from lb.cli.options import admin_options, output_option, query_param_option
 from lb.cli.output import echo_err, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.cli.split import write_options
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def client() -> None:
     """List the busiest clients, and block or unblock clients.
 
@@ -39,7 +39,7 @@ def list_clients() -> None:
     Examples:
       lb client list
     """
-    data = find_admin().get("/v1/clients").data
+    data = resolve_admin_client().get("/v1/clients").data
     print_result(data, lambda: _print_clients(data))
 
 
@@ -50,7 +50,7 @@ def _print_clients(data: api.Clients) -> None:
             f"{entry['requests_per_s']:.1f}",
             f"{entry['failures_per_s']:.1f}",
             str(entry.get("connections", "-")),
-            _format_block(entry["blocked"]),
+            _format_block_expiry_and_author(entry["blocked"]),
         )
         for entry in data["clients"]
     ]
@@ -76,7 +76,7 @@ def block(client_: str) -> None:
     Examples:
       lb client block 203.0.113.7 --for 30m --note "aggressive crawler"
     """
-    print_write_result(send_write("PUT", _block_path(client_)), f"{client_} is blocked")
+    print_write_result(send_write_request("PUT", _client_block_api_path(client_)), f"{client_} is blocked")
 
 
 @client.command()
@@ -91,14 +91,16 @@ def unblock(client_: str) -> None:
     Examples:
       lb client unblock 203.0.113.7
     """
-    print_write_result(send_write("DELETE", _block_path(client_)), f"{client_} is unblocked")
+    print_write_result(
+        send_write_request("DELETE", _client_block_api_path(client_)), f"{client_} is unblocked"
+    )
 
 
-def _block_path(client: str) -> str:
+def _client_block_api_path(client: str) -> str:
     return api_path("v1", "clients", client, "block")
 
 
-def _format_block(block: api.ClientBlock | None) -> str:
+def _format_block_expiry_and_author(block: api.ClientBlock | None) -> str:
     if block is None:
         return "-"
     return f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}".rstrip()

@@ -6,11 +6,11 @@ from typing import Any, ClassVar
 
 import click
 
-from lb.cli.admin_client import api_path, find_admin, send_write
+from lb.cli.admin_client import api_path, resolve_admin_client, send_write_request
 from lb.cli.cluster_status import describe_cluster, list_members
 from lb.cli.completion import member_names
 from lb.cli.options import admin_options, note_option, output_option, query_param_option, yes_option
-from lb.cli.output import colourize_state, confirm, echo, format_age, print_result, print_table
+from lb.cli.output import colourize_state, confirm, echo, format_short_duration, print_result, print_table
 from lb.cli.root import LazyGroup
 
 CLUSTER_TIMEOUT_S = 30.0  # Timeout for operations that wait for catch-up or an election.
@@ -71,7 +71,7 @@ def status() -> None:
       lb cluster status
       lb cluster status -o json | jq -r .leader
     """
-    data = find_admin().get("/v1/cluster").data
+    data = resolve_admin_client().get("/v1/cluster").data
     print_result(data, lambda: _print_cluster_status(data), status=0 if is_healthy(data) else 1)
 
 
@@ -151,7 +151,7 @@ def ok_to_stop() -> None:
     Examples:
       lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
     """
-    data = find_admin().get("/v1/cluster/ok-to-stop").data
+    data = resolve_admin_client().get("/v1/cluster/ok-to-stop").data
     message = data.get("reason") or "it is safe to stop this instance"
     if not data["ok"]:
         message = (
@@ -177,7 +177,7 @@ def bootstrap(yes: bool) -> None:
     Examples:
       lb cluster bootstrap
     """
-    missing = _join_names(find_admin().get("/v1/cluster").data.get("waiting_for") or [])
+    missing = _join_names(resolve_admin_client().get("/v1/cluster").data.get("waiting_for") or [])
     confirm(
         f"This starts a new cluster without {missing or 'the members that have not responded'}. If"
         " any of them already belongs to a cluster, there will be two independent clusters.",
@@ -279,7 +279,7 @@ def _member_row(member: dict[str, Any], leader: str) -> tuple[str, ...]:
         _or_dash(member.get("match")),
         _or_dash(member.get("lag")),
         "-" if contact is None else f"{contact} ms ago",
-        "-" if member.get("uptime_s") is None else format_age(member["uptime_s"]),
+        "-" if member.get("uptime_s") is None else format_short_duration(member["uptime_s"]),
         member.get("version") or "-",
         (member.get("config_hash") or "-")[:HASH_PREFIX_LEN],
     )
@@ -295,4 +295,4 @@ def _join_names(names: list[str]) -> str:
 
 def _send_cluster_op(method: str, path: str, body: dict[str, Any] | None = None) -> Any:
     """Send a cluster operation with the longer timeout, and return the response body."""
-    return send_write(method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data
+    return send_write_request(method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import RESPONSE_BYTES_MAX, find_admin, send_write
+from lb.cli.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_write_request
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.errors import OperatorError, UsageError
@@ -37,7 +37,7 @@ def backup(file: str) -> None:
     Examples:
       lb cluster backup "registry-$(date +%F).json"
     """
-    data = find_admin().get("/v1/cluster/backup").data
+    data = resolve_admin_client().get("/v1/cluster/backup").data
     if data.get("rollouts") == []:
         echo_err(
             "configs deployed with `lb rollout apply` are not in this backup: rollouts "
@@ -75,7 +75,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
       lb cluster restore registry-2026-11-24.json
     """
     saved = _read_backup(file)
-    changes = list(diff_backup(find_admin().get("/v1/cluster/backup").data, saved))
+    changes = list(diff_backup(resolve_admin_client().get("/v1/cluster/backup").data, saved))
     for line in () if wants_json() else changes:
         echo(line)
     if dry_run or not changes:
@@ -91,7 +91,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         f"contents of {file}: {_summarize_backup(saved)}.",
         yes,
     )
-    data = send_write("POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S).data
+    data = send_write_request("POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S).data
     messages = [f"restored (revision {data['revision']})"]
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
@@ -110,12 +110,12 @@ def diff_backup(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]
         if name not in old:
             yield f"+ {name}: a new upstream"
         yield from _diff_backends(name, _backends_by_key(old.get(name)), _backends_by_key(new[name]))
-    yield from _diff_other_state(current, saved)
+    yield from _diff_splits_blocks_and_rollouts(current, saved)
     if saved.get("id") != current["id"] or saved["revision"] > current["revision"]:
         yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
 
 
-def _diff_other_state(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]:
+def _diff_splits_blocks_and_rollouts(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]:
     """Yield the changes to splits, blocks and rollouts; see `lb.registry.restore`."""
     old, new = current.get("splits", {}), saved.get("splits", {})
     for route in sorted({*old, *new}):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from lb.cli.output import format_age
+from lb.cli.output import format_short_duration
 
 LAG_WARN_ENTRIES = 100  # A member is reported if it lags by more than this many entries.
 NO_CONTACT_WARN_MS = 2000  # A member is reported if it is silent for more milliseconds than this.
@@ -61,7 +61,10 @@ def cluster_warnings(cluster: dict[str, Any]) -> Iterator[str]:
         yield from filter(None, [cluster.get("detail")])
         return
     if state == "forming" and cluster["revision"]:
-        yield (f"not joined to the cluster: routing with the LAST KNOWN backends, {_format_age(cluster)}")
+        yield (
+            "not joined to the cluster: routing with the LAST KNOWN backends, "
+            f"{_format_last_confirmed(cluster)}"
+        )
         yield "run `lb cluster status` to see why"
         return
     if state == "forming":
@@ -71,7 +74,10 @@ def cluster_warnings(cluster: dict[str, Any]) -> Iterator[str]:
         )
         return
     headline = _ALARMS.get(state, f"CLUSTER IS UNHEALTHY ({state})")
-    yield (f"{headline}: routing with the LAST KNOWN backends, {_format_age(cluster)}; writes are refused")
+    yield (
+        f"{headline}: routing with the LAST KNOWN backends, "
+        f"{_format_last_confirmed(cluster)}; writes are refused"
+    )
     yield "run `lb cluster status` to see what to do"
 
 
@@ -84,9 +90,11 @@ _ALARMS = {
 }
 
 
-def _format_age(cluster: dict[str, Any]) -> str:
+def _format_last_confirmed(cluster: dict[str, Any]) -> str:
     age = cluster.get("age_s") or 0.0
-    return f"last confirmed {format_age(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
+    return (
+        f"last confirmed {format_short_duration(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
+    )
 
 
 def list_members(status: dict[str, Any]) -> list[dict[str, Any]]:
@@ -111,7 +119,7 @@ def _describe_healthy(status: dict[str, Any]) -> Iterator[str]:
             summary = f"{count} voters: the cluster can tolerate {tolerance} failure{'s' * (tolerance != 1)}"
             yield summary + (f", but the disk is full on {', '.join(full)}" * bool(full))
     for each in members:
-        yield from _describe_member(each)
+        yield from _describe_member_lag(each)
         for text in (each.get("alarms") or {}).values():
             yield f"{each['name']}: {text}"
     for name, reason in (status.get("non_members") or {}).items():
@@ -120,7 +128,7 @@ def _describe_healthy(status: dict[str, Any]) -> Iterator[str]:
     if window_s := status.get("downgrade_window_s"):
         yield (
             "the last upgrade can be rolled back for another "
-            f"{format_age(window_s)}, as long as none of its"
+            f"{format_short_duration(window_s)}, as long as none of its"
             " new features are used"
         )
     hashes = {each.get("config_hash") for each in members if each.get("config_hash")}
@@ -131,10 +139,10 @@ def _describe_healthy(status: dict[str, Any]) -> Iterator[str]:
         )
 
 
-def _describe_member(member: dict[str, Any]) -> Iterator[str]:
+def _describe_member_lag(member: dict[str, Any]) -> Iterator[str]:
     contact, lag = member.get("last_contact_ms"), member.get("lag")
     if contact is not None and contact > NO_CONTACT_WARN_MS:
-        yield f"{member['name']} has not responded for {format_age(contact / 1000)}"
+        yield f"{member['name']} has not responded for {format_short_duration(contact / 1000)}"
     elif member["role"] == "learner":
         behind = f", {lag} entries behind" if lag else ""
         yield f"{member['name']} is a learner{behind}: it replicates the log but does not vote"
@@ -190,5 +198,5 @@ def _describe_no_quorum(status: dict[str, Any]) -> Iterator[str]:
 
 def _describe_stale_routing(status: dict[str, Any]) -> Iterator[str]:
     age = status.get("age_s") or 0.0
-    known = f", last confirmed {format_age(age)} ago" if age >= 1 else ""
+    known = f", last confirmed {format_short_duration(age)} ago" if age >= 1 else ""
     yield (f"traffic is still routed with the last known backends{known} (revision {status['revision']})")

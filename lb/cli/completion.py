@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from lb.cli.admin_client import AdminClient, api_path, find_admin
+from lb.cli.admin_client import AdminClient, api_path, resolve_admin_client
 from lb.cli.options import META_PREFIX
 from lb.errors import AccordError
 from lb.support.sanitize import sanitize
@@ -21,7 +21,9 @@ Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 def _make_completer(names: Callable[[AdminClient, click.Context], Iterable[str]]) -> Completer:
     def complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
         with suppress(AccordError, KeyError, TypeError):  # On error, offer no completions.
-            instance = find_admin(ctx.meta.get(META_PREFIX + "admin"), ctx.meta.get(META_PREFIX + "config"))
+            instance = resolve_admin_client(
+                ctx.meta.get(META_PREFIX + "admin"), ctx.meta.get(META_PREFIX + "config")
+            )
             found = [name for name in names(instance, ctx) if name.startswith(incomplete)]
             # Skip names with control characters, because the shell prints them unescaped.
             return [name for name in found if name == sanitize(name)]

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import click
 
-from lb.cli.admin_client import find_admin, send_write
-from lb.cli.lifecycle import print_changes, print_reload
+from lb.cli.admin_client import resolve_admin_client, send_write_request
+from lb.cli.lifecycle import print_config_diff, print_reload_result
 from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.config.diff import diff as compare
 from lb.config.doc import describe_key, dump_without_secrets, json_schema
 from lb.config.doc import render_config as as_toml
@@ -96,7 +96,7 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
     print_result(
         {"ok": True, "files": list(loaded.files), "warnings": list(loaded.warnings)},
         lambda: _print_warnings(loaded),
-        lambda: echo(f"{path}: {_format_summary(loaded.config)}"),
+        lambda: echo(f"{path}: {_format_section_counts(loaded.config)}"),
     )
 
 
@@ -125,7 +125,7 @@ def _validate_as_service_user(path: str, config: Config) -> list[str]:
     return warnings
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def config() -> None:
     """Show, compare and look up configuration settings.
 
@@ -170,7 +170,7 @@ def diff() -> None:
       lb config diff
       lb config diff -c new.toml
     """
-    instance = find_admin()
+    instance = resolve_admin_client()
     active = instance.get("/v1/config").data
     path = get_option("config") or active["files"][0]
     loaded = load(path, os.environ)
@@ -183,7 +183,7 @@ def diff() -> None:
     changes = compare(running, desired)
     data = {**changes.to_dict(), "live": live}
     if changes or live:
-        print_result(data, lambda: print_changes(data), status=1)
+        print_result(data, lambda: print_config_diff(data), status=1)
     else:
         print_result(data, "the running config and the file are the same")
 
@@ -235,9 +235,9 @@ def sync(dry_run: bool) -> None:
       lb config sync --dry-run
       lb config sync
     """
-    data = send_write("POST", "/v1/config/sync").data
+    data = send_write_request("POST", "/v1/config/sync").data
     status = ExitCode.REFUSED if data.get("refused") else ExitCode.OK
-    print_result(data, lambda: print_reload(data, dry_run), status=status)
+    print_result(data, lambda: print_reload_result(data, dry_run), status=status)
 
 
 def _print_warnings(loaded: LoadedConfig) -> None:
@@ -245,7 +245,7 @@ def _print_warnings(loaded: LoadedConfig) -> None:
         echo_err(f"warning: {line}")
 
 
-def _format_summary(loaded: Config) -> str:
+def _format_section_counts(loaded: Config) -> str:
     counts = (
         (len(loaded.listener), "listener"),
         (len(loaded.route), "route"),

@@ -117,7 +117,7 @@ CLUSTER_BANNER = """
 
 
 @dataclass(frozen=True, slots=True)
-class DemoInstance:
+class DemoInstancePorts:
     """An instance's name and ports. `peer` is 0 for a standalone instance."""
 
     name: str
@@ -147,7 +147,8 @@ def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
         zip(letters, find_free_ports(backend_port, len(letters), {*fixed, *peers}), strict=True)
     )
     nodes = [
-        DemoInstance(name, proxy + index, admin + index, peers[index]) for index, name in enumerate(names)
+        DemoInstancePorts(name, proxy + index, admin + index, peers[index])
+        for index, name in enumerate(names)
     ]
     check_ports_free(nodes, "lb demo --cluster" if cluster else "lb demo")
     directory = tempfile.mkdtemp(prefix="lb-demo-")
@@ -160,7 +161,7 @@ def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def check_ports_free(nodes: Sequence[DemoInstance], command: str) -> None:
+def check_ports_free(nodes: Sequence[DemoInstancePorts], command: str) -> None:
     """Raise StartError if a port is in use, with a specific message if Accord is using it."""
     offset = 100 if max(nodes[-1].proxy, nodes[-1].admin) < 65_000 else -100
     suggestion = f"{command} --port {nodes[0].proxy + offset} --admin-port {nodes[0].admin + offset}"
@@ -180,7 +181,9 @@ def check_ports_free(nodes: Sequence[DemoInstance], command: str) -> None:
             )
 
 
-def write_config_files(directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]) -> None:
+def write_config_files(
+    directory: str, nodes: Sequence[DemoInstancePorts], backend_ports: dict[str, int]
+) -> None:
     """Write each instance's config file and the cluster secret."""
     secret = Path(directory, "secret")
     secret.touch(0o600)
@@ -191,7 +194,7 @@ def write_config_files(directory: str, nodes: Sequence[DemoInstance], backend_po
 
 
 def render_config(
-    directory: str, node: DemoInstance, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]
+    directory: str, node: DemoInstancePorts, nodes: Sequence[DemoInstancePorts], backend_ports: dict[str, int]
 ) -> str:
     """Return the text of one instance's config file."""
     members = ", ".join(f'{each.name} = "127.0.0.1:{each.peer}"' for each in nodes)
@@ -237,7 +240,9 @@ def _is_port_free(port: int) -> bool:
 class DemoSupervisor:
     """Supervises the demo's backends and instances, and prints what happens to them."""
 
-    def __init__(self, directory: str, nodes: Sequence[DemoInstance], backend_ports: dict[str, int]) -> None:
+    def __init__(
+        self, directory: str, nodes: Sequence[DemoInstancePorts], backend_ports: dict[str, int]
+    ) -> None:
         self._directory = directory
         self._nodes = {each.name: each for each in nodes}
         self._backend_ports = backend_ports
@@ -300,7 +305,7 @@ class DemoSupervisor:
             running[name] = await start(name)
             print_progress(f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}")
 
-    async def _send_traffic(self, node: DemoInstance) -> None:
+    async def _send_traffic(self, node: DemoInstancePorts) -> None:
         while True:
             await http_get(node.proxy)
             await asyncio.sleep(REQUEST_INTERVAL_S)
@@ -372,7 +377,7 @@ class DemoSupervisor:
         )
 
 
-async def _fetch_cluster_status(node: DemoInstance) -> dict[str, Any] | None:
+async def _fetch_cluster_status(node: DemoInstancePorts) -> dict[str, Any] | None:
     """Return an instance's cluster status, or None if it is unreachable or knows no leader."""
     body = await http_get(node.admin, "/v1/cluster")
     try:

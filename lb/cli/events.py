@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import AdminClient, ProblemError, UnreachableError, find_admin
+from lb.cli.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
 from lb.cli.options import admin_options, output_option
-from lb.cli.output import echo, echo_err, format_age, format_utc, wants_json
+from lb.cli.output import echo, echo_err, format_short_duration, format_utc, wants_json
 from lb.cli.param_types import DURATION
 from lb.cli.sse import ServerSentEvent, StreamEndedError, read_events
 from lb.errors import UsageError
@@ -60,7 +60,7 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
     """
     if since is not None and first is not None:
         raise UsageError("--since cannot be combined with --from", "give either a time or a revision")
-    instance = find_admin()
+    instance = resolve_admin_client()
     try:
         if follow:
             if since is not None:
@@ -117,7 +117,7 @@ def _print_until_disconnect(instance: AdminClient, cursor: EventCursor) -> str:
         if cursor.next is None:
             raise  # On the first connection, a wrong address is more likely than an outage.
         return error.message
-    except ProblemError as error:
+    except ApiProblemError as error:
         if error.status != 503:
             raise
         return error.message
@@ -203,8 +203,8 @@ def format_event_lines(event: ServerSentEvent) -> Iterator[str]:
     when = format_utc(at) if at else "-"
     by = format_actor(data.get("by") or {})
     summaries = [_format_backend_change(each) for each in data.get("changes") or []]
-    summaries += [_format_lock(each) for each in data.get("locks") or []]
-    summaries = summaries or [_format_other_event(data)]
+    summaries += [_format_lock_change(each) for each in data.get("locks") or []]
+    summaries = summaries or [_format_split_block_or_purge(data)]
     for summary in summaries:
         yield f"{event.id or '-':>6}  {when}  {summary}  {by}".rstrip()
 
@@ -218,7 +218,7 @@ def _format_backend_change(data: dict[str, Any]) -> str:
     return f"{summary}: {', '.join(details)}" if details else summary
 
 
-def _format_lock(data: dict[str, Any]) -> str:
+def _format_lock_change(data: dict[str, Any]) -> str:
     if data["owner"] is None:
         return f"lock {data['name']} is free"
     return f"lock {data['name']} is held by {data['owner']}"
@@ -229,7 +229,7 @@ def _format_split(route: str, shares: dict[str, float]) -> str:
     return f"route {route} is split {parts or 'as in the config file'}"
 
 
-def _format_other_event(data: dict[str, Any]) -> str:
+def _format_split_block_or_purge(data: dict[str, Any]) -> str:
     """Describe an event that changed no backend or lock, such as a split, block or purge."""
     if "shares" in data or "splits" in data:
         splits = data.get("splits") or {data["route"]: data["shares"]}
@@ -257,7 +257,7 @@ def format_admin_state(backend: Mapping[str, Any]) -> str:
     if not (changed := backend.get("changed")):
         return str(backend["state"])
     age = now() - changed["at"]
-    text = f"{backend['state']} for {format_age(age)} {format_actor(changed['by'])}".rstrip()
+    text = f"{backend['state']} for {format_short_duration(age)} {format_actor(changed['by'])}".rstrip()
     if backend.get("until"):
         return f"{text}, until {format_utc(backend['until'])}"
     return f"{text}; is this still intended?" if age > STALE_STATE_S else text

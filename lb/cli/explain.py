@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import api_path, find_admin
+from lb.cli.admin_client import api_path, resolve_admin_client
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, print_result, print_table
 from lb.cli.param_types import HEADER
@@ -62,7 +62,7 @@ def explain(
             "--header, --listener and --client apply only to a URL, not to a request ID",
             "to explain a URL, include its scheme, as in http://example.com/",
         )
-    instance = find_admin()
+    instance = resolve_admin_client()
     if url is None:
         record = instance.request("GET", api_path("v1", "requests", method)).data
         print_result(record, lambda: _print_request_record(record))
@@ -94,7 +94,7 @@ def _print_routing(data: dict[str, Any]) -> None:
     if data["split"]:
         shares = ", ".join(f"{name} {share:.4g}" for name, share in data["split"].items())
         echo(f"split     {shares}: this request goes to {data['upstream']}")
-    echo(f"upstream  {data['upstream']}, {_format_balancing(data)}, revision {data['revision']}")
+    echo(f"upstream  {data['upstream']}, {_format_algorithm_and_protocol(data)}, revision {data['revision']}")
     _print_candidate_backends(data)
 
 
@@ -117,7 +117,10 @@ def _print_request_record(data: dict[str, Any]) -> None:
         outcome = "responded" if attempt["outcome"] == "ok" and data["status"] >= 400 else attempt["outcome"]
         echo(f"attempt   {attempt['backend']}{at}: {outcome} after {attempt['duration_ms']:.1f} ms")
     if data["upstream"] and data["candidates"]:
-        echo(f"upstream  {data['upstream']}, {_format_balancing(data)}; backends at the time of the request:")
+        echo(
+            f"upstream  {data['upstream']}, {_format_algorithm_and_protocol(data)}; "
+            "backends at the time of the request:"
+        )
         _print_candidate_backends(data)
 
 
@@ -139,7 +142,7 @@ def _format_cache_result(worker: dict[str, Any]) -> str:
     return text
 
 
-def _format_balancing(data: dict[str, Any]) -> str:
+def _format_algorithm_and_protocol(data: dict[str, Any]) -> str:
     return f"{data['balance']}{', over HTTP/2' if data.get('protocol') == 'h2' else ''}"
 
 

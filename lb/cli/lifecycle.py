@@ -11,11 +11,25 @@ from typing import Any
 
 import click
 
-from lb.cli.admin_client import AdminClient, ProblemError, UnreachableError, find_admin, send_write
+from lb.cli.admin_client import (
+    AdminClient,
+    ApiProblemError,
+    UnreachableError,
+    resolve_admin_client,
+    send_write_request,
+)
 from lb.cli.cluster_status import cluster_warnings, format_cluster_summary
 from lb.cli.events import format_admin_state, format_change, now
 from lb.cli.options import admin_options, note_option, output_option, query_param_option
-from lb.cli.output import colourize_state, echo, echo_err, format_age, format_ms, print_result, wants_json
+from lb.cli.output import (
+    colourize_state,
+    echo,
+    echo_err,
+    format_ms,
+    format_short_duration,
+    print_result,
+    wants_json,
+)
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.errors import OperatorError, UsageError
 
@@ -54,7 +68,7 @@ def status(wait: str | None, within: float | None) -> None:
     """
     if within is not None and wait is None:
         raise UsageError("a duration requires --wait ready", "for example: lb status --wait ready 60s")
-    instance = find_admin()
+    instance = resolve_admin_client()
     if wait:
         wait_until_ready(instance, READY_TIMEOUT_S if within is None else within)
     data = instance.get("/v1/status").data
@@ -93,14 +107,14 @@ def reload(dry_run: bool, undo: bool) -> None:
       lb reload --undo
     """
     try:
-        data = send_write("POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
-    except ProblemError as error:
+        data = send_write_request("POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
+    except ApiProblemError as error:
         if error.status == 422:
             print_result(error.problem)
         raise
-    print_result(data, lambda: print_reload(data, dry_run))
+    print_result(data, lambda: print_reload_result(data, dry_run))
     if data.get("changed") and not dry_run and not wants_json():
-        _warn_unusable_upstreams(find_admin(), "" if undo else UNDO_HINT)
+        _warn_unusable_upstreams(resolve_admin_client(), "" if undo else UNDO_HINT)
     if undo and not dry_run:
         echo_err("the config file was not changed: fix it before the next reload or restart")
     click.get_current_context().exit(5 if data.get("refused") else 0)
@@ -128,7 +142,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
       lb stop
       lb stop --drain 10s
     """
-    instance = find_admin()
+    instance = resolve_admin_client()
     body = {} if drain is None else {"drain": to_api_duration(drain)}
     data = instance.request("POST", "/v1/stop", body).data
     print_result(data)
@@ -171,7 +185,7 @@ def poll_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-def print_changes(data: dict[str, Any]) -> None:
+def print_config_diff(data: dict[str, Any]) -> None:
     """Print the differences between two configs, or between a config and the live state."""
     for line in data.get("changed", []):
         echo(line)
@@ -181,9 +195,9 @@ def print_changes(data: dict[str, Any]) -> None:
         echo(line)
 
 
-def print_reload(data: dict[str, Any], dry_run: bool) -> None:
+def print_reload_result(data: dict[str, Any], dry_run: bool) -> None:
     """Print the result of a reload or sync, or of its dry run."""
-    print_changes(data)
+    print_config_diff(data)
     for line in data.get("warnings", []):
         echo_err(f"warning: {line}")
     for each in data.get("stale", []):
@@ -228,13 +242,13 @@ def _has_exited(instance: AdminClient, pid: int) -> bool:
         # Avoid /readyz, because readiness probes make a stop wait for `node.shutdown_delay`.
         instance.request("GET", "/livez", timeout_s=POLL_TIMEOUT_S)
     except UnreachableError:
-        return not is_local_instance(pid)
-    except ProblemError:
+        return not is_local_lb_process(pid)
+    except ApiProblemError:
         pass  # An error response means that it is still running.
     return False
 
 
-def is_local_instance(pid: int) -> bool:
+def is_local_lb_process(pid: int) -> bool:
     """
     Return whether `pid` is an `lb run` process on this machine.
 
@@ -251,11 +265,11 @@ def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None
     state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
     echo(
         f"{data['name']}  {colourize_state(state)}  version {data['version']}  up "
-        f"{format_age(data['uptime_s'])}"
+        f"{format_short_duration(data['uptime_s'])}"
     )
     if data["not_ready_reason"]:
         echo(f"  not ready: {data['not_ready_reason']}")
-    _print_config(data)
+    _print_config_status(data)
     up = sum(worker["up"] for worker in data["workers"])
     restarts = sum(worker["restarts"] for worker in data["workers"])
     echo(f"workers    {up} of {len(data['workers'])} up" + (f", restarts: {restarts}" if restarts else ""))
@@ -277,7 +291,7 @@ def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None
         _print_upstream(upstream)
 
 
-def _print_config(data: dict[str, Any]) -> None:
+def _print_config_status(data: dict[str, Any]) -> None:
     config = data["config"]
     rolled_out = config["own_file_differs"] is not None
     echo(
@@ -285,7 +299,7 @@ def _print_config(data: dict[str, Any]) -> None:
         + ("" if rolled_out else f", on disk: {config['on_disk']}")
     )
     if rolled_out:
-        _print_local_config_note(config)
+        _print_rollout_override_note(config)
     if data.get("upgrade") and data["upgrade"]["error"]:
         echo(f"upgrade    the last upgrade failed: {data['upgrade']['error']}")
     if config["error"]:
@@ -294,7 +308,7 @@ def _print_config(data: dict[str, Any]) -> None:
             echo(f"    {line}")
 
 
-def _print_local_config_note(config: dict[str, Any]) -> None:
+def _print_rollout_override_note(config: dict[str, Any]) -> None:
     """Explain how the local config file is used while a rollout is active."""
     comparison = "match the rollout"
     if config["own_file_differs"]:
@@ -311,7 +325,7 @@ def _print_recent_changes(changes: list[dict[str, Any]]) -> None:
     for index, each in enumerate(changes):
         more = "; see `lb events` for more" if each is changes[-1] else ""
         echo(
-            f"{'' if index else 'changed':<10} {format_age(now() - each['at'])} "
+            f"{'' if index else 'changed':<10} {format_short_duration(now() - each['at'])} "
             f"ago: {format_change(each)}{more}"
         )
 

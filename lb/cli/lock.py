@@ -24,17 +24,17 @@ import click
 from lb.cli.admin_client import (
     REQUEST_TIMEOUT_S,
     AdminClient,
-    ProblemError,
+    ApiProblemError,
     UnknownOutcomeError,
     api_path,
-    find_admin,
-    send_write,
+    resolve_admin_client,
+    send_write_request,
 )
 from lb.cli.completion import lock_names
 from lb.cli.options import admin_options, note_option, output_option, yes_option
-from lb.cli.output import confirm, echo_err, format_age, format_utc, print_result, print_table
+from lb.cli.output import confirm, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.errors import AccordError, OperatorError
 
 RENEW_FRACTION = 1 / 3  # The renewal interval. All four values are fractions of the TTL.
@@ -48,7 +48,7 @@ SIGNAL_EXIT_BASE = 128  # Shell convention: the exit status is 128 plus the sign
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def lock() -> None:
     """Manage distributed locks.
 
@@ -110,10 +110,10 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     Examples:
       lb lock run nightly --quiet --hold 5m -- /usr/local/bin/backup
     """
-    held = HeldLock(find_admin(), name, words["ttl"])
+    held = AutoRenewingLock(resolve_admin_client(), name, words["ttl"])
     try:
         held.acquire(words["owner"] or f"{socket.gethostname()}: {command[0]}", words["wait"])
-    except ProblemError as error:
+    except ApiProblemError as error:
         if words["quiet"] and error.code == "lock-held":
             ctx.exit(error.exit_status)
         raise
@@ -125,7 +125,7 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     ctx.exit(status)
 
 
-class HeldLock:
+class AutoRenewingLock:
     """A held lock, which a background thread renews."""
 
     def __init__(self, instance: AdminClient, name: str, ttl: float) -> None:
@@ -148,7 +148,7 @@ class HeldLock:
             try:
                 self._request_lock(owner, remaining)
                 break
-            except ProblemError as error:
+            except ApiProblemError as error:
                 # The lock may have expired while this machine was paused. If time remains, queue
                 # again.
                 remaining = deadline - now()
@@ -166,7 +166,7 @@ class HeldLock:
                 response = self._instance.request(
                     "PUT", self._path, body, query=query, headers=key, timeout_s=wait + REQUEST_TIMEOUT_S
                 )
-            except (UnknownOutcomeError, ProblemError) as error:
+            except (UnknownOutcomeError, ApiProblemError) as error:
                 if error.exit_status != UnknownOutcomeError.exit_status or not remaining:
                     raise
             else:
@@ -201,7 +201,7 @@ class HeldLock:
             try:
                 self._renew()
                 pause = self.ttl * RENEW_FRACTION
-            except ProblemError as error:
+            except ApiProblemError as error:
                 if error.code == "lock-lost":
                     self.lost_reason = error.message
                     return
@@ -210,7 +210,7 @@ class HeldLock:
                 pause = self.ttl * RETRY_FRACTION
 
 
-def _run_under_lock(held: HeldLock, command: tuple[str, ...]) -> int:
+def _run_under_lock(held: AutoRenewingLock, command: tuple[str, ...]) -> int:
     """Run the command until it exits or the lock is lost, and return its exit status."""
     # A separate process group lets us signal the command's children too, but would stop the command
     # from reading a terminal.
@@ -285,13 +285,13 @@ def list_locks() -> None:
     Examples:
       lb lock list
     """
-    data = find_admin().get("/v1/locks").data
+    data = resolve_admin_client().get("/v1/locks").data
     rows = [
         (
             entry["name"],
             entry["owner"],
             str(entry["token"]),
-            format_age(entry["ttl"]),
+            format_short_duration(entry["ttl"]),
             format_utc(entry["since"]),
             ", ".join(waiting["owner"] for waiting in entry["waiting"]) or "-",
         )
@@ -317,9 +317,9 @@ def break_(name: str, yes: bool) -> None:
       lb lock break nightly
     """
     path = api_path("v1", "locks", name)
-    owner = find_admin().get(path).data["owner"]
+    owner = resolve_admin_client().get(path).data["owner"]
     confirm(f"{name} is held by {owner}, which may still be running.", yes)
-    revision = send_write("POST", f"{path}/break").data["revision"]
+    revision = send_write_request("POST", f"{path}/break").data["revision"]
     echo_err(f"{name} is no longer held by {owner} (revision {revision})")
 
 

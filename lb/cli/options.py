@@ -1,8 +1,8 @@
 """
 Options that many commands share. Their values are stored in the click context.
 
-`find_admin` reads the options that select the instance, `print_result` reads the output format, and
-`send_write` reads query parameters such as `--note`, `--force` and `--for`.
+`resolve_admin_client` reads the options that select the instance, `print_result` reads the output format, and
+`send_write_request` reads query parameters such as `--note`, `--force` and `--for`.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ CONFIG_HELP: Final = "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml
 
 
 def get_option(name: str) -> Any:
-    """Return the value of an option declared with `context_option`, or None if there is none."""
+    """Return the value of an option declared with `option_stored_in_context`, or None if there is none."""
     ctx = click.get_current_context(silent=True)
     return None if ctx is None else ctx.meta.get(META_PREFIX + name)
 
 
-def context_option(*names: str, **attrs: Any) -> Callable[[F], F]:
+def option_stored_in_context(*names: str, **attrs: Any) -> Callable[[F], F]:
     """Declare an option that is read with `get_option` instead of being passed to the command."""
 
     def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> None:
@@ -38,7 +38,7 @@ def context_option(*names: str, **attrs: Any) -> Callable[[F], F]:
 
 def query_param_option(*names: str, expose: bool = False, **attrs: Any) -> Callable[[F], F]:
     """
-    Declare an option that `send_write` sends under its name. `expose` also passes it to the command.
+    Declare an option that `send_write_request` sends under its name. `expose` also passes it to the command.
     """
 
     def store_value(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
@@ -61,22 +61,22 @@ def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 admin_options = combine_options(
-    context_option(
+    option_stored_in_context(
         "--admin", metavar="URL", help="Address of the admin API: http(s)://host:port or unix:/path."
     ),
-    context_option(
+    option_stored_in_context(
         "-c",
         "--config",
         metavar="FILE",
         help="Config file from which to read the admin API address (admin.address).",
     ),
-    context_option(
+    option_stored_in_context(
         "--ca",
         metavar="FILE",
         help=("CA certificates (PEM) for verifying the admin API. Defaults to $LB_CA or the system's CAs."),
     ),
 )
-output_option = context_option(
+output_option = option_stored_in_context(
     "-o",
     "--output",
     type=click.Choice(["text", "json"]),

@@ -137,7 +137,7 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     table_width = sum(widths) + RICH_COLUMN_EXTRA * len(widths)
     # rich would truncate addresses in a table that is too wide; plain lines just wrap.
     fits = table_width <= shutil.get_terminal_size().columns
-    if sys.stdout.isatty() and fits and _draw_with_rich(headers, rows):
+    if sys.stdout.isatty() and fits and _try_print_rich_table(headers, rows):
         return
     for row in (headers, *rows):
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
@@ -145,7 +145,7 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         echo("  ".join(cells).rstrip())
 
 
-def _draw_with_rich(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
+def _try_print_rich_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     try:
         from rich import box  # noqa: PLC0415  # optional, and takes 67 ms to import
         from rich.console import Console  # noqa: PLC0415
@@ -162,7 +162,7 @@ def _draw_with_rich(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bo
     return True
 
 
-def format_age(seconds: float) -> str:
+def format_short_duration(seconds: float) -> str:
     """Format a duration like `4d 3h` or `8s`. A negative one, from clock skew, becomes `0s`."""
     rest = max(0, int(seconds))
     parts: list[str] = []

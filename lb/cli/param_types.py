@@ -39,7 +39,7 @@ class DurationOrAll(click.ParamType[float | str]):
         return "all" if value == "all" else DURATION.convert(value, param, ctx)
 
 
-class Header(click.ParamType[tuple[str, str]]):
+class HeaderParamType(click.ParamType[tuple[str, str]]):
     """A request header, written `Name: value`."""
 
     name = "header"
@@ -56,7 +56,7 @@ class Header(click.ParamType[tuple[str, str]]):
         return name.strip(), rest.strip()
 
 
-class Label(click.ParamType[tuple[str, str | None]]):
+class LabelParamType(click.ParamType[tuple[str, str | None]]):
     """A label, written `key=value`. `key=` gives None, which removes the label."""
 
     name = "label"
@@ -75,5 +75,5 @@ class Label(click.ParamType[tuple[str, str | None]]):
 
 DURATION = Duration()
 DURATION_OR_ALL = DurationOrAll()
-HEADER = Header()
-LABEL = Label()
+HEADER = HeaderParamType()
+LABEL = LabelParamType()

@@ -13,23 +13,23 @@ import click
 
 from lb.cli.options import CONFIG_HELP, output_option
 from lb.cli.output import echo, echo_err, print_json, print_result, print_table, wants_json
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.config.diagnostics import ConfigErrors
 from lb.config.find import find_config
 from lb.config.load import load
 from lb.config.plugin_refs import iter_plugin_entries
 from lb.config.plugin_settings import check_settings
-from lb.config.plugins import discover_plugins, error_to_problem, read_plugin_file
+from lb.config.plugins import discover_plugins, plugin_error_to_diagnostic, read_plugin_file
 from lb.config.value_types import NAME
 from lb.errors import OperatorError
 from lb.plugin.api import HOOKS, Plugin, is_async_hook
 from lb.plugin.loader import (
     PluginError,
-    find_extensions,
+    find_balancers_or_health_checks,
     format_error,
+    innermost_line_number_in_file,
     load_module,
     load_plugin_class,
-    traceback_line,
 )
 
 SLOW_HOOK_S = 0.005
@@ -51,7 +51,7 @@ SAMPLE_RESPONSES = (
 )
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def plugin() -> None:
     """List, test and create plugins.
 
@@ -96,7 +96,7 @@ def list_(path: str | None) -> None:
     rows: list[dict[str, Any]] = []
     for kind in ("plugin", "balancer", "health_check"):
         for name in known.names(kind):
-            code = known.get_code(kind, name)
+            code = known.get_load_spec(kind, name)
             assert code is not None, "internal error: the requested plugin was not looked up"
             built_in = "entry" not in code and code["file"] not in known.paths_read
             rows.append(
@@ -140,7 +140,7 @@ def check(file: str, settings: str) -> None:
         if not names and not others:
             raise PluginError("the file defines no plugin", "define a subclass of Plugin", file)
         for kind, name in others:
-            if name not in find_extensions(module, kind):
+            if name not in find_balancers_or_health_checks(module, kind):
                 raise PluginError(
                     f"{name} cannot be used: its registration appears in the plugin file "
                     "but did not run when the file was imported; register it at the top "
@@ -150,7 +150,7 @@ def check(file: str, settings: str) -> None:
         cls = load_plugin_class(found.to_dict(), names[0]) if names else None
         timings = None if cls is None else _run_sample_requests(cls, _parse_settings(settings), file)
     except PluginError as error:
-        raise ConfigErrors([error_to_problem(error)]) from None
+        raise ConfigErrors([plugin_error_to_diagnostic(error)]) from None
     if wants_json():
         print_json({"ok": True, "file": file, "names": list(found.names), "hooks": timings or {}})
         return
@@ -215,7 +215,7 @@ def _plugin_summary(code: dict[str, str], kind: str, name: str) -> str:
         module = load_module(code)
     except PluginError as error:
         return error.message
-    found = find_extensions(module, kind).get(name) if kind != "plugin" else None
+    found = find_balancers_or_health_checks(module, kind).get(name) if kind != "plugin" else None
     text = (found.__doc__ if found is not None else module.__doc__) or ""
     return text.strip().partition("\n")[0]
 
@@ -276,7 +276,7 @@ def _run_sample_requests(
             f'the plugin failed on the request "{first_line}": {format_error(error)}',
             "",
             file,
-            traceback_line(error, file),
+            innermost_line_number_in_file(error, file),
         ) from None
     return timings
 

@@ -8,11 +8,11 @@ from typing import ClassVar
 
 import click
 
-from lb.cli.admin_client import ProblemError, find_admin, send_write
+from lb.cli.admin_client import ApiProblemError, resolve_admin_client, send_write_request
 from lb.cli.options import admin_options, note_option, output_option, query_param_option
-from lb.cli.output import echo, echo_err, format_age, format_utc, print_result, print_table
+from lb.cli.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.config.rollout import inline_includes
 from lb.errors import OperatorError, UsageError
 from lb.support.json_types import JsonDict
@@ -20,13 +20,13 @@ from lb.support.json_types import JsonDict
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
 
 
-class RolloutGroup(CommandGroup):
+class RolloutCommandGroup(SuggestingCommandGroup):
     """The `lb rollout` group, with hints for command names that users often try."""
 
     SUGGESTIONS: ClassVar[dict[str, str]] = dict.fromkeys(("start", "deploy", "new"), "rollout apply")
 
 
-@click.group(cls=RolloutGroup)
+@click.group(cls=RolloutCommandGroup)
 def rollout() -> None:
     """Roll out one config to all instances, or roll it back.
 
@@ -73,7 +73,7 @@ def apply(file: str, confirm_within: float | None) -> None:
         body["confirm_within"] = to_api_duration(confirm_within)
     try:
         data = _post_rollout("", body)
-    except ProblemError as error:
+    except ApiProblemError as error:
         problem = error.problem
         print_result(problem, lambda: _print_votes(problem.get("rollout") or {}))
         raise
@@ -86,7 +86,7 @@ def apply(file: str, confirm_within: float | None) -> None:
     message = f"rollout {data['id']} became active{since}{replaced}"
     print_result(data, *left_out, message, lambda: _print_confirm_deadline(data))
     if not data["ended"]:
-        _exit_by_member_status(data["members"], data["id"])
+        _exit_nonzero_if_members_behind(data["members"], data["id"])
 
 
 @rollout.command()
@@ -102,9 +102,9 @@ def status() -> None:
       lb rollout status
       lb rollout status -o json | jq .active
     """
-    data = find_admin().get("/v1/rollouts").data
+    data = resolve_admin_client().get("/v1/rollouts").data
     print_result(data, lambda: _print_status(data))
-    _exit_by_member_status(data["members"], data["active"] or 0, verbose=False)
+    _exit_nonzero_if_members_behind(data["members"], data["active"] or 0, verbose=False)
 
 
 @rollout.command()
@@ -117,7 +117,7 @@ def history() -> None:
     Examples:
       lb rollout history
     """
-    rollouts = find_admin().get("/v1/rollouts").data["rollouts"]
+    rollouts = resolve_admin_client().get("/v1/rollouts").data["rollouts"]
     rows = [
         (
             str(each["id"]),
@@ -148,7 +148,7 @@ def confirm() -> None:
     Examples:
       lb rollout confirm
     """
-    data = _finish_rollout("confirm")
+    data = _post_current_rollout_action("confirm")
     print_result(data, f"rollout {data['id']} is confirmed")
 
 
@@ -165,7 +165,7 @@ def rollback() -> None:
     Examples:
       lb rollout rollback --note "error rate increased"
     """
-    data = _finish_rollout("rollback")
+    data = _post_current_rollout_action("rollback")
     print_result(data, f"rollout {data['id']} is {data['state']}")
 
 
@@ -183,16 +183,16 @@ def detach() -> None:
     Examples:
       lb rollout detach
     """
-    data = _finish_rollout("detach")
+    data = _post_current_rollout_action("detach")
     print_result(
         data,
         f"rollout {data['id']} is detached; run `lb reload` on each instance to load its own config file",
     )
 
 
-def _finish_rollout(action: str) -> JsonDict:
+def _post_current_rollout_action(action: str) -> JsonDict:
     """Confirm, roll back or detach the active rollout. A rollback prefers one that is in voting."""
-    known = find_admin().get("/v1/rollouts").data
+    known = resolve_admin_client().get("/v1/rollouts").data
     id_ = (known["voting"] if action == "rollback" else None) or known["active"]
     if id_ is None:
         raise OperatorError(f"`lb rollout {action}` requires an active rollout, but there is none")
@@ -200,7 +200,7 @@ def _finish_rollout(action: str) -> JsonDict:
 
 
 def _post_rollout(path: str, body: JsonDict) -> JsonDict:
-    return dict(send_write("POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S).data)
+    return dict(send_write_request("POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S).data)
 
 
 def _print_status(data: JsonDict) -> None:
@@ -246,12 +246,12 @@ def _print_votes(record: JsonDict) -> None:
 
 def _print_confirm_deadline(record: JsonDict) -> None:
     if "confirm_by" in record:
-        remaining = format_age(max(record["confirm_by"] - datetime.now().timestamp(), 0))
+        remaining = format_short_duration(max(record["confirm_by"] - datetime.now().timestamp(), 0))
         at = format_utc(record["confirm_by"])
         echo_err(f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`")
 
 
-def _exit_by_member_status(members: JsonDict, rollout_id: int, *, verbose: bool = True) -> None:
+def _exit_nonzero_if_members_behind(members: JsonDict, rollout_id: int, *, verbose: bool = True) -> None:
     """
     Exit with status 1 if any instance is not running rollout `rollout_id`, and otherwise with 0.
     """

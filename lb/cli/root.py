@@ -29,7 +29,7 @@ def _command_path(ctx: click.Context | None) -> list[str]:
     return [*_command_path(ctx.parent), ctx.info_name or ""]
 
 
-class CommandGroup(click.Group):
+class SuggestingCommandGroup(click.Group):
     """A command group that suggests a replacement for an unknown or renamed command."""
 
     SUGGESTIONS: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
@@ -73,7 +73,7 @@ class CommandGroup(click.Group):
             formatter.write_dl(rows)
 
 
-class LazyGroup(CommandGroup):
+class LazyGroup(SuggestingCommandGroup):
     """
     A group that imports commands on demand. `LAZY_COMMANDS` maps names to ("module:name", help).
     """

@@ -251,7 +251,7 @@ def render_config(
         from lb.cli.admin_client import normalize_admin_address  # noqa: PLC0415  # also imports the HTTP client
 
         lines += ["[admin]", f"address = {json.dumps(normalize_admin_address(admin))}", ""]
-    lines += tls.render_sections() if tls else []
+    lines += tls.render_acme_and_redirect_toml() if tls else []
     lines += ["[listener.main]", f"address = {json.dumps(addresses)}"]
     lines += [tls.render_tls_setting(), ""] if tls else [""]
     if files:

@@ -51,7 +51,7 @@ class TlsSetup:
         acme_names = f"{{ acme = {json.dumps(self.acme_names)} }}"
         return f"tls = [{', '.join([*([acme_names] if self.acme_names else []), *self_signed])}]"
 
-    def render_sections(self) -> list[str]:
+    def render_acme_and_redirect_toml(self) -> list[str]:
         """Return the TOML lines for the ACME section and the plain HTTP listener."""
         lines = []
         if self.acme_url:

@@ -37,7 +37,7 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
     """
     Create the certificate and key, unless a valid pair exists, which browsers may trust already.
     """
-    if _is_valid_pair(cert, key):
+    if _can_reuse_cert_and_key(cert, key):
         return
     private_key = generate_key()
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
@@ -47,7 +47,7 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
         .subject_name(subject)
         .issuer_name(subject)
         .public_key(private_key.public_key())
-        .add_extension(x509.SubjectAlternativeName(list(map(_to_general_name, names))), critical=False)
+        .add_extension(x509.SubjectAlternativeName(list(map(_to_subject_alt_name, names))), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
@@ -58,7 +58,7 @@ def ensure_self_signed_cert(name: str, cert: Path, key: Path) -> None:
     write_atomically(cert, cert_to_pem(certificate), WORLD_READABLE)
 
 
-def _is_valid_pair(cert: Path, key: Path) -> bool:
+def _can_reuse_cert_and_key(cert: Path, key: Path) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(cert.read_bytes())
         key_matches = load_pem_private_key(key.read_bytes(), None).public_key() == certificate.public_key()
@@ -68,7 +68,7 @@ def _is_valid_pair(cert: Path, key: Path) -> bool:
     return key_matches and remaining > timedelta(days=DAYS_LEFT_MIN)
 
 
-def _to_general_name(name: str) -> x509.GeneralName:
+def _to_subject_alt_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:

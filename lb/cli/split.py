@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.admin_client import api_path, find_admin, send_write
+from lb.cli.admin_client import api_path, resolve_admin_client, send_write_request
 from lb.cli.backends import print_write_result, wait_option
 from lb.cli.completion import route_names
 from lb.cli.events import format_actor
 from lb.cli.options import admin_options, combine_options, note_option, output_option
 from lb.cli.output import print_result, print_table
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.errors import UsageError
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def split() -> None:
     """Split a route's traffic between upstreams at runtime.
 
@@ -52,9 +52,9 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
     """
     splits = _parse_splits((route, *shares))
     if len(splits) == 1:  # Members that run an older version also accept this request.
-        response = send_write("PUT", api_path("v1", "splits", route), {"shares": splits[route]})
+        response = send_write_request("PUT", api_path("v1", "splits", route), {"shares": splits[route]})
     else:
-        response = send_write("PATCH", "/v1/splits", {"splits": splits})
+        response = send_write_request("PATCH", "/v1/splits", {"splits": splits})
     parts = [f"{name} is now split: {' '.join(map('='.join, each.items()))}" for name, each in splits.items()]
     print_write_result(response, "; ".join(parts))
 
@@ -100,9 +100,9 @@ def reset(route: tuple[str, ...]) -> None:
     """
     splits = dict.fromkeys(route)
     if len(splits) == 1:
-        response = send_write("DELETE", api_path("v1", "splits", route[0]))
+        response = send_write_request("DELETE", api_path("v1", "splits", route[0]))
     else:
-        response = send_write("PATCH", "/v1/splits", {"splits": splits})
+        response = send_write_request("PATCH", "/v1/splits", {"splits": splits})
     print_write_result(
         response, "; ".join(f"{each} uses the split from the config file again" for each in splits)
     )
@@ -118,7 +118,7 @@ def list_splits() -> None:
     Examples:
       lb split list
     """
-    data = find_admin().get("/v1/splits").data
+    data = resolve_admin_client().get("/v1/splits").data
     rows = [
         (
             each["route"],

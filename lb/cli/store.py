@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.admin_client import send_write
+from lb.cli.admin_client import send_write_request
 from lb.cli.options import admin_options, note_option, output_option
 from lb.cli.output import print_result
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.config.secrets import read_secret_file
 from lb.errors import UsageError
 
 MIGRATE_TIMEOUT_S = 25.0
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=SuggestingCommandGroup)
 def store() -> None:
     """Move the cluster state to or from an external store such as etcd.
 
@@ -73,7 +73,7 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
             body["password"] = read_secret_file(password_file).strip()
         except (OSError, ValueError) as error:
             raise UsageError(f"cannot read {password_file}: {error}") from None
-    data = send_write("POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S).data
+    data = send_write_request("POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S).data
     message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
         message = f"migration cancelled: the cluster state stays where it is, at revision {data['revision']}"

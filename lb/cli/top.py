@@ -1,7 +1,7 @@
 """
 `lb top`: a terminal version of the dashboard, with keys to manage backends and clients.
 
-`Screen` handles the layout and the keys without any I/O. This module fetches the data and draws it
+`TopViewState` handles the layout and the keys without any I/O. This module fetches the data and draws it
 with curses.
 """
 
@@ -15,9 +15,9 @@ from typing import Final
 
 import click
 
-from lb.cli.admin_client import AdminClient, find_admin
+from lb.cli.admin_client import AdminClient, resolve_admin_client
 from lb.cli.options import admin_options
-from lb.cli.top_view import ApiAction, Line, Screen
+from lb.cli.top_view import ApiAction, Line, TopViewState
 from lb.errors import AccordError, UsageError
 from lb.support.sanitize import sanitize
 
@@ -45,7 +45,7 @@ def top() -> None:
       lb top
       lb top --admin 10.0.0.2:9900
     """
-    instance = find_admin()
+    instance = resolve_admin_client()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
     instance.request("GET", "/v1/overview", query={"limit": "0"})  # Report errors before curses starts.
@@ -53,12 +53,12 @@ def top() -> None:
     for name in ("COLUMNS", "LINES"):  # These would override the real size, even after a resize.
         os.environ.pop(name, None)
     try:
-        curses.wrapper(_main_loop, instance, Screen())
+        curses.wrapper(_main_loop, instance, TopViewState())
     except curses.error as error:
         raise UsageError(f"cannot draw on this terminal: {error}", "check $TERM") from None
 
 
-def _main_loop(window: curses.window, instance: AdminClient, screen: Screen) -> None:
+def _main_loop(window: curses.window, instance: AdminClient, screen: TopViewState) -> None:
     styles = _init_styles()
     window.timeout(TICK_MS)
     with suppress(curses.error):  # Some terminals cannot hide the cursor.
@@ -80,19 +80,19 @@ def _main_loop(window: curses.window, instance: AdminClient, screen: Screen) -> 
         next_refresh = 0.0
 
 
-def _refresh_data(instance: AdminClient, screen: Screen) -> None:
+def _refresh_data(instance: AdminClient, screen: TopViewState) -> None:
     query = {"limit": str(ROWS_MAX), "find": screen.search}
     try:
         screen.overview = instance.request("GET", "/v1/overview", query=query).data
         if screen.clients is not None:
             screen.clients = instance.get("/v1/clients").data["clients"]
-        if path := screen.details_path():
+        if path := screen.pending_details_api_path():
             screen.details = instance.get(path, view="cluster").data
     except AccordError as error:
         screen.message = f"{error.message}; the data shown is out of date"
 
 
-def _send_admin_action(instance: AdminClient, screen: Screen, action: ApiAction) -> None:
+def _send_admin_action(instance: AdminClient, screen: TopViewState, action: ApiAction) -> None:
     method, path, body, message = action
     try:
         instance.request(method, path, body)
@@ -126,7 +126,7 @@ def _init_styles() -> dict[str, int]:
     return styles
 
 
-def _draw(window: curses.window, screen: Screen, styles: dict[str, int]) -> None:
+def _draw(window: curses.window, screen: TopViewState, styles: dict[str, int]) -> None:
     height, width = window.getmaxyx()
     head, body = list(screen.header_lines(width)), list(screen.body_lines(width))
     body_height = max(0, height - len(head) - 2)

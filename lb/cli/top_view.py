@@ -8,9 +8,9 @@ from textwrap import wrap
 from typing import Final, NamedTuple
 
 from lb.cli.admin_client import api_path
-from lb.cli.backends import format_member_view
+from lb.cli.backends import format_backend_health_on_member
 from lb.cli.events import format_actor, format_admin_state
-from lb.cli.output import format_age, format_ms, format_utc
+from lb.cli.output import format_ms, format_short_duration, format_utc
 from lb.support.json_types import JsonDict
 
 KEY_HELP: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
@@ -62,7 +62,7 @@ CLIENT_COLUMNS: Final = (
 
 
 @dataclass(slots=True)
-class Screen:
+class TopViewState:
     """The UI state. `handle_key` updates it and returns any API request for the caller to send."""
 
     overview: JsonDict = field(default_factory=dict)
@@ -73,7 +73,9 @@ class Screen:
     done: bool = False
     clients: list[JsonDict] | None = None  # Set only in the client view.
     details_open: bool = False  # Whether the selected row's detail view is shown.
-    details: JsonDict = field(default_factory=dict)  # The response for the path from `details_path`.
+    details: JsonDict = field(
+        default_factory=dict
+    )  # The response for the path from `pending_details_api_path`.
 
     def body_lines(self, width: int) -> Iterator[Line]:
         """Yield the lines below the header."""
@@ -103,7 +105,10 @@ class Screen:
         style = "good" if overview["ready"] and cluster["quorum"] else "bad"
         quorum = "" if cluster["quorum"] else ", no quorum: writes are refused"
         yield Line(
-            f"{overview['name']}  {state}  {leadership}{quorum}  up {format_age(overview['uptime_s'])}",
+            (
+                f"{overview['name']}  {state}  {leadership}{quorum}  up "
+                f"{format_short_duration(overview['uptime_s'])}"
+            ),
             style,
         )
         traffic = overview["traffic"]
@@ -132,7 +137,7 @@ class Screen:
             keys = keys.replace("enter details", "enter back")
         return Line(self.message, "head") if self.message else Line(keys, "faint")
 
-    def details_path(self) -> str:
+    def pending_details_api_path(self) -> str:
         """Return the API path for the open backend's details, or "" if no fetch is needed."""
         if not self.details_open or self.details or self.selected is None or self.clients is not None:
             return ""
@@ -161,9 +166,9 @@ class Screen:
                 self._set_details_open(False)
                 self.clients, self.selected = ([] if self.clients is None else None), None
             case "b" | "u" if self.clients is not None and self.selected:
-                return self._client_action(key, self.selected[1])
+                return self._block_or_unblock_request(key, self.selected[1])
             case "d" | "e" | "x" | "+" | "-" if self.clients is None:
-                return self._backend_action(key)
+                return self._backend_request_for_key(key)
             case _:
                 pass  # Ignore other keys.
         return None
@@ -207,7 +212,7 @@ class Screen:
             return
         self.details_open = opened
 
-    def _client_action(self, key: str, client: str) -> ApiAction:
+    def _block_or_unblock_request(self, key: str, client: str) -> ApiAction:
         path = api_path("v1", "clients", client, "block")
         if key == "b":
             return (
@@ -238,7 +243,7 @@ class Screen:
         index = known.index(self.selected) + step if self.selected in known else 0
         self.selected = known[max(0, min(index, len(known) - 1))]
 
-    def _backend_action(self, key: str) -> ApiAction | None:
+    def _backend_request_for_key(self, key: str) -> ApiAction | None:
         row = self._selected_row()
         if self.selected is None or row is None:
             self.message = "select a backend with the arrow keys first"
@@ -344,8 +349,11 @@ def _backend_detail_lines(row: JsonDict, details: JsonDict, width: int) -> Itera
             "in flight": str(row["in_flight"]),
             "latency": f"p50 {format_ms(row['p50_ms'])}, p99 {format_ms(row['p99_ms'])}",
             "totals": ", ".join(f"{row[each]} {each}" for each in TOTAL_COUNTERS),
-            "downtime": format_age(row["down_s"]),
-            **{f"seen by {name}": view.get("error") or format_member_view(view) for name, view in members},
+            "downtime": format_short_duration(row["down_s"]),
+            **{
+                f"seen by {name}": view.get("error") or format_backend_health_on_member(view)
+                for name, view in members
+            },
         },
         width,
     )

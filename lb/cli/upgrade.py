@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from lb.cli.admin_client import AdminClient, ProblemError, UnreachableError, find_admin
-from lb.cli.lifecycle import is_local_instance, poll_until
+from lb.cli.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
+from lb.cli.lifecycle import is_local_lb_process, poll_until
 from lb.cli.options import admin_options, get_option, output_option
 from lb.cli.output import echo_err, print_result
 from lb.config.find import find_config
@@ -33,14 +33,14 @@ def upgrade() -> None:
     Examples:
       lb upgrade
     """
-    instance = find_admin()
+    instance = resolve_admin_client()
     previous = None
     try:
         previous = instance.get("/v1/status").data.get("upgrade")
         pid = int(instance.request("POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data["pid"])
     except UnreachableError:
         pid = 0
-        _signal_supervisor(get_option("config"))
+        _request_upgrade_by_signal(get_option("config"))
     data = _wait_for_upgrade(instance, pid, previous)
     print_result({"pid": data["pid"], "version": data["version"], "build": data["build"]})
     echo_err(f"upgraded: process {data['pid']}, version {data['version']}, build {data['build']}")
@@ -58,7 +58,7 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: object) -> dict
     def is_finished() -> bool:
         try:
             data = instance.get("/v1/status").data
-        except (UnreachableError, ProblemError):
+        except (UnreachableError, ApiProblemError):
             return False
         attempt = data.get("upgrade")
         if attempt and attempt["state"] != "failed":
@@ -77,7 +77,7 @@ def _wait_for_upgrade(instance: AdminClient, pid: int, previous: object) -> dict
     return found[0]
 
 
-def _signal_supervisor(config: str | None) -> None:
+def _request_upgrade_by_signal(config: str | None) -> None:
     """
     Request the upgrade with SIGUSR2, for when the admin API is unreachable.
 
@@ -102,4 +102,4 @@ def _read_supervisor_pid(config: str | None) -> int | None:
         pid = int((Path(data_dir) / "lock").read_text().split()[1])
     except (AccordError, UsageError, OSError, ValueError, IndexError):
         return None
-    return pid if is_local_instance(pid) else None
+    return pid if is_local_lb_process(pid) else None

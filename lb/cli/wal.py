@@ -8,11 +8,18 @@ import click
 
 from lb.cli.options import output_option
 from lb.cli.output import echo, echo_err, print_json, print_result, wants_json
-from lb.cli.root import CommandGroup
+from lb.cli.root import SuggestingCommandGroup
 from lb.errors import OperatorError
 from lb.raft.messages import ConfState, Entry, HardState
 from lb.storage.filesystem import FileSystem, RealFileSystem
-from lb.storage.recovery import LOG_DIRECTORY, LogContents, NoLogError, read_file, read_log, segment_files
+from lb.storage.recovery import (
+    LOG_DIRECTORY,
+    LogContents,
+    NoLogError,
+    filter_segment_names,
+    read_file,
+    read_log,
+)
 from lb.storage.snapshot_file import decode_snapshot, parse_snapshot_name
 from lb.storage.wal import (
     CorruptLog,
@@ -25,7 +32,7 @@ from lb.storage.wal import (
 )
 
 
-@click.group("wal", cls=CommandGroup)
+@click.group("wal", cls=SuggestingCommandGroup)
 def wal() -> None:
     """Verify or print a member's write-ahead log (WAL).
 
@@ -170,7 +177,7 @@ def _damage_to_dict(error: CorruptLog) -> dict[str, Any]:
 
 
 def _read_until_corruption(files: FileSystem, path: str) -> tuple[list[Segment], CorruptLog | None]:
-    names = segment_files(files.list_directory(path))
+    names = filter_segment_names(files.list_directory(path))
     if not names:
         raise OperatorError(f"there is no Raft log in {path}")
     segments: list[Segment] = []

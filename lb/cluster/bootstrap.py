@@ -27,7 +27,7 @@ from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
 from lb.config.schema import Cluster as GroupConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
-from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, bumped_revision
+from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, revision_above_any_issued
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class CreateCluster:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitForPeers:
     """
     Decision: retry later. `awaited` lists the awaited instances, and `reason` adds any detail.
     """
@@ -74,7 +74,7 @@ class Wait:
     reason: str = ""
 
 
-Decision = JoinCluster | CreateCluster | Wait
+Decision = JoinCluster | CreateCluster | WaitForPeers
 
 
 def decide_join_or_bootstrap(
@@ -101,7 +101,7 @@ def decide_join_or_bootstrap(
             for address, reply in sorted(replies.items())
             if reply.cluster
         )
-        return Wait(
+        return WaitForPeers(
             reason=f"found two separate clusters: {where}; choose one to "
             "keep, then stop each member "
             "of the other, remove raft/ from its data_dir, and start it again"
@@ -114,7 +114,7 @@ def decide_join_or_bootstrap(
         reason = (
             "the cluster currently has no leader; run `lb cluster status` on one of its members for advice"
         )
-        return Wait(("the cluster leader",), reason)
+        return WaitForPeers(("the cluster leader",), reason)
     return _decide_bootstrap(own_name, listed, others, replies, revision)
 
 
@@ -128,11 +128,11 @@ def _decide_bootstrap(
     """Decide whether to bootstrap, given that no responding instance belongs to a cluster."""
     if own_name not in listed:
         if listed:
-            return Wait(
+            return WaitForPeers(
                 tuple(listed),
                 f'"{own_name}" is not listed in cluster.members, so it can only join an existing cluster',
             )
-        return Wait(others, "none of these instances is in a cluster yet")
+        return WaitForPeers(others, "none of these instances is in a cluster yet")
     missing = []
     for name, address in sorted(listed.items()):
         reply = replies.get(address)
@@ -140,9 +140,9 @@ def _decide_bootstrap(
             missing.append(name)
         elif name != own_name and reply is not None and reply.name != name:
             reason = f'expected "{name}" at {address}, but that instance is named "{reply.name}"'
-            return Wait((name,), reason)
+            return WaitForPeers((name,), reason)
     if missing:
-        return Wait(tuple(missing))
+        return WaitForPeers(tuple(missing))
     # If all logs were lost, the member with the highest revision bootstraps. Ties go to the name
     # that sorts first.
     revisions = {name: replies[at].last_good[1] for name, at in listed.items() if name != own_name}
@@ -150,7 +150,7 @@ def _decide_bootstrap(
     return (
         CreateCluster()
         if first == own_name
-        else Wait((first,), f'"{first}" is responsible for bootstrapping the cluster')
+        else WaitForPeers((first,), f'"{first}" is responsible for bootstrapping the cluster')
     )
 
 
@@ -178,7 +178,7 @@ class Bootstrap:
     """Bootstraps or joins a cluster. Disaster recovery also uses it to bootstrap again."""
 
     def __init__(self, cluster: BootstrapHost) -> None:
-        self.waiting = Wait()
+        self.waiting = WaitForPeers()
         self.cluster_exists = True  # A cluster already exists. Assumed until the first queries finish.
         self.any_responded = False  # At least one instance has responded.
         self._forced = False  # An operator asked to bootstrap without the missing members.
@@ -251,10 +251,10 @@ class Bootstrap:
             try:
                 await self._attempt_join_or_bootstrap()
             except AccordError as error:
-                self._set_waiting(Wait(reason=f"{error.message}; {error.hint}"))
+                self._record_wait_reason(WaitForPeers(reason=f"{error.message}; {error.hint}"))
             if self._cluster.replica is None:
                 await asyncio.sleep(QUERY_INTERVAL_S)
-        self.waiting = Wait()
+        self.waiting = WaitForPeers()
 
     async def _attempt_join_or_bootstrap(self) -> None:
         cluster, config = self._cluster, self._cluster.config()
@@ -275,11 +275,11 @@ class Bootstrap:
                 await self.bootstrap(cluster.active.stored, level)
             case JoinCluster():
                 await self._join(decision)
-            case Wait():
-                self._set_waiting(self._add_query_errors(decision, config))
+            case WaitForPeers():
+                self._record_wait_reason(self._add_query_errors(decision, config))
 
-    def _add_query_errors(self, decision: Wait, config: GroupConfig) -> Wait:
-        """Add the connection errors to a `Wait`: an instance may be running but unreachable."""
+    def _add_query_errors(self, decision: WaitForPeers, config: GroupConfig) -> WaitForPeers:
+        """Add the connection errors to a `WaitForPeers`: an instance may be running but unreachable."""
         reason = "; ".join(sorted(set(self._query_errors.values())))
         if not reason or not decision.awaited:
             return decision
@@ -297,7 +297,7 @@ class Bootstrap:
         if self._cluster.bootstrap is not self:
             raise OperatorError("a reload changed the cluster settings while this instance was joining")
 
-    def _set_waiting(self, decision: Wait) -> None:
+    def _record_wait_reason(self, decision: WaitForPeers) -> None:
         if decision != self.waiting:
             reason = f": {decision.reason}" if decision.reason else ""
             log.info(
@@ -323,18 +323,18 @@ class Bootstrap:
     async def _join(self, decision: JoinCluster) -> None:
         """Send a join request with a new member ID to the leader, and start the replica."""
         cluster = self._cluster
-        applicant = await asyncio.to_thread(self._joining_identity)
+        applicant = await asyncio.to_thread(self._load_or_create_join_identity)
         params = {"name": cluster.name, "address": cluster.address, "member": applicant.member}
         try:
             assert cluster.peers is not None
             reply = await cluster.peers.call(decision.leader, "join", params, JOIN_TIMEOUT_S)
         except PeerRefused as error:
             if error.code == "removed":  # The ID is from an earlier attempt and was since removed.
-                await asyncio.to_thread(self._joining_identity, fresh=True)
-            self._set_waiting(Wait((decision.leader,), f"{error.message}; {error.hint}"))
+                await asyncio.to_thread(self._load_or_create_join_identity, fresh=True)
+            self._record_wait_reason(WaitForPeers((decision.leader,), f"{error.message}; {error.hint}"))
             return
         except (PeerUnreachable, PeerTimeout) as error:
-            self._set_waiting(Wait((decision.leader,), error.message))
+            self._record_wait_reason(WaitForPeers((decision.leader,), error.message))
             return
         self._require_not_superseded()
         identity = replace(applicant, cluster=reply["group"])
@@ -343,7 +343,7 @@ class Bootstrap:
         cluster.peers.set_members({id_: (name, address) for id_, name, address in others})
         log.info("joined cluster %s", identity.cluster)
 
-    def _joining_identity(self, *, fresh: bool = False) -> MemberIdentity:
+    def _load_or_create_join_identity(self, *, fresh: bool = False) -> MemberIdentity:
         """Return the stored identity for join requests. Create one if needed, or if `fresh`."""
         identity = None if fresh else self._cluster.files.read()
         if identity is None or identity.stage is not MemberStage.JOINING:
@@ -377,7 +377,7 @@ class Bootstrap:
 
 def registry_for_new_cluster(registry: Registry, at: float) -> Registry:
     """Give a registry a new cluster ID, and bump its revision so that none is reused."""
-    return replace(registry, id=new_cluster_id(), revision=bumped_revision(registry, at), moved="")
+    return replace(registry, id=new_cluster_id(), revision=revision_above_any_issued(registry, at), moved="")
 
 
 def choose_peer_address(registered: str, configured: str, last: str, *, reached: bool) -> str:

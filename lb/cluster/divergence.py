@@ -69,12 +69,12 @@ class DivergenceCheck:
     def __init__(self, log: str = "") -> None:
         self.log = log
         self._hashes: dict[int, tuple[str, int]] = {}  # Log index -> (hash, revision).
-        self._slot = -1.0  # The `HASH_INTERVAL_S` interval of the last hash taken by `hash_if_due`.
-        self._last_index = 0  # The applied index at the previous call to `hash_if_idle`.
-        self._next_hash_at = 0.0  # Event loop time before which `hash_if_idle` takes no hash.
+        self._slot = -1.0  # The `HASH_INTERVAL_S` interval of the last hash taken by `hash_registry_if_due`.
+        self._last_index = 0  # The applied index at the previous call to `hash_registry_if_idle`.
+        self._next_hash_at = 0.0  # Event loop time before which `hash_registry_if_idle` takes no hash.
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def hash_if_due(self, applied: AppliedEntry) -> None:
+    def hash_registry_if_due(self, applied: AppliedEntry) -> None:
         """Hash the registry in a thread if the entry just applied is due for a periodic hash."""
         slot = applied.author_and_time[1] // HASH_INTERVAL_S
         if applied.index % HASH_INDEX_INTERVAL == 0 and slot != self._slot:
@@ -83,7 +83,7 @@ class DivergenceCheck:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def hash_if_idle(self, index: int, registry: Registry) -> None:
+    async def hash_registry_if_idle(self, index: int, registry: Registry) -> None:
         """Hash the registry if the applied `index` has not changed since the previous call."""
         loop = asyncio.get_running_loop()
         before, self._last_index = self._last_index, index

@@ -8,7 +8,7 @@ the I/O as `Effects`. Nothing in this module blocks or makes consensus decisions
 `TickScheduler` converts time into ticks with as few wake-ups as possible. An idle core has no work
 on most ticks, so the caller sleeps through several. Elapsed ticks are delivered before the core
 does any other work, and the last one is delivered when it is due. The caller chooses how many ticks
-to sleep through, using `can_batch_ticks`.
+to sleep through, using `can_sleep_through_ticks`.
 """
 
 from __future__ import annotations
@@ -189,7 +189,7 @@ def batching_delay(messages: int, seconds: float) -> float:
     return min(2 * seconds, BATCH_DELAY_MAX_S) if messages > UNBATCHED_MESSAGES_MAX else 0.0
 
 
-def can_batch_ticks(node: Node, last_contact: Mapping[int, float], since: float) -> bool:
+def can_sleep_through_ticks(node: Node, last_contact: Mapping[int, float], since: float) -> bool:
     """
     Return whether only a leader's heartbeat can become due soon, so that ticks may be batched.
 

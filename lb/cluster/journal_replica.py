@@ -23,7 +23,7 @@ from dataclasses import replace
 from lb.cluster.journal_snapshots import JournalSnapshotter
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
-from lb.cluster.registry_store import NoQuorum, NotStored, check_entry_size, unknown_outcome_error
+from lb.cluster.registry_store import NoQuorum, WriteNotStored, check_entry_size, unknown_outcome_error
 from lb.cluster.replay import (
     BATCH_HEADER_BYTES,
     Batch,
@@ -31,10 +31,10 @@ from lb.cluster.replay import (
     ItemKind,
     JournalState,
     decode_batch,
-    decode_entry,
+    decode_entry_batches,
     leader_claim_item,
 )
-from lb.cluster.state_machine import AppliedEntry, BadStateError, CannotApplyError
+from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
 from lb.cluster.status import NO_SYNCS
 from lb.cluster.stores.journal import (
     EntriesCompacted,
@@ -92,7 +92,7 @@ class JournalReplica:
     has_embedded_log = False
     is_sole_voter = False
     disk_problem = ""
-    rollback_evidence = log_conflict = ""  # See `RaftReplica`; always empty here.
+    log_loss_description = log_conflict = ""  # See `RaftReplica`; always empty here.
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class JournalReplica:
         self.last_contact: dict[int, float] = {}
         self.role_changed_at = 0.0
         self.store_error = ""
-        self.current_at = -math.inf
+        self.last_known_current_at = -math.inf
         self._journal = journal
         self._replay = replay
         self._callbacks = callbacks
@@ -157,7 +157,7 @@ class JournalReplica:
 
     def _stop(self) -> None:
         self.running = False
-        for queued in self._queue.clear():
+        for queued in self._queue.pop_all():
             self._fail_proposal(queued)
         self._fail_in_flight()
         self._wake_waiters()
@@ -226,8 +226,8 @@ class JournalReplica:
     # --- Requests -----------------------------------------------------------------------------
 
     def on_message(self, frm: int, data: bytes) -> None:
-        """Handle a forwarded batch (see `_forward_batch`) or a TimeoutNow from the leader."""
-        with suppress(BadMessageError, CannotApplyError, ValueError):
+        """Handle a forwarded batch (see `_forward_batch_to_leader`) or a TimeoutNow from the leader."""
+        with suppress(BadMessageError, UnsupportedLogEntryError, ValueError):
             message = decode(data)
             if message.type is MessageType.TIMEOUT_NOW:
                 if frm == self._replay.leader and not self.store_error:
@@ -252,13 +252,15 @@ class JournalReplica:
             self._enqueue(leader_claim_item(self.id, self.term))
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
-        applied = await self._append(BatchItem(ItemKind.COMMAND, encode_command(command), term))
+        applied = await self._submit_and_await_applied(
+            BatchItem(ItemKind.COMMAND, encode_command(command), term)
+        )
         assert applied.reply is not None, "internal error: a cluster write is not a command"
         return applied.reply
 
     async def change_membership(self, kind: MemberChange, member: int, context: bytes = b"") -> AppliedEntry:
         data = ConfChange(kind, member, context).encode()
-        return await self._append(BatchItem(ItemKind.CONF_CHANGE, data))
+        return await self._submit_and_await_applied(BatchItem(ItemKind.CONF_CHANGE, data))
 
     def transfer_leadership(self, to: int) -> None:
         self._enqueue(leader_claim_item(to, self.term))
@@ -298,10 +300,10 @@ class JournalReplica:
             raise self._unavailable_error()
         return looking.result()
 
-    async def _append(self, item: BatchItem) -> AppliedEntry:
+    async def _submit_and_await_applied(self, item: BatchItem) -> AppliedEntry:
         check_entry_size(item.size, self._queue.batch_bytes_max, "store")
         if self._calls >= PENDING_MAX:
-            raise NotStored(
+            raise WriteNotStored(
                 f"too many writes are queued for the external store (limit {PENDING_MAX})",
                 "try again in a moment",
             )
@@ -317,7 +319,7 @@ class JournalReplica:
         finally:
             self._calls -= 1
         if applied is None:
-            raise NotStored("the cluster leader has changed", "try again in a moment")
+            raise WriteNotStored("the cluster leader has changed", "try again in a moment")
         return applied
 
     def _enqueue(self, item: BatchItem) -> None:
@@ -355,12 +357,12 @@ class JournalReplica:
             items = await self._queue.next_batch()
             self._batch_number += 1
             started = self._loop.time()
-            forwarded = self._forward_batch(items)
+            forwarded = self._forward_batch_to_leader(items)
             if not forwarded or not await self._wait_for_forwarded():
-                await self._send_batch(items, maybe_stored=forwarded)
+                await self._append_batch_to_store(items, maybe_stored=forwarded)
             self._queue.on_batch_written(len(items), self._loop.time() - started)
 
-    async def _send_batch(self, items: Sequence[QueuedItem], *, maybe_stored: bool) -> None:
+    async def _append_batch_to_store(self, items: Sequence[QueuedItem], *, maybe_stored: bool) -> None:
         """
         Append a batch, retrying while a caller waits. `maybe_stored`: it may be stored already.
         """
@@ -382,7 +384,7 @@ class JournalReplica:
                 self._report_store_error(error)
                 for each in items:
                     each.maybe_stored = maybe_stored
-                    self._fail_proposal(each, NotStored(error.message, error.hint))
+                    self._fail_proposal(each, WriteNotStored(error.message, error.hint))
                 return
             except StoreError as error:
                 maybe_stored = maybe_stored or (isinstance(error, StoreUnavailable) and error.maybe_applied)
@@ -395,7 +397,7 @@ class JournalReplica:
                 self._is_full = False
                 return
 
-    def _forward_batch(self, items: Sequence[QueuedItem]) -> bool:
+    def _forward_batch_to_leader(self, items: Sequence[QueuedItem]) -> bool:
         """
         Forward a batch for the leader to append with its own. Return False if it was not sent.
 
@@ -468,7 +470,7 @@ class JournalReplica:
         before = (self.term, self._replay.leader)
         try:
             for entry in page:
-                batches = decode_entry(entry.data)
+                batches = decode_entry_batches(entry.data)
                 if entry.position == self._replay.position:
                     if (batches[-1].writer, batches[-1].number) != self._replay.last_batch:
                         raise EntriesCompacted
@@ -476,7 +478,7 @@ class JournalReplica:
                 self._snapshots.count_entries(sum(len(each.items) for each in batches), len(entry.data))
                 for batch in batches:
                     applied_entries += self._apply_batch(entry.position, batch)
-        except CannotApplyError as error:
+        except UnsupportedLogEntryError as error:
             self._callbacks.on_applied(applied_entries)
             self.halt(error.message, error.hint)
             return
@@ -518,22 +520,22 @@ class JournalReplica:
         try:
             saved = await self._journal.snapshot()
             if saved is None:
-                self._report_divergence("the store is now empty")
+                self._stop_and_report_divergence("the store is now empty")
                 return
             replay = await asyncio.to_thread(JournalState.decode, saved.position, saved.data)
         except StoreError as error:
             self._report_store_error(error)
             await asyncio.sleep(RETRY_DELAY_S)
             return
-        except BadStateError as error:
+        except UnreadableSnapshotError as error:
             self.halt(error.message, error.hint)
             return
         local, stored = self._replay.registry, replay.registry
         if saved.position <= self._replay.position:
-            self._report_divergence("its entries differ from those that this instance has applied")
+            self._stop_and_report_divergence("its entries differ from those that this instance has applied")
             return
         if stored.id != local.id or stored.revision < local.revision:
-            self._report_divergence(
+            self._stop_and_report_divergence(
                 f"its snapshot is at revision {stored.revision}, but this instance is at revision "
                 f"{local.revision}"
             )
@@ -543,7 +545,7 @@ class JournalReplica:
         self._callbacks.on_restored(replay.registry)
         self._report_role_change()
 
-    def _report_divergence(self, reason: str) -> None:
+    def _stop_and_report_divergence(self, reason: str) -> None:
         if self.running:
             self._stop()
             self._on_diverged(reason)
@@ -575,7 +577,7 @@ class JournalReplica:
                 self._probe_or_replace_leader()
                 if self.is_leader:  # Only one member needs to take snapshots.
                     self._snapshots.save_if_due(self._replay)
-            elif self.is_leader and now > self.current_at + STEP_DOWN_AFTER_S:
+            elif self.is_leader and now > self.last_known_current_at + STEP_DOWN_AFTER_S:
                 self._yield_leadership()
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -586,9 +588,9 @@ class JournalReplica:
         except StoreError as error:
             self._report_store_error(error)
         else:
-            self._check_read_progress(last_position, before, started)
+            self._detect_stalled_store_watch(last_position, before, started)
 
-    def _check_read_progress(self, last_position: int, before: int, started: float) -> None:
+    def _detect_stalled_store_watch(self, last_position: int, before: int, started: float) -> None:
         """
         Compare the store's last position with the entries that were delivered.
 
@@ -599,7 +601,7 @@ class JournalReplica:
             self._interrupt_read()  # The store lost entries, or the watch has stalled.
             return
         self._behind_at = position if last_position > position else 0
-        self.current_at = started
+        self.last_known_current_at = started
         if self._is_full:
             self._enqueue(
                 BatchItem(ItemKind.PROBE_REPLY, term=self.term)

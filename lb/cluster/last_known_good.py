@@ -19,8 +19,8 @@ from lb.errors import error_reason
 from lb.registry import Registry, registry_from_dict, to_dict
 from lb.registry.idempotency import IdempotencyCache
 from lb.storage.atomic_file import (
+    AtomicFileIo,
     CorruptFileError,
-    Disk,
     NotDurableError,
     decode_checksummed,
     encode_checksummed,
@@ -46,9 +46,9 @@ NO_POSITION: LogPosition = ("", 0, 0)
 class LastGoodFile:
     """Reads and writes `last-good.json` in the data_dir."""
 
-    def __init__(self, data_dir: str | Path, disk: Disk | None = None) -> None:
+    def __init__(self, data_dir: str | Path, disk: AtomicFileIo | None = None) -> None:
         self._path = Path(data_dir) / LAST_GOOD_FILE
-        self._disk = disk or Disk()
+        self._disk = disk or AtomicFileIo()
         self.written_at: float | None = None  # Wall-clock modification time of the file read.
         self.position = NO_POSITION  # The last entry applied to the registry that was read.
         self._pending: tuple[Registry, LogPosition] | None = None

@@ -29,7 +29,7 @@ class LeaderChangeLogger:
         self._is_participating = is_participating
         self._loop = asyncio.get_running_loop()
 
-    def on_started(self, leader: int) -> None:
+    def on_replica_started(self, leader: int) -> None:
         """Log the leader, or start waiting for one, when this instance begins to participate."""
         if leader == NO_MEMBER:
             self._start_leaderless_timer()

@@ -158,12 +158,12 @@ class LeaderTasks:
             pause = await self._wait_for_next_check(busy=self._timers.has_timers)
             self._sync_timers_with_term()
             if self._loop.time() > before + pause + STALL_S:
-                self._timers.extend_all(self._loop.time())
+                self._timers.restart_timers_after_stall(self._loop.time())
             if self._timers.term and not self._replica.registry.moved:
                 with self._suppress_proposal_errors():
-                    await self._expire_due()
+                    await self._propose_due_expiries()
                 with self._suppress_proposal_errors():
-                    await self._revert_timed_changes()
+                    await self._revert_expired_overrides()
                 with self._suppress_proposal_errors():
                     await self._vote_no_for_unresponsive()
 
@@ -176,7 +176,7 @@ class LeaderTasks:
             if not self._replica.is_ready_leader:
                 continue
             with self._suppress_proposal_errors():
-                await self._promote_if_needed()
+                await self._promote_learner_if_needed()
                 await self._raise_feature_level()
 
     def _has_membership_work(self) -> bool:
@@ -201,10 +201,10 @@ class LeaderTasks:
         now, registry = self._loop.time(), self._replica.registry
         self._timers.update_term(leading, registry, now, ELECTION_TIMEOUT_S)
 
-    async def _expire_due(self) -> None:
+    async def _propose_due_expiries(self) -> None:
         """Expire leases, locks and rollouts that are due, after confirming leadership."""
         replica, timers = self._replica, self._timers
-        if timers.poll_expiry_due(replica.registry, self._loop.time()):
+        if timers.sync_and_check_expiry_due(replica.registry, self._loop.time()):
             await replica.read_barrier()
             now, wall = self._loop.time(), self._wall()
             for command in timers.expiry_commands(replica.registry, now, self._own_name, wall):
@@ -221,7 +221,7 @@ class LeaderTasks:
                     await self._replica.read_barrier()
                     self._is_current = True
 
-    async def _revert_timed_changes(self) -> None:
+    async def _revert_expired_overrides(self) -> None:
         """Propose reverting the temporary backend changes (intents) that have expired."""
         registry = self._replica.registry
         if registry.upstreams is not self._upstreams:
@@ -257,7 +257,7 @@ class LeaderTasks:
 
     # --- Members ------------------------------------------------------------------------------
 
-    async def _promote_if_needed(self) -> None:
+    async def _promote_learner_if_needed(self) -> None:
         """Promote a learner that has caught up, if the cluster needs another voter."""
         if self._membership_lock.locked():
             return
@@ -310,7 +310,7 @@ class LeaderTasks:
                     ("to rejoin, stop it, empty its data directory and start it again"),
                 )
             if before is not None:
-                self._require_unresponsive(before)
+                self._refuse_if_name_in_use(before)
                 await self._commit_conf_change(MemberChange.REMOVE, before, by)
                 log.warning(
                     "member %s joined with a new ID; removed its old, unresponsive entry from "
@@ -361,7 +361,7 @@ class LeaderTasks:
     def _seconds_since_contact(self, member: int) -> float:
         return self._loop.time() - self._replica.last_contact.get(member, self._replica.role_changed_at)
 
-    def _require_unresponsive(self, before: Member) -> None:
+    def _refuse_if_name_in_use(self, before: Member) -> None:
         timeout = NAME_REUSE_ELECTIONS * ELECTION_TIMEOUT_S
         idle_s = self._seconds_since_contact(before.id)
         if before.id == self._replica.id or idle_s < timeout:

@@ -25,14 +25,14 @@ from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.last_known_good import ActiveRegistry
 from lb.cluster.leader_logging import LeaderChangeLogger
 from lb.cluster.leader_tasks import LeaderTasks
-from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.member_monitor import REMOVED, MemberMonitor
 from lb.cluster.member_state import HaltReason
-from lb.cluster.peer_diagnosis import ClusterLocation
+from lb.cluster.peer_diagnosis import ClusterIdAndStore
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
-from lb.cluster.registry_store import NoQuorum, NotStored, OnChange
+from lb.cluster.registry_store import NoQuorum, OnChange, WriteNotStored
 from lb.cluster.replica import Replica
-from lb.cluster.state_machine import AppliedEntry, BadStateError
+from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (
     CERT_CHECK_INTERVAL_S,
@@ -50,7 +50,7 @@ from lb.config.schema import Cluster as GroupConfig
 from lb.errors import OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState
-from lb.registry import FEATURE_LEVEL, Command, Registry, Reply, required_level
+from lb.registry import FEATURE_LEVEL, Command, Registry, Reply, required_feature_level
 from lb.storage.wal import CorruptLog
 from lb.support.json_types import JsonDict
 from lb.support.tasks import RestartingTasks
@@ -90,7 +90,7 @@ class ClusterMember:
         self.name = name
         self.config = config
         self.wall = wall
-        self.files = IdentityFiles(data_dir)
+        self.files = IdentityAndLogFiles(data_dir)
         self.replica: Replica | None = None
         self.leader_tasks: LeaderTasks | None = None
         self.peers: PeerTransport | None = None
@@ -138,13 +138,13 @@ class ClusterMember:
         try:
             await self._resume_or_bootstrap(failed_disk)
         except CorruptLog as error:
-            await self._abandon_log(f"{error.message}; {error.hint}")
-        except BadStateError as error:
+            await self._salvage_log_and_halt(f"{error.message}; {error.hint}")
+        except UnreadableSnapshotError as error:
             self._stop_participating("stopped-apply", f"{error.message}; {error.hint}")
         except StartError as error:
             if not serving:
                 raise
-            await self._abandon_log(f"{error.message}; {error.hint}, and restart this instance")
+            await self._salvage_log_and_halt(f"{error.message}; {error.hint}, and restart this instance")
         if self.replica is not None and self.replica.is_sole_voter:
             replica = self.replica  # Wait until every acknowledged write has been applied.
             await self.wait_until(lambda: replica.is_ready_leader, SELF_ELECTION_TIMEOUT_S)
@@ -156,7 +156,7 @@ class ClusterMember:
         self.identity = identity = await asyncio.to_thread(self._read_identity)
         if identity is not None and identity.stage is MemberStage.MEMBER:
             if failed_disk:
-                await self._abandon_log(failed_disk)
+                await self._salvage_log_and_halt(failed_disk)
             elif identity.halt_reason:
                 self._stop_participating("stopped-apply", identity.halt_reason)
             elif await self.start_replica(identity, is_restart=True):
@@ -221,7 +221,7 @@ class ClusterMember:
         assert config is not None, "internal error: connecting to peers without [cluster]"
         self._security = await asyncio.to_thread(load_credentials, config)
         self.peers = PeerTransport(
-            self._own_claim,
+            self._own_peer_identity,
             self._security,
             self._on_message,
             self._methods,
@@ -305,7 +305,7 @@ class ClusterMember:
         return config is not None and config.store is not None
 
     @property
-    def has_left_store(self) -> bool:
+    def has_migrated_from_store(self) -> bool:
         """Whether the registry was migrated out of the store, so that no instance should join."""
         return self._has_external_store and bool(self.registry.moved)
 
@@ -344,7 +344,7 @@ class ClusterMember:
 
         Raises:
             CorruptLog: The log cannot be trusted.
-            BadStateError: This version cannot read the log's snapshot.
+            UnreadableSnapshotError: This version cannot read the log's snapshot.
         """
         storage, recovered = await asyncio.to_thread(self.files.open_log, identity)
         if is_restart and self.active.is_ahead_of_log(identity.cluster, recovered):
@@ -352,7 +352,7 @@ class ClusterMember:
             return False
         try:
             replica = RaftReplica(storage, recovered, self.replica_callbacks())
-        except BadStateError:
+        except UnreadableSnapshotError:
             storage.close()
             raise
         self.activate_replica(identity, replica)
@@ -365,7 +365,7 @@ class ClusterMember:
             send=self._send,
             is_connected=self._is_connected,
             on_applied=self._on_applied_entries,
-            on_restored=self._on_restored,
+            on_restored=self._on_snapshot_restored,
             on_role_change=self._on_role_change,
             on_halted=self._on_halted,
         )
@@ -385,7 +385,7 @@ class ClusterMember:
             self.monitor.poll_members,
             self.wall,
         )
-        self.leader_logger.on_started(self._leader)
+        self.leader_logger.on_replica_started(self._leader)
         self._update_active_registry()
         self.bootstrap.warn_if_election_differs()
         self._on_membership_change()
@@ -415,7 +415,7 @@ class ClusterMember:
 
         self._leaving = self._loop.create_task(leave())
 
-    async def _abandon_log(self, reason: str) -> None:
+    async def _salvage_log_and_halt(self, reason: str) -> None:
         """
         Stop using the log. Save what is readable as the last good registry, which outlives it.
         """
@@ -443,10 +443,10 @@ class ClusterMember:
         return "" if config is None else config.members.get(self.name, config.listen)
 
     @property
-    def location(self) -> ClusterLocation:
+    def location(self) -> ClusterIdAndStore:
         """The cluster ID and store URL, for comparison with those that other members report."""
         config = self.config()
-        return ClusterLocation(self.registry.id, config.store if config else None)
+        return ClusterIdAndStore(self.registry.id, config.store if config else None)
 
     @property
     def is_removed(self) -> bool:
@@ -508,12 +508,12 @@ class ClusterMember:
         replica = self.require_replica()
         if not replica.is_leader and self.monitor.are_all_voter_disks_full():
             # The leader would drop the proposal silently, leaving its outcome unknown here.
-            raise NotStored(
+            raise WriteNotStored(
                 "cannot store the change: the disks of all voting cluster members are nearly full",
                 "free disk space",
             )
-        if (level := required_level(command)) > replica.registry.level:
-            await self.monitor.require_feature_level(level, command.by)
+        if (level := required_feature_level(command)) > replica.registry.level:
+            await self.monitor.raise_feature_level_or_refuse(level, command.by)
         return await replica.propose(command)
 
     def subscribe(self, on_change: OnChange) -> None:
@@ -541,7 +541,7 @@ class ClusterMember:
 
     # --- Between replica and peers ------------------------------------------------------------
 
-    def _own_claim(self) -> PeerIdentity:
+    def _own_peer_identity(self) -> PeerIdentity:
         identity = self.identity
         is_member = identity is not None and identity.stage is MemberStage.MEMBER
         return PeerIdentity(
@@ -557,7 +557,7 @@ class ClusterMember:
 
     def _peer_rejection_reason(self, claim: PeerIdentity) -> str:
         """Return the reason to reject a peer, or an empty string to admit it."""
-        own = self._own_claim()
+        own = self._own_peer_identity()
         if claim.cluster and own.cluster and claim.cluster != own.cluster:
             return (
                 f"{self.name} belongs to cluster {own.cluster}, but "
@@ -625,17 +625,17 @@ class ClusterMember:
             # workers from being notified.
             for on_applied in self._on_applied:
                 self._loop.call_soon(on_applied, changed)
-            self._loop.call_soon(self._process_changes, changed)
+            self._loop.call_soon(self._notify_of_applied_changes, changed)
 
-    def _process_changes(self, changed: Sequence[AppliedEntry]) -> None:
+    def _notify_of_applied_changes(self, changed: Sequence[AppliedEntry]) -> None:
         for each in changed:
-            self.monitor.divergence.hash_if_due(each)
+            self.monitor.divergence.hash_registry_if_due(each)
             if each.member_change:
                 self._on_membership_change()
                 self._check_own_removal(each)
         self._notify_subscribers()
 
-    def _on_restored(self, _: Registry) -> None:
+    def _on_snapshot_restored(self, _: Registry) -> None:
         self._update_active_registry()
         self.bootstrap.warn_if_election_differs()
         if self.leader_tasks is not None:

@@ -21,15 +21,21 @@ from lb.errors import AccordError, StartError, error_reason
 from lb.raft.messages import NO_MEMBER, ConfState, HardState, PersistRequest, SnapMeta, Snapshot
 from lb.registry import Registry
 from lb.storage.atomic_file import (
+    AtomicFileIo,
     CorruptFileError,
-    Disk,
     NotDurableError,
     decode_checksummed,
     encode_checksummed,
 )
 from lb.storage.filesystem import FileSystem, RealFileSystem
 from lb.storage.log_store import LogStore, PreallocSizes
-from lb.storage.recovery import LOG_DIRECTORY, SYNC_FAILURE_FILE, RecoveredState, read_log, segment_files
+from lb.storage.recovery import (
+    LOG_DIRECTORY,
+    SYNC_FAILURE_FILE,
+    RecoveredState,
+    filter_segment_names,
+    read_log,
+)
 from lb.storage.snapshot_file import parse_snapshot_name
 from lb.storage.wal import CorruptLog, LogIdentity
 
@@ -77,23 +83,23 @@ def new_member_id() -> int:
     return secrets.randbelow(MEMBER_ID_MAX - 1) + 1
 
 
-class IdentityFiles:
+class IdentityAndLogFiles:
     """Manages `member.json` and `raft/`. Calls block, so use a thread except at startup."""
 
     def __init__(
-        self, data_dir: str | Path, files: FileSystem | None = None, disk: Disk | None = None
+        self, data_dir: str | Path, files: FileSystem | None = None, disk: AtomicFileIo | None = None
     ) -> None:
         self._directory = Path(data_dir).absolute()
         self._path = self._directory / IDENTITY_FILE
         self.log_path = str(self._directory / LOG_DIRECTORY)
         self._files = files or RealFileSystem()
-        self._disk = disk or Disk()
+        self._disk = disk or AtomicFileIo()
 
     @property
     def has_log(self) -> bool:
         """Whether any log data exists. Reserved space and copies do not count."""
         names = self._files.list_directory(self.log_path)
-        return bool(segment_files(names)) or any(
+        return bool(filter_segment_names(names)) or any(
             name == SYNC_FAILURE_FILE or parse_snapshot_name(name) for name in names
         )
 

@@ -14,8 +14,8 @@ from lb.cluster.feature_level import common_feature_level
 from lb.cluster.leader_tasks import MemberReport
 from lb.cluster.member_identity import MemberIdentity
 from lb.cluster.member_state import MemberState
-from lb.cluster.peer_diagnosis import ClusterLocation, MemberDiagnosis, diagnose_from_report, probe_member
-from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, NotStored, RefusedError, UnknownOutcome
+from lb.cluster.peer_diagnosis import ClusterIdAndStore, MemberDiagnosis, diagnose_from_report, probe_member
+from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.replica import Replica
 from lb.registry import (
     Actor,
@@ -60,7 +60,7 @@ class MonitorHost(MemberState, Protocol):
         """This member's ID, or `NO_MEMBER`."""
 
     @property
-    def location(self) -> ClusterLocation:
+    def location(self) -> ClusterIdAndStore:
         """The cluster ID and store URL, for comparison with those that other members report."""
 
     def require_replica(self) -> Replica:
@@ -102,7 +102,7 @@ class MemberMonitor:
             self.members_changed.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(
-                    FAST_POLL_INTERVAL_S if self._awaits_voter_preference() else POLL_INTERVAL_S
+                    FAST_POLL_INTERVAL_S if self._has_learner_without_report() else POLL_INTERVAL_S
                 ):
                     await self.members_changed.wait()
             if self._loop.time() < polled_at + FAST_POLL_INTERVAL_S:
@@ -117,13 +117,13 @@ class MemberMonitor:
             await self.update_election_algorithm()
             await self._update_own_address()
             await self.diagnose_absent_members()
-            await self._check_non_members()
+            await self._probe_configured_non_members()
 
     async def poll_members(self) -> None:
         """Refresh `reports` from all other members."""
         self.reports = dict(await self._cluster.call_all_members("standing", {}, POLL_INTERVAL_S))
 
-    def _awaits_voter_preference(self) -> bool:
+    def _has_learner_without_report(self) -> bool:
         """
         Return whether this is the leader and a learner has not reported its voting preference.
         """
@@ -141,7 +141,7 @@ class MemberMonitor:
         """
         cluster, replica = self._cluster, self._cluster.replica
         if replica is not None and cluster.halted is None:
-            await self.divergence.hash_if_idle(replica.status().applied, replica.registry)
+            await self.divergence.hash_registry_if_idle(replica.status().applied, replica.registry)
         members = cluster.active.registry.members.values()
         ours = self.divergence.log
         report = {
@@ -154,7 +154,7 @@ class MemberMonitor:
         self.mismatch = found.describe_mismatch(cluster.name)
         if replica is None or cluster.replica is not replica or cluster.halted is not None:
             return
-        reason = replica.rollback_evidence
+        reason = replica.log_loss_description
         if found.outvoted:
             names = ", ".join(found.others)
             reason = (
@@ -228,7 +228,7 @@ class MemberMonitor:
             return
         by = Actor(member=cluster.name, source="group")
         move = MoveMember(by=by, at=cluster.wall(), member=own.id, address=cluster.address)
-        with suppress(NoQuorum, NotStored, UnknownOutcome):  # The next round tries again.
+        with suppress(NoQuorum, WriteNotStored, UnknownOutcome):  # The next round tries again.
             await cluster.replica.propose(move)
 
     async def diagnose_absent_members(self) -> None:
@@ -255,7 +255,7 @@ class MemberMonitor:
             if diagnosis is not None and diagnosis.reason
         }
 
-    async def _check_non_members(self) -> None:
+    async def _probe_configured_non_members(self) -> None:
         """Check whether configured instances are outside this cluster, or in a different one."""
         cluster = self._cluster
         config = cluster.config()
@@ -284,7 +284,7 @@ class MemberMonitor:
         if any(reason.message.startswith(REMOVED) for reason in cluster.peers.refusals.values()):
             cluster.on_removed()
 
-    async def require_feature_level(self, level: int, by: Actor) -> None:
+    async def raise_feature_level_or_refuse(self, level: int, by: Actor) -> None:
         """
         Raise the feature level to at least `level` now, which ends the rollback window.
 

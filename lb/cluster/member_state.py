@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lb.cluster.last_known_good import ActiveRegistry
-from lb.cluster.member_identity import IdentityFiles
+from lb.cluster.member_identity import IdentityAndLogFiles
 from lb.cluster.replica import Replica
 from lb.cluster.transport.peers import PeerTransport
 from lb.config.schema import Cluster
@@ -28,7 +28,7 @@ class MemberState(Protocol):
     name: str
     config: Callable[[], Cluster | None]  # Returns None for a standalone instance.
     wall: Callable[[], float]  # Returns Unix time, in seconds.
-    files: IdentityFiles
+    files: IdentityAndLogFiles
     active: ActiveRegistry
     replica: Replica | None
     peers: PeerTransport | None

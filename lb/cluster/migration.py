@@ -51,7 +51,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
         return await _commit_new_location(cluster, to, by)
     url = to or moved
     try:
-        target = destination_config(config, url, password)
+        target = destination_store_config(config, url, password)
     except PydanticCustomError as error:
         hint = str((error.context or {}).get("hint", ""))
         raise RefusedError("bad-request", error.message(), hint) from None
@@ -67,7 +67,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
         await journal.close()
 
 
-def destination_config(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
+def destination_store_config(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
     """
     Return the settings for connecting to the destination store.
 

@@ -24,7 +24,7 @@ from lb.cluster.status import Role as RoleWord
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable, RpcHandler
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
-from lb.registry.migration import refuse_migrated
+from lb.registry.migration import registry_moved_reply
 from lb.renames import public_name
 from lb.support.json_types import JsonDict
 
@@ -83,11 +83,11 @@ class ClusterOperations(LeaderRpc):
             sync_times=replica.sync_times if replica else NO_SYNCS,
             store=(config.store or "") if (config := cluster.config()) else "",
             rollback_window_s=tasks.rollback_window_left_s() if (tasks := cluster.leader_tasks) else 0.0,
-            stuck=self._stuck_members(),
+            stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
         )
         lost = (
-            _describe_lost_voters(cluster_status, cluster.monitor.diagnoses)
+            _describe_unavailable_voters(cluster_status, cluster.monitor.diagnoses)
             if state in ("ok", "no-quorum")
             else ""
         )
@@ -109,7 +109,7 @@ class ClusterOperations(LeaderRpc):
             return "no-quorum", f"no cluster leader is reachable{detail and f': {detail}'}"
         copies = cluster.peers.duplicates.describe_recent() if cluster.peers else ""
         others, moved = cluster.monitor, ""
-        if cluster.registry.moved and (refusal := refuse_migrated(cluster.registry).refusal):
+        if cluster.registry.moved and (refusal := registry_moved_reply(cluster.registry).refusal):
             moved = f"{refusal.detail}, so this instance rejects changes: {refusal.hint}"
         details = (
             moved,
@@ -135,7 +135,7 @@ class ClusterOperations(LeaderRpc):
         replica = self._cluster.replica
         return replica is not None and replica.has_quorum
 
-    def _stuck_members(self) -> dict[str, str]:
+    def _stuck_member_reasons(self) -> dict[str, str]:
         """Return the reasons, by name, of members that have stopped or cannot write to disk."""
         report = self._problems_by_member()
         return {name: reason for name in sorted(report) if (reason := _unavailable_reason(report[name]))}
@@ -158,7 +158,7 @@ class ClusterOperations(LeaderRpc):
     def _registry_age_s(self) -> float:
         """Return the seconds since the registry in use was last known to be current."""
         if self._cluster.replica is not None:
-            self._current_at = max(self._current_at, self._cluster.replica.current_at)
+            self._current_at = max(self._current_at, self._cluster.replica.last_known_current_at)
         return round(self._loop.time() - max(self._current_at, self._cluster.active.stored_at), 3)
 
     def _member_statuses(self) -> tuple[MemberStatus, ...]:
@@ -343,7 +343,7 @@ class ClusterOperations(LeaderRpc):
         own = {"who": self._handle_identity_query, "join": self._handle_join, "invite": self._handle_invite}
         return {**{name: with_rpc_errors(each) for name, each in own.items()}, **self.leader_rpc_handlers()}
 
-    def status_report(self) -> JsonDict:
+    def status_report_for_peers(self) -> JsonDict:
         """Return the cluster-related part of the status sent to peers; see `MemberMonitor`."""
         config, registry = self._cluster.config(), self._cluster.registry
         return {
@@ -374,7 +374,7 @@ class ClusterOperations(LeaderRpc):
         return {
             "name": cluster.name,
             "group": identity.cluster
-            if identity and identity.stage is MemberStage.MEMBER and not cluster.has_left_store
+            if identity and identity.stage is MemberStage.MEMBER and not cluster.has_migrated_from_store
             else "",
             "leader": at,
             "knows": (cluster.registry.id, cluster.registry.revision),
@@ -433,7 +433,9 @@ def _unavailable_reason(report: JsonDict) -> str:
     return ""
 
 
-def _describe_lost_voters(cluster_status: ClusterStatus, diagnoses: Mapping[str, MemberDiagnosis]) -> str:
+def _describe_unavailable_voters(
+    cluster_status: ClusterStatus, diagnoses: Mapping[str, MemberDiagnosis]
+) -> str:
     """Describe the unavailable voters, the remaining failure tolerance and the remedy."""
     unresponsive = [
         each.name for each in cluster_status.members if each.role == "voter" and each.is_unresponsive

@@ -24,7 +24,7 @@ DNS_HINT = "fix DNS resolution, or add the member's address to /etc/hosts"
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterLocation:
+class ClusterIdAndStore:
     """This instance's cluster ID and, if it uses an external store, the store's URL."""
 
     cluster: str
@@ -49,7 +49,7 @@ class MemberDiagnosis:
 
 
 async def probe_member(
-    peers: PeerTransport, member: Member, local: ClusterLocation
+    peers: PeerTransport, member: Member, local: ClusterIdAndStore
 ) -> MemberDiagnosis | None:
     """Probe a member's address. Return None if the member appears to be down."""
     try:
@@ -75,7 +75,7 @@ async def probe_member(
     return replace(diagnose_from_report(report, local), last_seen=(last_seen[0], last_seen[1]))
 
 
-def diagnose_from_report(report: Mapping[str, Any], local: ClusterLocation) -> MemberDiagnosis:
+def diagnose_from_report(report: Mapping[str, Any], local: ClusterIdAndStore) -> MemberDiagnosis:
     """Derive a diagnosis from the status that a member reports about itself."""
     if report.get("store") and report["store"] != local.store:
         return MemberDiagnosis(

@@ -14,7 +14,7 @@ from enum import Enum
 from typing import TypeVar
 
 from lb.cluster.state_machine import AppliedEntry
-from lb.raft.messages import CallOutcome, Entry, FailedCall, ProposalPosition
+from lb.raft.messages import Entry, FailedCall, FailedCallOutcome, ProposalPosition
 
 CTX_BYTES = 8
 
@@ -50,7 +50,7 @@ class PendingProposals:
     def __len__(self) -> int:
         return len(self._unassigned) + len(self._by_index) + len(self._reads)
 
-    def new_ctx(self) -> bytes:
+    def new_request_id(self) -> bytes:
         """Return a unique request context."""
         self._last_ctx += 1
         return self._last_ctx.to_bytes(CTX_BYTES, "big")
@@ -112,7 +112,7 @@ class PendingProposals:
         """Resolve a request that the core dropped. Proposals that have an index stay pending."""
         outcome = (
             AttemptOutcome.NOT_APPLIED
-            if failed.outcome is CallOutcome.NOT_APPLIED
+            if failed.outcome is FailedCallOutcome.NOT_APPLIED
             else AttemptOutcome.UNKNOWN
         )
         resolve_if_pending(self._unassigned.pop(failed.ctx, None), outcome)

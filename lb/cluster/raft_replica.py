@@ -21,19 +21,25 @@ from functools import partial
 from time import monotonic
 
 from lb.cluster import driver
-from lb.cluster.driver import TickScheduler, batching_delay, can_batch_ticks
+from lb.cluster.driver import TickScheduler, batching_delay, can_sleep_through_ticks
 from lb.cluster.last_known_good import LogPosition
 from lb.cluster.pending import AttemptOutcome, PendingProposals, resolve_if_pending
 from lb.cluster.registry_store import (
     DISK_FULL,
     DISK_HUNG,
     NoQuorum,
-    NotStored,
+    WriteNotStored,
     check_entry_size,
     unknown_outcome_error,
 )
 from lb.cluster.snapshots import Snapshotter
-from lb.cluster.state_machine import AppliedEntry, BadStateError, CannotApplyError, StateMachine, decode_state
+from lb.cluster.state_machine import (
+    AppliedEntry,
+    StateMachine,
+    UnreadableSnapshotError,
+    UnsupportedLogEntryError,
+    decode_state,
+)
 from lb.cluster.status import NO_SYNCS
 from lb.raft.codec import BadMessageError, decode, encode
 from lb.raft.log import MemoryLog
@@ -130,7 +136,7 @@ class RaftReplica:
             meta.index,
             random.Random(),
         )
-        self._disk = StorageThread(storage, self._loop.call_soon_threadsafe, self._on_synced)
+        self._disk = StorageThread(storage, self._loop.call_soon_threadsafe, self._on_log_fsynced)
         self._inbox: list[Message] = []
         self._turn_scheduled = False
         self._next_turn = 0.0  # Earliest start of the next turn, on the `monotonic` clock.
@@ -209,10 +215,10 @@ class RaftReplica:
         """Whether this member leads or recently heard from a leader, which implies a quorum."""
         if not self._running or self.node.leader == NO_MEMBER:
             return False
-        return self.is_leader or self._loop.time() - self.current_at < 2 * ELECTION_TIMEOUT_S
+        return self.is_leader or self._loop.time() - self.last_known_current_at < 2 * ELECTION_TIMEOUT_S
 
     @property
-    def current_at(self) -> float:
+    def last_known_current_at(self) -> float:
         """The loop time of the last message from the leader. On the leader, the current time."""
         if self.is_leader:
             return self._loop.time()
@@ -228,7 +234,7 @@ class RaftReplica:
         return driver.applied_position(self.node)
 
     @property
-    def rollback_evidence(self) -> str:
+    def log_loss_description(self) -> str:
         """Evidence that the log lost entries or diverged, or an empty string."""
         return driver.describe_log_rollback(self.node)
 
@@ -263,7 +269,7 @@ class RaftReplica:
         data = encode_command(command)
         check_entry_size(len(data), self.node.config.max_entry_bytes, "log")
         if self._disk.full and self.is_leader:
-            raise NotStored("the disk of the cluster leader is nearly full", "free disk space")
+            raise WriteNotStored("the disk of the cluster leader is nearly full", "free disk space")
 
         def attempt(ctx: bytes) -> None:
             if term and (not self.is_leader or self.node.term != term):
@@ -279,7 +285,7 @@ class RaftReplica:
         Commit a membership change. Only the leader may call this.
 
         Raises:
-            NoQuorum, NotStored: The change was not applied.
+            NoQuorum, WriteNotStored: The change was not applied.
             UnknownOutcome: The change may have been applied.
         """
         change = ConfChange(kind, member, context)
@@ -298,9 +304,9 @@ class RaftReplica:
         """
         deadline = self._loop.time() + REQUEST_TIMEOUT_S
         while True:
-            ctx = self._pending.new_ctx()
+            ctx = self._pending.new_request_id()
             try:
-                self._require_leader()
+                self._require_reachable_leader()
                 future = self._pending.add_read(ctx)
                 self._run_on_core(partial(self.node.read_index, ctx))
                 async with asyncio.timeout_at(deadline):
@@ -331,7 +337,7 @@ class RaftReplica:
         while True:
             try:
                 outcome = await self._try_propose(attempt, deadline)
-            except NotStored:
+            except WriteNotStored:
                 if maybe_applied:
                     raise unknown_outcome_error() from None
                 raise
@@ -352,21 +358,21 @@ class RaftReplica:
         self, attempt: Callable[[bytes], None], deadline: float
     ) -> AppliedEntry | AttemptOutcome:
         if len(self._pending) >= PENDING_MAX:
-            raise NotStored(
+            raise WriteNotStored(
                 f"too many writes are queued for the cluster's Raft log (limit {PENDING_MAX})",
                 "try again in a moment",
             )
-        ctx = self._pending.new_ctx()
+        ctx = self._pending.new_request_id()
         future = self._pending.add_proposal(ctx)
         try:
-            self._require_leader()
+            self._require_reachable_leader()
             self._run_on_core(lambda: attempt(ctx), immediately=False)
         except (NotLeader, LeaderChanging):
             self._pending.discard(ctx)
             return AttemptOutcome.NOT_APPLIED
         except ProposalDropped as error:
             self._pending.discard(ctx)
-            raise NotStored(error.message, error.hint) from None
+            raise WriteNotStored(error.message, error.hint) from None
         timer = self._loop.call_at(deadline, resolve_if_pending, future, AttemptOutcome.UNKNOWN)
         try:
             return await future
@@ -374,7 +380,7 @@ class RaftReplica:
             timer.cancel()
             self._pending.discard(ctx)
 
-    def _require_leader(self) -> None:
+    def _require_reachable_leader(self) -> None:
         """Raise NotLeader unless this member leads or is connected to the leader."""
         leader = self.node.leader
         if not self._running or leader == NO_MEMBER:
@@ -416,24 +422,24 @@ class RaftReplica:
             return  # The remaining space is for votes. The sender tries the next leader.
         self.last_contact[frm] = self._loop.time()
         self._inbox.append(message)
-        self._schedule_turn()
+        self._schedule_message_batch()
 
-    def _schedule_turn(self) -> None:
+    def _schedule_message_batch(self) -> None:
         """Schedule one turn for all queued work, after a short batching delay if under load."""
         if self._turn_scheduled:
             return
         self._turn_scheduled = True
         delay = self._next_turn - monotonic()
         if delay > 0:
-            self._loop.call_later(delay, self._run_turn)
+            self._loop.call_later(delay, self._process_message_batch)
         else:
-            self._loop.call_soon(self._run_turn)
+            self._loop.call_soon(self._process_message_batch)
 
     def on_peer_exited(self, member: int) -> None:
         """Report that a member's process exited, so that a leader is replaced without delay."""
         self._run_if_running(lambda: self.node.report_peer_exited(member))
 
-    def _run_turn(self) -> None:
+    def _process_message_batch(self) -> None:
         self._turn_scheduled = False
         messages, started = len(self._inbox), monotonic()
         self._run_if_running(self._process_inbox)
@@ -474,7 +480,9 @@ class RaftReplica:
     def _schedule_tick(self) -> None:
         """Set the timer for the next tick on which the core may have work."""
         ticks = 1
-        if can_batch_ticks(self.node, self.last_contact, self._loop.time() - RECENT_CONTACT_TICKS * TICK_S):
+        if can_sleep_through_ticks(
+            self.node, self.last_contact, self._loop.time() - RECENT_CONTACT_TICKS * TICK_S
+        ):
             ticks = 2 * HEARTBEAT_TICKS
             if self.is_leader:
                 ticks = HEARTBEAT_TICKS - self._since_heartbeat % HEARTBEAT_TICKS
@@ -496,7 +504,7 @@ class RaftReplica:
                 self._tick_node()
             work()
             if not immediately:
-                self._schedule_turn()
+                self._schedule_message_batch()
                 return
             driver.process_ready(self.node, self)
             while self._unreachable:
@@ -518,7 +526,7 @@ class RaftReplica:
         if self._running:
             self._run_on_core(work)
 
-    def _on_synced(self, synced: SyncResult) -> None:
+    def _on_log_fsynced(self, synced: SyncResult) -> None:
         """Handle writes that the storage thread has made durable."""
         self.sync_times = (*self.sync_times[1:], synced.seconds)
 
@@ -578,7 +586,7 @@ class RaftReplica:
             await asyncio.gather(before, return_exceptions=True)  # Cancelled with this task.
         try:
             registry = await asyncio.to_thread(decode_state, snapshot.data)
-        except BadStateError as error:
+        except UnreadableSnapshotError as error:
             self.halt(error.message, error.hint)
             return
         self.machine.registry = registry
@@ -594,7 +602,7 @@ class RaftReplica:
         for entry in entries:
             try:
                 applied = self.machine.apply(entry)
-            except CannotApplyError as error:
+            except UnsupportedLogEntryError as error:
                 self._callbacks.on_applied(applied_entries)
                 self.halt(error.message, error.hint)
                 return

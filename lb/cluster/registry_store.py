@@ -46,7 +46,7 @@ def unknown_outcome_error() -> UnknownOutcome:
     )
 
 
-class NotStored(OperatorError):  # noqa: N818
+class WriteNotStored(OperatorError):  # noqa: N818
     """The command could not be stored, so it was not applied and nothing changed."""
 
     code = "no-quorum"  # The error code sent to peers.
@@ -64,7 +64,7 @@ class RefusedError(OperatorError):
 
 
 # The errors of a proposal that failed or may have failed. Background tasks retry after these.
-PROPOSAL_ERRORS: Final = (NoQuorum, NotStored, UnknownOutcome, RefusedError)
+PROPOSAL_ERRORS: Final = (NoQuorum, WriteNotStored, UnknownOutcome, RefusedError)
 
 
 def check_entry_size(size: int, bytes_max: int, where: str) -> None:
@@ -96,7 +96,7 @@ class RegistryStore(Protocol):
         """
         Return once the command is committed and applied here.
 
-        Raises NoQuorum or NotStored if it was not applied, and UnknownOutcome if that is not
+        Raises NoQuorum or WriteNotStored if it was not applied, and UnknownOutcome if that is not
         known. Cancelling the wait does not take the command back.
         """
         ...

@@ -22,9 +22,9 @@ import orjson
 
 from lb.cluster.state_machine import (
     AppliedEntry,
-    BadStateError,
-    CannotApplyError,
     StateMachine,
+    UnreadableSnapshotError,
+    UnsupportedLogEntryError,
     decode_state,
     encode_state,
 )
@@ -97,7 +97,7 @@ class Batch:
 BATCH_HEADER_BYTES: Final = _HEADER.size  # The size of a batch's header.
 
 
-def decode_entry(data: bytes) -> list[Batch]:
+def decode_entry_batches(data: bytes) -> list[Batch]:
     """Decode an entry's batch and then the batches forwarded in it. Raises as `decode_batch`."""
     batch = decode_batch(data)
     forwarded = [item.data for item in batch.items if item.kind is ItemKind.BATCH]
@@ -109,7 +109,7 @@ def decode_batch(data: bytes) -> Batch:
     Decode the output of `Batch.encode`.
 
     Raises:
-        CannotApplyError: This version cannot read the batch, so no later entry may be applied.
+        UnsupportedLogEntryError: This version cannot read the batch, so no later entry may be applied.
     """
     try:
         version, writer, number = _HEADER.unpack_from(data)
@@ -126,7 +126,7 @@ def decode_batch(data: bytes) -> Batch:
                 raise ValueError("the entry is truncated")
             items.append(BatchItem(ItemKind(kind), body[offset - length : offset], term))
     except (struct.error, ValueError) as error:
-        raise CannotApplyError(
+        raise UnsupportedLogEntryError(
             f"the external store holds an entry that this version does not support: {error}",
             "upgrade this instance, or check that cluster.store is correct",
         ) from None
@@ -195,7 +195,7 @@ class JournalState:
             case ItemKind.PROBE_REPLY:
                 self.probe_pending = False
             case ItemKind.BATCH:
-                pass  # See `decode_entry`.
+                pass  # See `decode_entry_batches`.
         return None
 
     def _begin_term(self, item: BatchItem) -> None:
@@ -219,7 +219,7 @@ class JournalState:
 
     @classmethod
     def decode(cls, position: int, data: bytes) -> JournalState:
-        """Decode a snapshot taken at `position`. Raise BadStateError if it cannot be read."""
+        """Decode a snapshot taken at `position`. Raise UnreadableSnapshotError if it cannot be read."""
         try:
             line, state = data.split(b"\n", 1)
             header = orjson.loads(line)
@@ -229,7 +229,7 @@ class JournalState:
             replay.probe_pending = header["doubted"]
             replay._writers = dict(header["writers"])
         except (KeyError, ValueError, TypeError) as error:
-            raise BadStateError(
+            raise UnreadableSnapshotError(
                 f"cannot read the saved cluster state (snapshot) in the external store: {error!r}"
             ) from None
         return replay

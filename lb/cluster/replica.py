@@ -61,11 +61,11 @@ class Replica(Protocol):
         """Whether this member is in contact with a quorum, or with the external store."""
 
     @property
-    def current_at(self) -> float:
+    def last_known_current_at(self) -> float:
         """The last time at which this replica was known to be in contact with the leader or store."""
 
     @property
-    def rollback_evidence(self) -> str:
+    def log_loss_description(self) -> str:
         """Evidence that the log lost entries or diverged, or an empty string."""
 
     @property

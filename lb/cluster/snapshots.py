@@ -121,6 +121,6 @@ class Snapshotter:
         index = self._log.snapshot_meta().index
         if keep_trailing:
             index = self._log.retained_tail_start(index, TRAILING_ENTRIES, TRAILING_BYTES)
-        index = self._node.prepare_compaction(index)
+        index = self._node.prepare_safe_compaction_index(index)
         self._log.compact(index)
         self._disk.compact(index)

@@ -35,11 +35,11 @@ STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 CHANGES = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
 
 
-class CannotApplyError(AccordError):
+class UnsupportedLogEntryError(AccordError):
     """This version does not support an entry, so no later entry may be applied either."""
 
 
-class BadStateError(StartError):
+class UnreadableSnapshotError(StartError):
     """This version cannot decode the state in a snapshot."""
 
 
@@ -89,11 +89,11 @@ class StateMachine:
         self._replayed_to = replayed_to
 
     def apply(self, entry: Entry) -> AppliedEntry:
-        """Apply the next entry. If it is unsupported, raise CannotApplyError and change nothing."""
+        """Apply the next entry. If it is unsupported, raise UnsupportedLogEntryError and change nothing."""
         try:
             applied = self._apply(entry)
         except (UnknownCommandError, BadConfChangeError) as error:
-            raise CannotApplyError(
+            raise UnsupportedLogEntryError(
                 f"cluster log entry {entry.index} is not supported by this version: {error}",
                 "upgrade this instance",
             ) from error
@@ -137,9 +137,9 @@ def encode_state(registry: Registry) -> bytes:
 
 
 def decode_state(data: bytes) -> Registry:
-    """Decode the output of `encode_state`. Raise BadStateError if this version cannot."""
+    """Decode the output of `encode_state`. Raise UnreadableSnapshotError if this version cannot."""
     if not data or data[0] != STATE_FORMAT:
-        raise BadStateError(
+        raise UnreadableSnapshotError(
             f"the saved cluster state (snapshot) has format {data[0] if data else 'none'}, but "
             f"this version reads format {STATE_FORMAT}",
             "run the version of Accord that wrote the snapshot",
@@ -147,4 +147,6 @@ def decode_state(data: bytes) -> Registry:
     try:
         return registry_from_dict(orjson.loads(decompress(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise BadStateError(f"the saved cluster state (snapshot) is not valid: {error!r}") from error
+        raise UnreadableSnapshotError(
+            f"the saved cluster state (snapshot) is not valid: {error!r}"
+        ) from error

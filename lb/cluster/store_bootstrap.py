@@ -27,9 +27,9 @@ from lb.registry import (
     Actor,
     Member,
     Registry,
-    bumped_revision,
     encode_member_context,
     find_member,
+    revision_above_any_issued,
 )
 from lb.registry.revision_bump import REVISION_BUMP
 
@@ -74,8 +74,8 @@ class StoreBootstrap(Bootstrap):
             await replica.open()
             replica.start()
             await replica.read_barrier()
-            self._require_not_behind_local(replica)
-            await self._require_not_behind_peers(replica)
+            self._require_store_not_behind_local(replica)
+            await self._require_store_not_behind_peers(replica)
             await self._add_self_as_member(replica, identity)
             self._require_not_superseded()
             await asyncio.to_thread(cluster.files.switch_to_store, identity)
@@ -144,7 +144,7 @@ class StoreBootstrap(Bootstrap):
             return identity
         return MemberIdentity(registry.id, new_member_id(), MemberStage.MEMBER)
 
-    def _require_not_behind_local(self, replica: JournalReplica) -> None:
+    def _require_store_not_behind_local(self, replica: JournalReplica) -> None:
         """
         Raise StoreError if the store's history is behind the last good registry or has diverged.
 
@@ -159,7 +159,7 @@ class StoreBootstrap(Bootstrap):
         if above < 0 or (above < REVISION_BUMP and not replica.has_applied(active.position)):
             raise _store_rollback_error(registry, f"this instance has seen revision {active.stored.revision}")
 
-    async def _require_not_behind_peers(self, replica: JournalReplica) -> None:
+    async def _require_store_not_behind_peers(self, replica: JournalReplica) -> None:
         """
         Raise StoreError if another member has seen a newer revision than the store holds.
 
@@ -184,11 +184,11 @@ class StoreBootstrap(Bootstrap):
         by = Actor(member=cluster.name, source="group")
         context = encode_member_context(cluster.name, cluster.address, by, cluster.wall())
         if previous is not None:
-            await self._require_unresponsive(previous)
+            await self._refuse_if_name_in_use(previous)
             await replica.change_membership(MemberChange.REMOVE, previous.id, context)
         await replica.change_membership(MemberChange.ADD_LEARNER, identity.member, context)
 
-    async def _require_unresponsive(self, previous: Member) -> None:
+    async def _refuse_if_name_in_use(self, previous: Member) -> None:
         now = asyncio.get_running_loop().time()
         if previous.address == self._cluster.address:
             return  # No other instance can be listening on this address.
@@ -230,4 +230,6 @@ async def read_snapshot(journal: Journal) -> JournalState | None:
 
 def registry_to_seed_store(registry: Registry, at: float) -> Registry:
     """Prepare a registry to seed a store, bumping its revision so that none is reused."""
-    return replace(registry, revision=bumped_revision(registry, at), members={}, removed=(), moved="")
+    return replace(
+        registry, revision=revision_above_any_issued(registry, at), members={}, removed=(), moved=""
+    )

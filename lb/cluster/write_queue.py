@@ -78,7 +78,7 @@ class WriteQueue:
             self._item_added.clear()
             await self._item_added.wait()
 
-    def clear(self) -> list[QueuedItem]:
+    def pop_all(self) -> list[QueuedItem]:
         """Remove and return all queued items."""
         remaining = list(self._items)
         self._items.clear()

@@ -11,8 +11,8 @@ from pydantic import model_validator
 
 from lb.config.addresses import is_http_url
 from lb.config.http_types import HostPattern
-from lb.config.plugin_refs import SectionWithInternals
-from lb.config.secrets import PlainSecret
+from lb.config.plugin_refs import SectionWithInternalFields
+from lb.config.secrets import UnhashedSecret
 from lb.config.section import File, OneOrMany, Section, String, internal_field, setting
 from lb.config.value_types import Text, ValueType, quote_value, value_error
 
@@ -40,7 +40,7 @@ class AcmeHostName(HostPattern):
 
 
 @dataclass(frozen=True, slots=True)
-class DirectoryUrl(ValueType):
+class AcmeDirectoryUrl(ValueType):
     """The URL of an ACME directory (RFC 8555 7.1.1)."""
 
     description = 'URL, such as "https://acme-v02.api.letsencrypt.org/directory"'
@@ -56,7 +56,7 @@ class DirectoryUrl(ValueType):
         return text
 
 
-class Certificate(SectionWithInternals):
+class Certificate(SectionWithInternalFields):
     """A TLS certificate and its private key, from files or from an ACME CA."""
 
     noun = "a certificate"
@@ -76,7 +76,7 @@ class Certificate(SectionWithInternals):
     folder: str = internal_field("", "*folder")  # the directory that stores ACME certificates
 
     @model_validator(mode="after")
-    def _check_source(self) -> Certificate:
+    def _require_acme_or_files(self) -> Certificate:
         if self.acme and (self.cert or self.key):
             raise value_error(
                 "a certificate must use either acme or cert and key, not both", "remove one of them"
@@ -110,7 +110,7 @@ class Acme(Section):
     noun = "[acme]"
 
     email: String | None = setting(None, "Contact email address for the ACME account.", "ops@example.com")
-    directory: Annotated[str, DirectoryUrl()] = setting(
+    directory: Annotated[str, AcmeDirectoryUrl()] = setting(
         "https://acme-v02.api.letsencrypt.org/directory",
         "Directory URL of the ACME CA. By requesting certificates, you agree to the CA's terms of service.",
         "https://acme.internal/directory",
@@ -120,7 +120,7 @@ class Acme(Section):
         "CA certificates (PEM file) for verifying the HTTPS certificate of a private ACME server.",
         "internal-ca.pem",
     )
-    secret: Annotated[str, PlainSecret()] = setting(
+    secret: Annotated[str, UnhashedSecret()] = setting(
         "",
         "Secret from which the ACME account key is derived. It must be the same on all cluster"
         " members. Defaults to cluster.secret; a standalone instance generates its own.",
@@ -132,7 +132,7 @@ class Acme(Section):
     eab_id: String | None = setting(
         None, "Key ID for external account binding (EAB), which some CAs, such as ZeroSSL, require.", "kid-1"
     )
-    eab_key: Annotated[str, PlainSecret()] = setting(
+    eab_key: Annotated[str, UnhashedSecret()] = setting(
         "", "HMAC key for external account binding (EAB).", repr=False
     )
     eab_key_file: File | None = setting(

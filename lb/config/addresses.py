@@ -117,7 +117,7 @@ def parse_backend_address(text: str) -> Address:
     scheme, separator, rest = text.partition("://")
     secure = scheme.lower() == "https" and bool(separator)
     if separator:
-        text = _strip_scheme(text, scheme.lower(), rest)
+        text = _strip_https_or_reject(text, scheme.lower(), rest)
     host, port = _parse_host_port(text, "443" if secure else "80", "https://" if secure else "")
     if not host:
         raise BadAddressError(f'"{text}" has no host', f'write "127.0.0.1:{port}"')
@@ -138,7 +138,7 @@ def parse_ip(text: str) -> str:
     return str(unmap_ipv4(ipaddress.ip_address(text)))
 
 
-def is_host(text: str) -> bool:
+def is_host_name_or_ip(text: str) -> bool:
     """Whether `text` is a host name or an IP address, without brackets or a port."""
     try:
         return is_host_name(text) or bool(parse_ip(text))
@@ -150,7 +150,7 @@ def is_http_url(text: str) -> bool:
     """Whether `text` is an http:// or https:// URL with a valid host and port."""
     try:
         parts = urlsplit(text)
-        has_server = is_host(parts.hostname or "") and parts.port != 0
+        has_server = is_host_name_or_ip(parts.hostname or "") and parts.port != 0
     except ValueError:
         return False
     return has_server and parts.scheme in ("http", "https") and " " not in text
@@ -164,7 +164,7 @@ def _reject_file_path(text: str) -> None:
         raise BadAddressError(f'"{text}" is not an address', suggestion)
 
 
-def _strip_scheme(text: str, scheme: str, rest: str) -> str:
+def _strip_https_or_reject(text: str, scheme: str, rest: str) -> str:
     """Return `host:port` of an `https://` address; any other scheme, or a path, is an error."""
     bare, _, path = rest.partition("/")
     if scheme == "https" and rest == bare:

@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
-from lb.config.cross_checks import Finding
+from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
 from lb.config.schema import Certificate, ClusterTls, Config
 from lb.config.toml_positions import Path
@@ -85,7 +85,7 @@ def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
         )
     try:
         leaf, *others = x509.load_pem_x509_certificates(chain)
-        missing = "" if others else _public_issuer_name(leaf)
+        missing = "" if others else _issuer_name_if_public_ca(leaf)
         names, not_after = _dns_names(leaf), leaf.not_valid_after_utc.timestamp()
         not_before = leaf.not_valid_before_utc.timestamp()
         client_auth = _allows_client_auth(leaf)
@@ -128,7 +128,7 @@ def cluster_tls(config: Config) -> ClusterTls | None:
 
 def check_certificates(
     config: Config, tree: Mapping[str, Any], retry_s: float, *, at_start: bool = False
-) -> tuple[list[Finding], list[str]]:
+) -> tuple[list[ConfigErrorAtKey], list[str]]:
     """
     Validate the config's certificate files and return (errors, warnings).
 
@@ -142,9 +142,9 @@ def check_certificates(
     if at_start:
         errors = list(_find_errors(config, tree))
         return (
-            [Finding(path, each.message, each.hint)
+            [ConfigErrorAtKey(path, each.message, each.hint)
              for path, each in errors if path[:2] == ("cluster", "tls")],
-            [(f"{each.message}: {_format_section(path)} runs without this "
+            [(f"{each.message}: {_dotted_section_name(path)} runs without this "
               "file until it can be loaded")
              for path, each in errors if path[:2] != ("cluster", "tls")]
             + list(_find_warnings(config)),
@@ -153,7 +153,7 @@ def check_certificates(
     while True:
         findings, retryable = [], False
         for path, error in _find_errors(config, tree):
-            findings.append(Finding(path, error.message, error.hint))
+            findings.append(ConfigErrorAtKey(path, error.message, error.hint))
             retryable |= not error.match
         if not retryable or time.monotonic() >= deadline:
             return findings, list(_find_warnings(config)) if not findings else []
@@ -306,7 +306,7 @@ def _allows_client_auth(leaf: x509.Certificate) -> bool:
     return ExtendedKeyUsageOID.CLIENT_AUTH in usages
 
 
-def _public_issuer_name(leaf: x509.Certificate) -> str:
+def _issuer_name_if_public_ca(leaf: x509.Certificate) -> str:
     """
     Return the issuer's name if the certificate has an HTTP caIssuers URL, as public ones do.
 
@@ -333,5 +333,5 @@ def format_utc_minute(when: float) -> str:
     return datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
-def _format_section(path: Path) -> str:
+def _dotted_section_name(path: Path) -> str:
     return ".".join(map(str, path[:2]))

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, get_args
 from pydantic import model_validator
 
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
-from lb.config.secrets import PlainSecret, SharedSecrets
+from lb.config.secrets import SharedSecrets, UnhashedSecret
 from lb.config.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
 from lb.config.store import StoreTls, StoreUrl
 from lb.config.value_types import (
@@ -64,7 +64,7 @@ class MemberAddress(ValueType):
 
 
 @dataclass(frozen=True, slots=True)
-class Voter(ValueType):
+class BoolOrAuto(ValueType):
     """Whether this instance votes."""
 
     description = 'true, false or "auto"'
@@ -117,7 +117,7 @@ class Cluster(Section):
         " addition to it.",
         ["10.0.0.2:9901"],
     )
-    voter: Annotated[Literal["auto"] | bool, Voter()] = restart_only_setting(
+    voter: Annotated[Literal["auto"] | bool, BoolOrAuto()] = restart_only_setting(
         "auto",
         'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
         " has fewer voters than `voters`.",
@@ -142,7 +142,7 @@ class Cluster(Section):
         " password in store_password, not in the URL.",
         "etcd://10.0.0.9:2379,10.0.0.10:2379",
     )
-    store_password: Annotated[str, PlainSecret()] = setting(
+    store_password: Annotated[str, UnhashedSecret()] = setting(
         "", "Password of the user in the `store` URL.", repr=False
     )
     store_password_file: File | None = setting(

@@ -10,7 +10,11 @@ from typing import Any, Final
 
 from lb.config.addresses import Address, parse_backend_address, parse_listen_address
 from lb.config.ineffective import find_ineffective_settings, unused_section_warnings
-from lb.config.lint_auth_bypass import build_match_routes, find_auth_bypasses, find_forgeable_conditions
+from lb.config.lint_auth_bypass import (
+    build_routes_for_lint,
+    find_auth_bypasses,
+    find_spoofable_header_matches,
+)
 from lb.config.lint_shadowed_routes import find_shadowed_routes
 from lb.config.schema import Cluster, Config, Listener, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
@@ -31,7 +35,7 @@ SERVED_VARIABLE_ERROR = (
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class ConfigErrorAtKey:
     """
     A config error at a key path, before its source position is looked up.
 
@@ -46,7 +50,7 @@ class Finding:
     secret: bool = False
 
 
-def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) -> list[Finding]:
+def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) -> list[ConfigErrorAtKey]:
     """
     Check the relations between valid tables. See `find_undefined_names` for undefined names.
 
@@ -54,53 +58,58 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     config as
     written: an invalid value is absent from `config`, but must not be reported as missing.
     """
-    findings = [*_check_duplicate_addresses(config), *_check_admin(config, _get_table(tree, "admin"))]
-    findings += [*_check_cluster(config, _get_table(tree, "cluster")), *_check_acme(config)]
+    findings = [
+        *_check_duplicate_addresses(config),
+        *_check_admin_address_security(config, _get_table(tree, "admin")),
+    ]
+    findings += [*_check_cluster(config, _get_table(tree, "cluster")), *_check_acme_cluster_secret(config)]
     findings += _check_route_conflicts(config, {} if error_free else _get_table(tree, "route"))
     if error_free and not findings:
         findings += [*_check_listener_upstreams(config), *_check_not_empty(config)]
-        findings += (Finding(*each, at_key=True) for each in find_ineffective_settings(config))
-        findings += [*_check_accel_redirects(config), *_check_internal_directories(config)]
+        findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_ineffective_settings(config))
+        findings += [*_check_accel_redirects(config), *_check_exposed_internal_directories(config)]
     return findings
 
 
-def find_undefined_names(tree: Mapping[str, Any]) -> Iterator[Finding]:
+def find_undefined_names(tree: Mapping[str, Any]) -> Iterator[ConfigErrorAtKey]:
     """Find references to undefined listeners and upstreams in the unvalidated tree."""
     listeners, upstreams = _get_table(tree, "listener"), _get_table(tree, "upstream")
     for name in listeners:
         path: Path = ("listener", name, "upstream")
-        yield from _check_reference(path, "upstream", _get_table(listeners, name).get("upstream"), upstreams)
+        yield from _check_name_is_defined(
+            path, "upstream", _get_table(listeners, name).get("upstream"), upstreams
+        )
     for name, table in _get_table(tree, "route").items():
         route = table if isinstance(table, dict) else {}
         names = route.get("listener")
         for index, listener in enumerate(names if isinstance(names, list) else [names]):
             path = ("route", name, "listener", index)
-            yield from _check_reference(path, "listener", listener, listeners)
+            yield from _check_name_is_defined(path, "listener", listener, listeners)
         target = route.get("upstream")
-        yield from _check_reference(("route", name, "upstream"), "upstream", target, upstreams)
+        yield from _check_name_is_defined(("route", name, "upstream"), "upstream", target, upstreams)
         for upstream in target if isinstance(target, dict) else ():
             path = ("route", name, "upstream", upstream)
-            yield from _check_reference(path, "upstream", upstream, upstreams, at_key=True)
+            yield from _check_name_is_defined(path, "upstream", upstream, upstreams, at_key=True)
 
 
 def collect_warnings(config: Config) -> tuple[str, ...]:
     """Return warnings about settings that are valid but probably unintended."""
     return (
         *_routing_warnings(config),
-        *_admin_warnings(config),
+        *_undefined_token_upstream_warnings(config),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
         *islice(unused_section_warnings(config), LISTED_MAX),
     )
 
 
-def _check_reference(
+def _check_name_is_defined(
     path: Path, kind: str, name: object, known: Mapping[str, Any], *, at_key: bool = False
-) -> Iterator[Finding]:
+) -> Iterator[ConfigErrorAtKey]:
     # An invalid name has already been reported as invalid.
     if isinstance(name, str) and NAME.fullmatch(name) and name not in known:
         hint = did_you_mean(name, sorted(known)) or f"add [{kind}.{name}]"
-        yield Finding(path, f"unknown {kind} {quote_value(name)}", hint, at_key)
+        yield ConfigErrorAtKey(path, f"unknown {kind} {quote_value(name)}", hint, at_key)
 
 
 def _get_table(tree: Mapping[str, Any], key: str) -> Mapping[str, Any]:
@@ -108,7 +117,7 @@ def _get_table(tree: Mapping[str, Any], key: str) -> Mapping[str, Any]:
     return table if isinstance(table, dict) else {}
 
 
-def _check_duplicate_addresses(config: Config) -> Iterator[Finding]:
+def _check_duplicate_addresses(config: Config) -> Iterator[ConfigErrorAtKey]:
     taken: dict[Address, str] = {}
     for path, text, owner in _listen_addresses(config):
         address = parse_listen_address(text)
@@ -118,7 +127,9 @@ def _check_duplicate_addresses(config: Config) -> Iterator[Finding]:
             bound = [Address("0.0.0.0", address.port), Address("::", address.port)]
         other = next((taken[each] for each in bound if each in taken), None)
         if other is not None:
-            yield Finding(path, f"{text} is already used by {other}", "choose another address or port")
+            yield ConfigErrorAtKey(
+                path, f"{text} is already used by {other}", "choose another address or port"
+            )
         taken.update(dict.fromkeys(bound, owner))
 
 
@@ -133,50 +144,50 @@ def _listen_addresses(config: Config) -> Iterator[tuple[Path, str, str]]:
             yield ("listener", name, "address", index), text, f"[listener.{name}]"
 
 
-def _check_admin(config: Config, raw: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_admin_address_security(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErrorAtKey]:
     admin = config.admin
     missing = [
         *([] if raw.get("tls") else ['tls = { cert = "a.pem", key = "a.key" }']),
         *([] if raw.get("tokens") else ["tokens"]),
     ]
     if missing and not parse_listen_address(admin.address).is_local:
-        yield Finding(
+        yield ConfigErrorAtKey(
             ("admin", "address"),
             "an admin address that other machines can reach requires TLS and tokens",
             f"add {' and '.join(missing)}, or use a loopback address or a Unix socket",
         )
     if admin.tls and parse_listen_address(admin.address).path:
-        yield Finding(
+        yield ConfigErrorAtKey(
             ("admin", "tls"), "TLS is not supported when the admin address is a Unix socket", "remove it"
         )
 
 
-def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErrorAtKey]:
     cluster = config.cluster
     if cluster is None:
         return
     listen, name = parse_listen_address(cluster.listen), config.node.name
     if listen.is_wildcard and name not in _get_table(raw, "members"):
-        yield Finding(
+        yield ConfigErrorAtKey(
             ("cluster", "listen"),
             f"other members cannot determine the address of {quote_value(name)}",
             f"listen on a specific IP address, or add {quote_value(name)} to members",
         )
     has_auth = any(raw.get(key) for key in ("tls", "secret", "secret_file"))
     if not has_auth and not _is_loopback_only(cluster):
-        yield Finding(
+        yield ConfigErrorAtKey(
             ("cluster", "listen"),
             "a cluster that other machines can reach requires tls or a secret to authenticate members",
             'add secret_file = "cluster.secret", or tls',
         )
 
 
-def _check_acme(config: Config) -> Iterator[Finding]:
+def _check_acme_cluster_secret(config: Config) -> Iterator[ConfigErrorAtKey]:
     cluster, acme = config.cluster, config.acme
     if cluster and cluster.security != "secret" and not (acme.secret or acme.secret_file):
         for name, listener in config.listener.items():
             if any(pair.acme for pair in listener.tls):
-                yield Finding(
+                yield ConfigErrorAtKey(
                     ("listener", name, "tls"),
                     "cluster members need a shared secret to answer each other's ACME challenges",
                     'add [acme] with secret_file = "acme.secret", using the same secret on all members',
@@ -197,17 +208,17 @@ def _is_loopback(text: str) -> bool:
         return address.host == "localhost"  # Any other name may resolve to any address.
 
 
-def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[Finding]:
+def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErrorAtKey]:
     """Find routes that match the same requests, except those with an invalid match key."""
     invalid = {
         name
         for name in raw.keys() & config.route.keys()
         if any(key in raw[name] and not getattr(config.route[name], key) for key in MATCH_KEYS)
     }
-    for first, second in routing.find_route_conflicts(build_match_routes(config)):
+    for first, second in routing.find_route_conflicts(build_routes_for_lint(config)):
         if first in invalid or second in invalid:
             continue
-        yield Finding(
+        yield ConfigErrorAtKey(
             ("route", second),
             f"routes {quote_value(first)} and {quote_value(second)} match the same requests",
             "give them a different host, path, method, header, cookie or query",
@@ -215,13 +226,13 @@ def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[F
         )
 
 
-def _check_listener_upstreams(config: Config) -> Iterator[Finding]:
+def _check_listener_upstreams(config: Config) -> Iterator[ConfigErrorAtKey]:
     """Find listeners for which no upstream can be chosen."""
     if config.route or len(config.upstream) < 2:
         return
     for name, listener in config.listener.items():
         if listener.upstream is None:
-            yield Finding(
+            yield ConfigErrorAtKey(
                 ("listener", name),
                 f"listener {quote_value(name)} has no upstream or route, and several upstreams are defined",
                 f"add upstream = {quote_value(next(iter(config.upstream)))}, or a [route.NAME]",
@@ -229,7 +240,7 @@ def _check_listener_upstreams(config: Config) -> Iterator[Finding]:
             )
 
 
-def _check_accel_redirects(config: Config) -> Iterator[Finding]:
+def _check_accel_redirects(config: Config) -> Iterator[ConfigErrorAtKey]:
     """Find names in `x_accel_redirect` that are not internal routes for the same requests."""
     internal = sorted(name for name, route in config.route.items() if route.internal)
     for name, route in config.route.items():
@@ -238,13 +249,13 @@ def _check_accel_redirects(config: Config) -> Iterator[Finding]:
             target = config.route.get(wanted)
             if target is None:
                 hint = did_you_mean(wanted, internal) or f"add [route.{wanted}] with internal = true"
-                yield Finding(path, f"unknown route {quote_value(wanted)}", hint)
+                yield ConfigErrorAtKey(path, f"unknown route {quote_value(wanted)}", hint)
             elif not target.internal:
                 hint = f"add internal = true to [route.{wanted}]"
-                yield Finding(path, f"route {quote_value(wanted)} is not an internal route", hint)
+                yield ConfigErrorAtKey(path, f"route {quote_value(wanted)} is not an internal route", hint)
             elif key := _disjoint_match_key(route, target):
                 message = f"route {quote_value(wanted)} has no {key} in common with this route"
-                yield Finding(path, message, f"remove {key} from [route.{wanted}], or extend it")
+                yield ConfigErrorAtKey(path, message, f"remove {key} from [route.{wanted}], or extend it")
 
 
 def _disjoint_match_key(one: Route, other: Route) -> str:
@@ -257,14 +268,14 @@ def _disjoint_match_key(one: Route, other: Route) -> str:
     return ""
 
 
-def _check_internal_directories(config: Config) -> Iterator[Finding]:
+def _check_exposed_internal_directories(config: Config) -> Iterator[ConfigErrorAtKey]:
     """Find routes that would give every client the whole directory of an internal route."""
     routes = config.route.items()
     internal = {os.path.realpath(each.files): name for name, each in routes if each.internal and each.files}
     for name, route in routes if internal else ():
         is_open = not route.internal and all(use.use in NON_AUTH_PLUGINS for use in route.plugins)
         if is_open and route.files and (owner := internal.get(os.path.realpath(route.files))):
-            yield Finding(
+            yield ConfigErrorAtKey(
                 ("route", name, "files"),
                 f"this is the directory of the internal route {quote_value(owner)}, so any client could"
                 " download its files",
@@ -272,10 +283,12 @@ def _check_internal_directories(config: Config) -> Iterator[Finding]:
             )
 
 
-def _check_not_empty(config: Config) -> Iterator[Finding]:
+def _check_not_empty(config: Config) -> Iterator[ConfigErrorAtKey]:
     # Reloading a file that an editor has just truncated must not remove everything.
     if not config.listener and not config.route and not config.upstream:
-        yield Finding((), "the config defines no listener, route or upstream", "add a [listener.NAME]")
+        yield ConfigErrorAtKey(
+            (), "the config defines no listener, route or upstream", "add a [listener.NAME]"
+        )
 
 
 def _routing_warnings(config: Config) -> Iterator[str]:
@@ -301,7 +314,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _warn_for_each(unused, "is internal and no x_accel_redirect names it, so it serves no files")
     yield from islice(find_shadowed_routes(config.route), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
-    yield from islice(find_forgeable_conditions(config), LISTED_MAX)
+    yield from islice(find_spoofable_header_matches(config), LISTED_MAX)
     bouncing = [
         f"route.{name}"
         for name, route in config.route.items()
@@ -355,7 +368,7 @@ def _connection_limit_warnings(name: str, limits: ListenerLimits, workers: int) 
         )
 
 
-def _admin_warnings(config: Config) -> Iterator[str]:
+def _undefined_token_upstream_warnings(config: Config) -> Iterator[str]:
     for token in config.admin.tokens:
         for name in token.upstreams:
             if name not in config.upstream:

@@ -8,9 +8,9 @@ from typing import Any, get_origin
 
 from lb.config import toml_writer
 from lb.config.schema import Config
-from lb.config.secrets import DUMP_DIGESTS, strip_fingerprints
+from lb.config.secrets import DUMP_DIGESTS, strip_secret_fingerprints
 from lb.config.section import needs_restart
-from lb.config.validate import section_at
+from lb.config.validate import section_class_at_path
 
 TOKENS_KEY = "admin.tokens"
 CODE_KEY = "plugins.code"
@@ -42,7 +42,7 @@ def diff(old: Config, new: Config) -> ConfigDiff:
     """Compare two configurations, key by key, in the order of the schema."""
     changes = ConfigDiff()
     before, after = (each.model_dump(mode="json", context=DUMP_DIGESTS) for each in (old, new))
-    auth_keys = auth_restart_keys(old, new)
+    auth_keys = cluster_auth_keys_needing_restart(old, new)
     for key, field_info in Config.model_fields.items():
         if key == "upstream_defaults":
             continue  # Its effects appear in the individual upstreams.
@@ -142,11 +142,11 @@ def _backend_key(backend: Mapping[str, Any]) -> str:
 
 
 def _format_value(value: Any) -> str:
-    text = strip_fingerprints(toml_writer.format_value(value))
+    text = strip_secret_fingerprints(toml_writer.format_value(value))
     return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
 
 
-def auth_restart_keys(old: Config, new: Config) -> tuple[str, ...]:
+def cluster_auth_keys_needing_restart(old: Config, new: Config) -> tuple[str, ...]:
     """
     Return the `[cluster]` keys that need a restart because the authentication mode changes.
 
@@ -160,7 +160,7 @@ def auth_restart_keys(old: Config, new: Config) -> tuple[str, ...]:
 def _needs_restart(path: str) -> bool:
     parts = path.split(".")
     for length in range(len(parts)):
-        found = section_at(parts[:length]).model_fields.get(parts[length])
+        found = section_class_at_path(parts[:length]).model_fields.get(parts[length])
         # Adding or removing a table may need a restart even if most of its keys do not.
         if needs_restart(found) and (length or len(parts) == 1):
             return True

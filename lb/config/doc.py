@@ -16,7 +16,7 @@ from lb.config.plugin_settings import build_settings_section
 from lb.config.plugins import discover_plugins
 from lb.config.schema import Backend, Config, Health, PluginEntry, RouteCache, Section, Target, Upstream
 from lb.config.section import config_keys, find_section_type
-from lb.config.value_types import Choice, Name, ValueType, allow_env_variable, keywords_or_schema
+from lb.config.value_types import Choice, Name, ValueType, enum_or_other_schema, schema_allowing_env_variable
 from lb.errors import OperatorError
 from lb.plugin.loader import load_plugin_class
 
@@ -54,12 +54,12 @@ def describe_key(key: str) -> str:
         if inner is None:
             if parts:
                 raise _unknown_key_error(key, parts[0], section)
-            return "\n".join(_key_lines(".".join(seen), field))
+            return "\n".join(_key_doc_lines(".".join(seen), field))
         known = {*config_keys(inner), *inner.planned_keys}
         if get_origin(field.annotation) is dict and parts and parts[0] not in known:
             del parts[0]  # Skip the name of a listener, route or upstream.
         section = inner
-    return "\n".join(_section_lines(".".join(seen), section, field))
+    return "\n".join(_section_doc_lines(".".join(seen), section, field))
 
 
 def list_keys() -> list[str]:
@@ -76,17 +76,19 @@ def json_schema() -> dict[str, Any]:
         "anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}],
     }
     definitions = schema["$defs"]
-    plugin_name = keywords_or_schema(_add_plugin_settings(definitions), Name().schema())
-    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = allow_env_variable(plugin_name)["anyOf"]
+    plugin_name = enum_or_other_schema(_add_plugin_settings_schemas(definitions), Name().schema())
+    definitions[PluginEntry.__name__]["properties"]["use"]["anyOf"] = schema_allowing_env_variable(
+        plugin_name
+    )["anyOf"]
     # Short forms: a string for a backend or plugin, and a boolean for a route's cache.
     short_forms: dict[type[Section], dict[str, Any]] = {
         Backend: {"type": "string"},
-        PluginEntry: allow_env_variable(plugin_name),
+        PluginEntry: schema_allowing_env_variable(plugin_name),
         RouteCache: {"type": "boolean"},
     }
     for section, short in short_forms.items():
         definitions[section.__name__] = {"anyOf": [short, definitions[section.__name__]]}
-    return schema | _builtin_names_rule(plugin_name["anyOf"][0]["enum"])
+    return schema | _builtin_names_only_schema(plugin_name["anyOf"][0]["enum"])
 
 
 def _section_schema(top: type[Section], prefix: str = "") -> dict[str, Any]:
@@ -110,7 +112,7 @@ def _section_schema(top: type[Section], prefix: str = "") -> dict[str, Any]:
     return schema
 
 
-def _add_plugin_settings(definitions: dict[str, Any]) -> list[str]:
+def _add_plugin_settings_schemas(definitions: dict[str, Any]) -> list[str]:
     """Make a plugin entry's schema depend on its `use`. Return the bundled plugins' names."""
     bundled = discover_plugins([], [])
     entry = definitions[PluginEntry.__name__]
@@ -126,7 +128,7 @@ def _add_plugin_settings(definitions: dict[str, Any]) -> list[str]:
     return bundled.names("plugin")
 
 
-def _builtin_names_rule(plugin_names: list[str]) -> dict[str, Any]:
+def _builtin_names_only_schema(plugin_names: list[str]) -> dict[str, Any]:
     """
     Return the rule that a config without other plugins uses only built-in names.
 
@@ -140,9 +142,9 @@ def _builtin_names_rule(plugin_names: list[str]) -> dict[str, Any]:
     def only_options(section: type[Section], key: str) -> dict[str, Any]:
         kind = _field_value_type(section.model_fields[key])
         assert kind is not None, "internal error: the key has no value type"
-        return allow_env_variable(kind.schema()["anyOf"][0])
+        return schema_allowing_env_variable(kind.schema()["anyOf"][0])
 
-    name = allow_env_variable({"enum": plugin_names})
+    name = schema_allowing_env_variable({"enum": plugin_names})
     entry = {"if": {"type": "string"}, "then": name, "else": table(use=name)}
     entries = entry | {"items": entry}
     upstream = table(
@@ -191,7 +193,7 @@ def _walk_sections(section: type[Section]) -> Iterator[type[Section]]:
             yield from _walk_sections(inner)
 
 
-def _key_lines(key: str, field: FieldInfo) -> Iterator[str]:
+def _key_doc_lines(key: str, field: FieldInfo) -> Iterator[str]:
     yield key
     yield from _wrap_text(field.description or "")
     yield f"  type: {_describe_field_type(field)}"
@@ -203,7 +205,7 @@ def _key_lines(key: str, field: FieldInfo) -> Iterator[str]:
         yield "  Changing this key requires a restart."
 
 
-def _section_lines(key: str, section: type[Section], field: FieldInfo | None) -> Iterator[str]:
+def _section_doc_lines(key: str, section: type[Section], field: FieldInfo | None) -> Iterator[str]:
     named = field is not None and get_origin(field.annotation) is dict
     yield f"[{key}.NAME]" if named else key or "lb.toml"
     yield from _wrap_text((field and field.description) or (section.__doc__ or "").strip())

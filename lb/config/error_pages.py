@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from lb.config.cross_checks import Finding
+from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.schema import Config
 from lb.config.toml_positions import Path
 from lb.plugin.loader import source_digest
-from lb.support.safe_open import read_public_file, read_regular_file
+from lb.support.safe_open import read_regular_file, read_world_readable_file
 
 PAGE_BYTES_MAX: Final = 64 * 1024
 
@@ -19,7 +19,7 @@ class ErrorPagesResult:
     """`config` includes the pages if `findings` is empty. `files` maps paths to contents."""
 
     config: Config
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[ConfigErrorAtKey] = field(default_factory=list)
     files: dict[str, bytes] = field(default_factory=dict)
 
 
@@ -30,7 +30,7 @@ def read_error_pages(config: Config, *, rolled_out: bool = False) -> ErrorPagesR
     Any authorised admin API client can send a rollout, so a rollout may only name world-readable
     files.
     """
-    read_file = read_public_file if rolled_out else read_regular_file
+    read_file = read_world_readable_file if rolled_out else read_regular_file
     result = ErrorPagesResult(config)
     listeners = {}
     for name, listener in config.listener.items():
@@ -45,7 +45,7 @@ def read_error_pages(config: Config, *, rolled_out: bool = False) -> ErrorPagesR
             except (OSError, ValueError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
                 path: Path = ("listener", name, "error_pages", status)
-                result.findings.append(Finding(path, f"{file}: {reason}"))
+                result.findings.append(ConfigErrorAtKey(path, f"{file}: {reason}"))
         listeners[name] = listener.model_copy(update={"pages": pages}) if pages else listener
     if result.files and not result.findings:
         result.config = config.model_copy(update={"listener": listeners})

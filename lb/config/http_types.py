@@ -11,23 +11,23 @@ from ipaddress import IPv6Address, ip_network
 from typing import Any
 from urllib.parse import quote
 
-from lb.config.addresses import is_host, is_host_name
+from lb.config.addresses import is_host_name, is_host_name_or_ip
 from lb.config.value_types import (
     NAME,
     Choice,
     Integer,
     Name,
     ValueType,
-    coerce_int,
     did_you_mean,
+    enum_or_other_schema,
     is_number,
-    keywords_or_schema,
     quote_value,
     suggestion_hint,
     value_error,
+    whole_float_to_int,
 )
 from lb.errors import ClientError
-from lb.http.routing import normalise_pattern
+from lb.http.routing import normalise_path_pattern
 from lb.net.ip import unmap_ipv4_network
 from lb.renames import HOST_HEADER_VALUES, rename_message
 
@@ -59,7 +59,7 @@ _STATUSES = re.compile(r"(\d{3})(?:-(\d{3}))?")
 
 
 @dataclass(frozen=True, slots=True)
-class ChoiceOrPlugin(ValueType):
+class KeywordOrPluginName(ValueType):
     """A built-in keyword, or a name that a plugin defines."""
 
     options: tuple[str, ...]
@@ -79,7 +79,7 @@ class ChoiceOrPlugin(ValueType):
         return text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or_schema((*self.options, *dict(self.aliases)), Name().schema())
+        return enum_or_other_schema((*self.options, *dict(self.aliases)), Name().schema())
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,10 +135,12 @@ class PathPattern(ValueType):
             raise value_error(f"{quote_value(text)} is not a path", hint)
         if not text.startswith("~"):
             if "*" in text and not text.startswith("="):
-                raise value_error(f'"*" is not a wildcard in {quote_value(text)}', _suggest_pattern(text))
+                raise value_error(
+                    f'"*" is not a wildcard in {quote_value(text)}', _suggest_prefix_or_regex(text)
+                )
             UrlPath().parse(text.removeprefix("="))
             try:
-                normalise_pattern(text)
+                normalise_path_pattern(text)
             except ClientError as error:
                 raise value_error(f"no request can match this path: {error.message}") from None
             return text
@@ -157,7 +159,7 @@ class PathPattern(ValueType):
         return {"type": "string", "pattern": "^(=?/|~)"}
 
 
-def _suggest_pattern(text: str) -> str:
+def _suggest_prefix_or_regex(text: str) -> str:
     """Suggest a prefix or a regular expression in place of a path with `*` wildcards."""
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
@@ -217,7 +219,7 @@ class Method(ValueType):
         return text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or_schema(METHODS.values(), {"type": "string", "pattern": f"^{TOKEN.pattern}$"})
+        return enum_or_other_schema(METHODS.values(), {"type": "string", "pattern": f"^{TOKEN.pattern}$"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,11 +243,11 @@ class Network(ValueType):
             raise value_error(f"{quote_value(text)} is not a network", hint) from None
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or_schema(("unix",), {"type": "string", "pattern": "^[0-9A-Fa-f]*[.:]"})
+        return enum_or_other_schema(("unix",), {"type": "string", "pattern": "^[0-9A-Fa-f]*[.:]"})
 
 
 @dataclass(frozen=True, slots=True)
-class UpgradeToken(ValueType):
+class UpgradeProtocolName(ValueType):
     """A protocol name for the Upgrade header, in lower case."""
 
     description = 'protocol, such as "websocket"'
@@ -283,7 +285,7 @@ class HeaderName(ValueType):
 
 
 @dataclass(frozen=True, slots=True)
-class NamePattern(ValueType):
+class CookieOrQueryNamePattern(ValueType):
     """The name of a cookie or query parameter (`kind`), or a prefix of names followed by `*`."""
 
     kind: str
@@ -347,14 +349,14 @@ class Number(ValueType):
 
 
 @dataclass(frozen=True, slots=True)
-class Statuses(ValueType):
+class StatusCodeRanges(ValueType):
     """A comma-separated list of status codes and ranges."""
 
     description = 'status codes, such as "200-399" or "200,204"'
 
     def parse(self, value: object) -> str:
         """Parse the list. A single status may be an integer."""
-        value = coerce_int(value)
+        value = whole_float_to_int(value)
         text = str(value) if isinstance(value, int) else self.require_str(value)
         for part in text.split(","):
             found = _STATUSES.fullmatch(part.strip())
@@ -398,13 +400,13 @@ class HostHeader(ValueType):
         """Accept a host as a client would send it (RFC 9110 7.2)."""
         text = self.require_str(value)
         found = _HOST_AND_PORT.fullmatch(text)
-        if found is None or not is_host(found[1] or found[2]):
+        if found is None or not is_host_name_or_ip(found[1] or found[2]):
             raise value_error(f"{quote_value(text)} is not a host", 'for example "app.example.com"')
         return text
 
 
 @dataclass(frozen=True, slots=True)
-class BackendHost(ValueType):
+class BackendHostHeader(ValueType):
     """The Host header for backends: `preserve`, `backend`, or a name with an optional port."""
 
     description = '"preserve", "backend" or a host name'
@@ -417,7 +419,7 @@ class BackendHost(ValueType):
         return HostHeader().parse(text)
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or_schema(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})
+        return enum_or_other_schema(("preserve", "backend"), {"type": "string", "pattern": r"^[\w.:\[\]-]+$"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,7 +481,7 @@ def _suggest_list(values: list[str]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestKey(ValueType):
+class RequestHashKey(ValueType):
     """A request attribute for hashing or splitting: client IP, header, cookie or path."""
 
     keywords: tuple[str, ...]
@@ -504,6 +506,6 @@ class RequestKey(ValueType):
         return f"header:{name.lower()}" if source == "header" else text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or_schema(
+        return enum_or_other_schema(
             self.keywords, {"type": "string", "pattern": f"^(header|cookie):{TOKEN.pattern}$"}
         )

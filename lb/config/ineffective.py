@@ -25,7 +25,7 @@ from lb.config.toml_positions import Path
 from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
-from lb.http.routing import normalise_pattern, path_matches
+from lb.http.routing import normalise_path_pattern, path_matches
 from lb.telemetry.access_log_format import COMBINED, HEADER_FIELDS, TEMPLATE_FIELDS, parse_template
 
 # The health check keys that only some types of check use.
@@ -53,25 +53,25 @@ class IneffectiveSetting(NamedTuple):
 
 def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     """Yield the settings that have no effect. The config must be free of other errors."""
-    yield from _check_instance(config)
-    yield from _check_redaction(config)
+    yield from _check_token_store_and_kubernetes(config)
+    yield from _check_access_log_redact(config)
     for name, listener in config.listener.items():
-        yield from _with_path_prefix(("listener", name), _check_listener(listener))
+        yield from _prepend_key_path(("listener", name), _check_listener(listener))
     for name, route in config.route.items():
-        yield from _with_path_prefix(("route", name), _check_route(route, config))
+        yield from _prepend_key_path(("route", name), _check_route(route, config))
         for index, entry in enumerate(route.plugins):
-            yield from _with_path_prefix(
+            yield from _prepend_key_path(
                 ("route", name, "plugins", index), _check_route_plugin(entry, route, config)
             )
-            yield from _with_path_prefix(
+            yield from _prepend_key_path(
                 ("route", name, "plugins", index), _check_strip_prefix(index, route, config)
             )
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
-        yield from _with_path_prefix(path, _check_plugin(entry))
+        yield from _prepend_key_path(path, _check_trace_plugin_endpoint(entry))
     defaults = config.upstream_defaults or Upstream()
     for name, upstream in config.upstream.items():
-        yield from _with_path_prefix(("upstream", name), _check_upstream(upstream, defaults))
-        yield from _with_path_prefix(("upstream", name), _check_upstream_tls(upstream, defaults))
+        yield from _prepend_key_path(("upstream", name), _check_upstream(upstream, defaults))
+        yield from _prepend_key_path(("upstream", name), _check_upstream_tls(upstream, defaults))
 
 
 def unused_section_warnings(config: Config) -> Iterator[str]:
@@ -104,7 +104,7 @@ def _matches_everything(route: Route) -> bool:
     return not any(conditions) and (not route.path or "/" in route.path)
 
 
-def _with_path_prefix(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+def _prepend_key_path(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
     return (each._replace(path=(*prefix, *each.path)) for each in found)
 
 
@@ -119,7 +119,7 @@ def _non_default_keys(section: Section, *keys: str) -> list[str]:
     return [key for key in keys or fields if getattr(section, key) != fields[key].default]
 
 
-def _check_instance(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSetting]:
     for index, token in enumerate(config.admin.tokens):
         if token.role != "register" and _non_default_keys(token, "weight_max"):
             yield IneffectiveSetting(
@@ -141,7 +141,7 @@ def _check_instance(config: Config) -> Iterator[IneffectiveSetting]:
         yield _no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
 
 
-def _check_redaction(config: Config) -> Iterator[IneffectiveSetting]:
+def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
     """Find log fields in `redact`, which would be taken for header names and still be logged."""
     template = config.access_log.format
     template = COMBINED if template in ("json", "combined") else template
@@ -208,7 +208,7 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
             )
 
 
-def _check_plugin(entry: PluginEntry) -> Iterator[IneffectiveSetting]:
+def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSetting]:
     """Check what a plugin cannot check itself, because it does not see which keys were written."""
     settings = entry.settings
     if entry.use == "trace" and "endpoint" not in settings:  # An empty one turns exporting off.
@@ -266,10 +266,10 @@ def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[In
     if any(use.use == "rewrite" or config.plugins.dirs or config.plugins.enable for use in earlier):
         return  # An earlier plugin may change the path.
     try:
-        prefix = _plain_directory(normalise_path(written))
+        prefix = _canonical_url_prefix(normalise_path(written))
     except ClientError:
         return  # The plugin reports an invalid path, and also a wildcard.
-    if "*" not in written and not any(_may_be_below(pattern, prefix) for pattern in route.path):
+    if "*" not in written and not any(_may_match_under_prefix(pattern, prefix) for pattern in route.path):
         yield _no_effect_finding(
             "strip_prefix",
             f"here, because no path that this route matches is {quote_value(written)} or lies below it",
@@ -277,17 +277,17 @@ def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[In
         )
 
 
-def _may_be_below(pattern: str, prefix: str) -> bool:
+def _may_match_under_prefix(pattern: str, prefix: str) -> bool:
     """Whether a route's path pattern may match a path below `prefix`, which ends with a slash."""
     if pattern[0] == "~":
         literal = _LITERAL_START.fullmatch(pattern)
         start = literal[1] if literal else ""
     else:
-        start = _plain_directory((normalise_pattern(pattern) or "").removeprefix("="))
+        start = _canonical_url_prefix((normalise_path_pattern(pattern) or "").removeprefix("="))
     return start.startswith(prefix) or (pattern[0] != "=" and prefix.startswith(start))
 
 
-def _plain_directory(path: str) -> str:
+def _canonical_url_prefix(path: str) -> str:
     """Return one spelling for all equivalents of a normalised path, with a trailing slash."""
     return decode_punctuation(normalise_aggressively(path)).rstrip("/") + "/"
 

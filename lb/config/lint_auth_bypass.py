@@ -10,7 +10,7 @@ from lb import model
 from lb.config.plugin_refs import PluginEntry
 from lb.config.schema import Config, Route
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
-from lb.http.routing import Match, Router, normalise_pattern, value_conditions
+from lb.http.routing import Match, Router, header_cookie_query_patterns, normalise_path_pattern
 
 # Access control plugins by what they check. Plugins of one class count as equivalent.
 AUTH_PLUGINS: Final = {
@@ -23,7 +23,7 @@ AUTH_PLUGINS: Final = {
 _PROBE_SUFFIX: Final = ".php"  # the most common suffix that follows without a slash
 
 
-def build_match_routes(config: Config) -> list[model.Route]:
+def build_routes_for_lint(config: Config) -> list[model.Route]:
     """Return the routes in the router's model, one per path and without plugins."""
     return [
         model.Route(
@@ -57,7 +57,9 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
         for name, listener in config.listener.items()
     ]
     router = Router(
-        [_without_regexes(each) for each in build_match_routes(config)], listeners, config.upstream
+        [_regexes_to_exact_matches(each) for each in build_routes_for_lint(config)],
+        listeners,
+        config.upstream,
     )
     for name, (route, paths) in protected.items():
         for path in paths:
@@ -74,7 +76,7 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
                 )
 
 
-def find_forgeable_conditions(config: Config) -> Iterator[str]:
+def find_spoofable_header_matches(config: Config) -> Iterator[str]:
     """Yield a warning for each route that serves requests by a header that names a user or an address."""
     for name, route in config.route.items():
         for header in route.header if route.respond is None else ():
@@ -88,7 +90,7 @@ def find_forgeable_conditions(config: Config) -> Iterator[str]:
                 )
 
 
-def _without_regexes(route: model.Route) -> model.Route:
+def _regexes_to_exact_matches(route: model.Route) -> model.Route:
     """
     Make each regular expression for a value match its own source text.
 
@@ -113,7 +115,7 @@ def _auth_kinds(uses: Iterable[PluginEntry]) -> set[str]:
 
 def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> Iterator[tuple[str, str]]:
     """Yield (route or listener, fix) for each unprotected handler of `path` + ".php"."""
-    conditions = value_conditions(model.Route("", **route.conditions()))
+    conditions = header_cookie_query_patterns(model.Route("", **route.conditions()))
     values = {key: [pattern.text] for key, pattern in conditions}
     method = route.method[0] if route.method else "GET"
     for name, listener in config.listener.items():
@@ -126,13 +128,13 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
                 name, probe_host, path + _PROBE_SUFFIX, method, lambda each: values.get(each, [])
             )
             winner = config.route[match.route.name] if match.route is not None else None
-            if not _is_shorter_match(match, path) or not required - _auth_kinds(
+            if not _matched_shorter_prefix(match, path) or not required - _auth_kinds(
                 winner.plugins if winner else []
             ):
                 continue
             targets = winner.upstream_names() if winner else [listener.upstream]
             if set(targets) & set(route.upstream_names()):
-                prefix = normalise_pattern(match.route.path) if match.route is not None else None
+                prefix = normalise_path_pattern(match.route.path) if match.route is not None else None
                 handler = f"route.{match.route.name}" if match.route is not None else "the listener"
                 if prefix in (None, "/"):  # A regex takes precedence only over these.
                     yield handler, f'add "~^{path.replace(".", "[.]")}" to its path'
@@ -140,7 +142,7 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
                     yield handler, f"protect {handler} too"
 
 
-def _is_shorter_match(match: Match, path: str) -> bool:
+def _matched_shorter_prefix(match: Match, path: str) -> bool:
     """Whether nginx would prefer `path`: the match is a shorter prefix or has no path."""
-    other = normalise_pattern(match.route.path) if match.route is not None else None
+    other = normalise_path_pattern(match.route.path) if match.route is not None else None
     return other is None or (other[0] == "/" and len(other) < len(path))

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from lb.config.schema import Route
-from lb.http.routing import normalise_pattern
+from lb.http.routing import normalise_path_pattern
 from lb.http.value_patterns import ValuePattern
 
 # `_LITERAL_PREFIX` matches a regex's literal prefix. `_NESTED` matches the escapes, classes and
@@ -53,7 +53,7 @@ def _shadowed_by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
     for name, route in routes.items():
         for path in route.path:
             for host in route.host or [""] if path[0] == "/" else ():
-                prefixes.setdefault((host, normalise_pattern(path)), []).append((name, route))
+                prefixes.setdefault((host, normalise_path_pattern(path)), []).append((name, route))
     for name, route in routes.items():
         for path in route.path:
             for prefix in _covering_prefixes(path):

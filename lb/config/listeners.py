@@ -15,7 +15,7 @@ from lb.config.http_types import (
     Network,
     UrlPath,
 )
-from lb.config.plugin_refs import PluginEntry, SectionWithInternals
+from lb.config.plugin_refs import PluginEntry, SectionWithInternalFields
 from lb.config.section import (
     Bool,
     File,
@@ -27,7 +27,7 @@ from lb.config.section import (
     setting,
 )
 from lb.config.value_types import (
-    AllowSingle,
+    AcceptScalarAsList,
     ByteRate,
     Choice,
     Integer,
@@ -96,13 +96,13 @@ class ListenerTimeouts(Section):
     )
 
 
-class Listener(SectionWithInternals):
+class Listener(SectionWithInternalFields):
     """A listener, which accepts client connections on one or more addresses."""
 
     noun = "a listener"
 
-    address: Annotated[list[Annotated[str, ListenAddress()]], AllowSingle(), Field(min_length=1)] = setting(
-        ..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080"
+    address: Annotated[list[Annotated[str, ListenAddress()]], AcceptScalarAsList(), Field(min_length=1)] = (
+        setting(..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080")
     )
     upstream: NameStr | None = setting(
         None, "Default upstream, which receives the requests that match no route.", "app"

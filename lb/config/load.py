@@ -18,7 +18,7 @@ from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_dig
 from lb.config.schema import Config, Node
 from lb.config.secret_files import read_secrets
 from lb.config.sources import CandidateFile, ConfigFiles
-from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_private_paths
+from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_never_served_paths
 from lb.config.validate import (
     build_config_errors,
     find_referenced_files,
@@ -96,7 +96,9 @@ def load(
     ]
     if findings or files.problems:
         raise build_config_errors(files, findings)
-    digest = _finish_digest(files, [*pages.files.values(), *plugins.sources], list(secrets.texts))
+    digest = _digest_with_sources_and_secrets(
+        files, [*pages.files.values(), *plugins.sources], list(secrets.texts)
+    )
     all_warnings = (
         *files.warnings,
         *collect_warnings(config),
@@ -115,7 +117,9 @@ def load(
         *plugins.files,
         *find_referenced_files(files.tree, directory),
     )
-    served = with_private_paths(plugins.config, (*referenced, *replaced, *keys), rolled_out=bool(rollout))
+    served = with_never_served_paths(
+        plugins.config, (*referenced, *replaced, *keys), rolled_out=bool(rollout)
+    )
     names = (*files.names, *pages.files, *plugins.files)
     return LoadedConfig(served, names, digest, all_warnings, rollout)
 
@@ -137,7 +141,7 @@ def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
             yield (f"{key}.output: directory {directory} does not exist, so the log cannot be written")
 
 
-def read_shared_digest(path: str, environ: Mapping[str, str]) -> str:
+def read_shared_sections_digest(path: str, environ: Mapping[str, str]) -> str:
     """
     Return the digest of the sections that a rollout would replace; see `rollout.shared_sections_digest`.
     """
@@ -146,7 +150,7 @@ def read_shared_digest(path: str, environ: Mapping[str, str]) -> str:
     return shared_sections_digest(files.tree)
 
 
-def _finish_digest(files: ConfigFiles, sources: list[bytes], secrets: list[str]) -> str:
+def _digest_with_sources_and_secrets(files: ConfigFiles, sources: list[bytes], secrets: list[str]) -> str:
     """Return the config's digest. If there are secrets, a second part after a dot covers them too."""
     for source in sources:
         files.add_to_digest(source)

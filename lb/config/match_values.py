@@ -8,7 +8,7 @@ from lb.config.http_types import TOKEN
 from lb.config.secrets import Secret
 from lb.config.value_types import REDACTED, Text, ValueType, quote_value, value_error
 from lb.http.headers import CLIENT_CERT_HEADERS
-from lb.http.value_patterns import PatternKind, ValuePattern, mask_pattern
+from lb.http.value_patterns import PatternKind, ValuePattern, redact_pattern_if_secret
 
 _LITERAL_HINT = 'to match the value exactly as it is written, put "=" in front of it'
 
@@ -73,7 +73,7 @@ def _reject_name_pattern(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class MatchValue(Secret):
+class ValueMatchPattern(Secret):
     """
     A pattern for the value of a header, cookie or query parameter (see `ValuePattern`).
 
@@ -122,7 +122,7 @@ class MatchValue(Secret):
 
     def redact(self, value: str) -> str:
         """Show the pattern only if it cannot contain a credential."""
-        return mask_pattern(value)
+        return redact_pattern_if_secret(value)
 
 
 def _check_regex(pattern: ValuePattern) -> None:

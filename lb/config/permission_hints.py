@@ -30,7 +30,7 @@ def _format_fix_commands(absolute: list[Path], real: list[Path], denied: list[Pa
     """Return the commands that open up `denied`: directories, and files among `real`."""
     first, user = denied[0], os.geteuid()
     if first == Path("/root") or first.parent == Path("/home"):
-        argv = ["install", "-D", "-m", "640", "-g", _group_for(user), "-t", "/etc/lb/certs"]
+        argv = ["install", "-D", "-m", "640", "-g", _group_granting_read_access(user), "-t", "/etc/lb/certs"]
         copied = shlex.join([*argv, *map(str, absolute)])
         return (
             f"{first} is a home directory: copy the files with `{copied}`, then use the copies in the config"
@@ -39,7 +39,7 @@ def _format_fix_commands(absolute: list[Path], real: list[Path], denied: list[Pa
     if found.st_uid == user:
         return f"`chmod u+rX {shlex.quote(str(first))}`"
     shared = found.st_gid and found.st_mode & (stat.S_IRGRP if first in real else stat.S_IXGRP)
-    group = _group_name(found.st_gid) if shared else _group_for(user)
+    group = _group_name(found.st_gid) if shared else _group_granting_read_access(user)
     flags = ""
     if first.name == "live" and (first.parent / "archive").is_dir():  # certbot's layout
         flags, denied = "-R ", [first, first.parent / "archive"]
@@ -59,7 +59,7 @@ def _has_access(mode: int, path: Path) -> bool:
     return os.access(path, mode, effective_ids=True)
 
 
-def _group_for(user: int) -> str:
+def _group_granting_read_access(user: int) -> str:
     """Return the group to assign a file to, so that `user` can read it without owning it."""
     return KEY_GROUP if user in DYNAMIC_UIDS else _group_name(os.getegid())
 

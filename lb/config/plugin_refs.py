@@ -27,7 +27,7 @@ from lb.config.value_types import REDACTED, Choice, quote_value, value_error
 INTERNAL_PREFIX: Final = "*"  # the prefix of internal keys, which are not meant for config files
 
 
-class SectionWithInternals(Section):
+class SectionWithInternalFields(Section):
     """A section with internal fields, whose aliases begin with `INTERNAL_PREFIX`."""
 
     model_config = ConfigDict(serialize_by_alias=True)
@@ -56,7 +56,7 @@ class SectionWithInternals(Section):
         """Redact `dump` in place. With `marked`, changes must remain detectable."""
 
 
-class PluginEntry(SectionWithInternals):
+class PluginEntry(SectionWithInternalFields):
     """A plugin to run. All keys other than `use` and `on_error` are the plugin's settings."""
 
     noun = "a plugin entry"
@@ -83,7 +83,7 @@ class PluginEntry(SectionWithInternals):
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Redact the plugin's secret settings."""
         for path in self.secrets:
-            _redact_path(dump, path.split("."), marked=marked)
+            _redact_values_at_key_path(dump, path.split("."), marked=marked)
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -91,7 +91,7 @@ class PluginEntry(SectionWithInternals):
         return dict(self.model_extra or {})
 
 
-class Plugins(SectionWithInternals):
+class Plugins(SectionWithInternalFields):
     """Plugin sources, and the plugins that run for all requests."""
 
     noun = "[plugins]"
@@ -132,7 +132,7 @@ def iter_plugin_entries(
                 yield (table, name, "plugins", index), use
 
 
-def _redact_path(table: Any, path: list[str], *, marked: bool) -> None:
+def _redact_values_at_key_path(table: Any, path: list[str], *, marked: bool) -> None:
     """Redact the values at `path`, in which `*` matches any list index or table key."""
     key, *rest = path
     if isinstance(table, list) and key == INTERNAL_PREFIX:
@@ -143,7 +143,7 @@ def _redact_path(table: Any, path: list[str], *, marked: bool) -> None:
         return  # A single value was written in place of the list that the path expects.
     for slot in slots:
         if rest and isinstance(table[slot], dict | list):
-            _redact_path(table[slot], rest, marked=marked)
+            _redact_values_at_key_path(table[slot], rest, marked=marked)
         elif table[slot]:
             table[slot] = Secret.fingerprint(table[slot]) if marked else REDACTED
 
@@ -161,6 +161,6 @@ def strings_at(value: Any, path: Sequence[str]) -> Iterator[str]:
                 yield from strings_at(value[key], path[1:])
 
 
-def paths_overlap(location: Sequence[str | int], path: Sequence[str]) -> bool:
+def key_paths_overlap(location: Sequence[str | int], path: Sequence[str]) -> bool:
     """Whether `location` in a plugin's settings is at, above or below `path`."""
     return all(part in (INTERNAL_PREFIX, str(at)) for at, part in zip(location, path, strict=False))

@@ -21,10 +21,10 @@ from pydantic import Field, create_model
 from pydantic_core import ErrorDetails, ValidationError
 
 from lb.config.http_types import HeaderName, Network, Number, Rate, UrlPath
-from lb.config.secrets import DUMP_PLAINTEXT, PlainSecret
+from lb.config.secrets import DUMP_PLAINTEXT, UnhashedSecret
 from lb.config.section import Section
 from lb.config.value_types import (
-    AllowSingle,
+    AcceptScalarAsList,
     Choice,
     Duration,
     Flag,
@@ -34,7 +34,7 @@ from lb.config.value_types import (
     Size,
     Text,
     ValueType,
-    allow_env_variable,
+    schema_allowing_env_variable,
 )
 from lb.plugin import Plugin
 from lb.plugin.config_types import ParserTag
@@ -44,7 +44,7 @@ from lb.plugin.loader import (
     build_config,
     field_types,
     format_error,
-    traceback_line,
+    innermost_line_number_in_file,
 )
 
 SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
@@ -56,7 +56,7 @@ VALUE_TYPES: Final[dict[str, ValueType]] = {
     "size": Size(),
     "share": Percentage(),
     "rate": Rate(),
-    "secret": PlainSecret(SECRET_CHARS_MAX),
+    "secret": UnhashedSecret(SECRET_CHARS_MAX),
     "served": PublicText(multiline=True, allow_empty=True),
     "served_file": Text(),
     "header_name": HeaderName(allow_star=True),
@@ -108,7 +108,7 @@ def check_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[str, 
         raise PluginError(
             f"{cls.__name__}.Config cannot be used: {format_error(error)}",
             file=file,
-            line=traceback_line(error, file),
+            line=innermost_line_number_in_file(error, file),
         ) from None
 
 
@@ -129,13 +129,13 @@ def _validate_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[s
     return values
 
 
-def secret_paths(cls: type[Plugin[Any]]) -> list[str]:
+def secret_setting_paths(cls: type[Plugin[Any]]) -> list[str]:
     """Return the dotted paths of secret settings. `*` matches any list index or table key."""
     return annotated_setting_paths(cls, "secret")
 
 
 def annotated_setting_paths(cls: type[Plugin[Any]], *kinds: str) -> list[str]:
-    """Return the paths of settings marked with any of `kinds`, in the format of `secret_paths`."""
+    """Return the paths of settings marked with any of `kinds`, in the format of `secret_setting_paths`."""
     marks = [ParserTag(type_) for type_ in kinds]
     return [] if cls.Config is None else list(_walk_annotated_paths(cls.Config, marks, ""))
 
@@ -164,10 +164,10 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
                 f"{config.__qualname__}.{each.name} is not a valid setting name",
                 f"setting names must not start with {' or '.join(RESERVED_PREFIXES)}",
             )
-        type_ = _map_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
+        type_ = _to_pydantic_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
         info: dict[str, Any] = {"description": str(each.metadata.get("about", ""))}
         if keywords := each.metadata.get("schema"):
-            info["json_schema_extra"] = {"allOf": [allow_env_variable(keywords)]}
+            info["json_schema_extra"] = {"allOf": [schema_allowing_env_variable(keywords)]}
         if each.default_factory is not dataclasses.MISSING:
             fields[each.name] = (type_, Field(default_factory=each.default_factory, **info))
         elif each.default is not dataclasses.MISSING:
@@ -182,17 +182,17 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
     return model
 
 
-def _map_type(type_: Any, where: str, noun: str) -> Any:
+def _to_pydantic_type(type_: Any, where: str, noun: str) -> Any:
     """Map a type that a plugin declares to the annotated type that validates it."""
     inner = typing.get_args(type_)
     if typing.get_origin(type_) is Annotated:
         marks = [mark for mark in inner[1:] if isinstance(mark, ParserTag)]
         if marks:
             return Annotated[inner[0], VALUE_TYPES[marks[0].parser]]
-        return _map_type(inner[0], where, noun)
+        return _to_pydantic_type(inner[0], where, noun)
     if isinstance(type_, type) and dataclasses.is_dataclass(type_):
         return _section_from_dataclass(type_, noun)
-    found = SCALAR_TYPES.get(type_) or _map_generic_type(type_, where, noun)
+    found = SCALAR_TYPES.get(type_) or _generic_to_pydantic_type(type_, where, noun)
     if found is None:
         raise PluginError(
             f"{where} has a type that cannot be set in a config file",
@@ -202,16 +202,16 @@ def _map_type(type_: Any, where: str, noun: str) -> Any:
     return found
 
 
-def _map_generic_type(type_: Any, where: str, noun: str) -> Any:
-    """Like `_map_type`, for optional, list, dict and Literal types. Return None for others."""
+def _generic_to_pydantic_type(type_: Any, where: str, noun: str) -> Any:
+    """Like `_to_pydantic_type`, for optional, list, dict and Literal types. Return None for others."""
     origin, inner = typing.get_origin(type_), typing.get_args(type_)
     if origin in (typing.Union, types.UnionType) and types.NoneType in inner and len(inner) == 2:
         known = next(each for each in inner if each is not types.NoneType)
-        return _map_type(known, where, noun) | None
+        return _to_pydantic_type(known, where, noun) | None
     if origin is list:
-        return Annotated[list[_map_type(inner[0], where, noun)], AllowSingle()]  # type: ignore[misc]
+        return Annotated[list[_to_pydantic_type(inner[0], where, noun)], AcceptScalarAsList()]  # type: ignore[misc]
     if origin is dict and inner[0] is str:
-        return dict[str, _map_type(inner[1], where, noun)]  # type: ignore[misc]
+        return dict[str, _to_pydantic_type(inner[1], where, noun)]  # type: ignore[misc]
     if origin is Literal and all(isinstance(each, str) for each in inner):
         return Annotated[str, Choice(tuple(inner))]
     return None

@@ -24,15 +24,15 @@ from typing import Any, Final
 from pydantic_core import ErrorDetails
 
 from lb.balance import POLICIES
-from lb.config.cross_checks import SERVED_VARIABLE_ERROR, Finding
+from lb.config.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey
 from lb.config.diagnostics import Problem, trim_source_line
 from lb.config.migration_hints import BALANCE_HINTS
-from lb.config.plugin_refs import PluginEntry, iter_plugin_entries, paths_overlap, strings_at
+from lb.config.plugin_refs import PluginEntry, iter_plugin_entries, key_paths_overlap, strings_at
 from lb.config.plugin_settings import (
     annotated_setting_paths,
     build_settings_section,
     check_settings,
-    secret_paths,
+    secret_setting_paths,
 )
 from lb.config.schema import Config
 from lb.config.secrets import redact_text
@@ -42,7 +42,7 @@ from lb.errors import error_reason
 from lb.plugin import Plugin
 from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, dry_run_plugin, load_plugin_class, source_digest
 from lb.renames import PLUGIN_SETTINGS, rename_message
-from lb.support.safe_open import read_public_file, read_regular_file
+from lb.support.safe_open import read_regular_file, read_world_readable_file
 
 FILES_MAX: Final = 1000  # Maximum files in all plugin directories together.
 PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see
@@ -83,7 +83,7 @@ class PluginCatalogue:
     files: dict[tuple[str, str], PluginFile] = field(default_factory=dict)
     entries: dict[str, EntryPoint] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[ConfigErrorAtKey] = field(default_factory=list)
     paths_read: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -97,7 +97,7 @@ class PluginCatalogue:
         return any(Path(each.file).stem.replace("-", "_") == name.replace("-", "_")
                    for each in self.problems)  # fmt: skip
 
-    def get_code(self, kind: str, name: str) -> dict[str, str] | None:
+    def get_load_spec(self, kind: str, name: str) -> dict[str, str] | None:
         """Return what a worker needs to load a plugin, or None if it is unknown."""
         if kind == "plugin" and name in self.entries:
             entry = self.entries[name]
@@ -108,11 +108,11 @@ class PluginCatalogue:
 
 
 @dataclass(frozen=True, slots=True)
-class PluginsResult:
+class PluginValidationResult:
     """The result of `validate_plugins`. Without errors, `config` includes code and settings."""
 
     config: Config
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[ConfigErrorAtKey] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
     files: list[str] = field(default_factory=list)  # the files in `plugins.dirs`
     sources: list[bytes] = field(default_factory=list)
@@ -132,28 +132,28 @@ def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalog
             _check_directory_ownership(name)
             _scan_directory(Path(name), known, bundled=False)
         except PluginError as error:
-            known.findings.append(Finding(at, error.message, error.hint))
+            known.findings.append(ConfigErrorAtKey(at, error.message, error.hint))
     _add_entry_points(enable, known)
     return known
 
 
-def validate_plugins(config: Config, substituted: Collection[Place] | None = None) -> PluginsResult:
+def validate_plugins(config: Config, substituted: Collection[Place] | None = None) -> PluginValidationResult:
     """
     Validate every plugin entry of an otherwise valid config.
 
     For a rollout, `substituted` holds the key paths of the values that contained variables.
     """
     uses = list(iter_plugin_entries(config.plugins, config.listener, config.route))
-    others = _used_balancers_and_checks(config)
+    others = _custom_balancers_and_health_checks(config)
     if not uses and not others and not config.plugins.dirs and not config.plugins.enable:
-        return PluginsResult(config)
+        return PluginValidationResult(config)
     known = discover_plugins(config.plugins.dirs, config.plugins.enable)
     findings, problems = list(known.findings), list(known.problems)
     code: dict[str, dict[str, str]] = {}
     checked: dict[Place, PluginEntry] = {}
     served: list[str] = []
     for key_path, use in uses:
-        entry = known.get_code("plugin", use.use)
+        entry = known.get_load_spec("plugin", use.use)
         if entry is None:
             if not known.may_be_in_broken_file(use.use):
                 findings.append(
@@ -164,24 +164,24 @@ def validate_plugins(config: Config, substituted: Collection[Place] | None = Non
         result = _validate_entry(key_path, use, entry, problems, known.warnings)
         if substituted is not None and isinstance(result, PluginEntry):
             cls = load_plugin_class(entry, use.use)
-            served += (name for _, name in _served_files(cls, use))
+            served += (name for _, name in _public_file_settings(cls, use))
             result = list(_find_rollout_leaks(cls, key_path, use, substituted)) or result
         if isinstance(result, PluginEntry):
             checked[key_path] = result
         else:
             findings += result
     for key_path, kind, name in others:
-        entry = known.get_code(kind, name)
+        entry = known.get_load_spec(kind, name)
         if entry is None:
             noun = kind.replace("_", " ")
             findings.append(_unknown_name_finding(key_path, name, known.names(kind), noun))
         else:
             code[f"{kind}:{name}"] = entry
     if not findings and not problems:
-        config = _embed_plugins(config, checked, code, served)
+        config = _embed_plugin_code_and_settings(config, checked, code, served)
     # Only used plugins count, so that an upgrade of an unused one leaves the config digest alone.
     sources = [entry["source"].encode() for entry in code.values() if "source" in entry]
-    return PluginsResult(config, findings, problems, known.paths_read, sources, known.warnings)
+    return PluginValidationResult(config, findings, problems, known.paths_read, sources, known.warnings)
 
 
 def _validate_entry(
@@ -190,14 +190,14 @@ def _validate_entry(
     entry: Mapping[str, str],
     problems: list[Problem],
     warnings: list[str],
-) -> PluginEntry | list[Finding]:
+) -> PluginEntry | list[ConfigErrorAtKey]:
     """Return an entry with complete settings, or its errors. Adds to `problems`, `warnings`."""
     try:
         cls = load_plugin_class(entry, use.use)
         values = check_settings(cls, use.settings)
     except PluginError as error:
         error.file = error.file or entry["file"]
-        problem = error_to_problem(error)
+        problem = plugin_error_to_diagnostic(error)
         if problem not in problems:
             problems.append(problem)
         return []
@@ -208,15 +208,15 @@ def _validate_entry(
     except PluginError as error:
         where = f" ({error.location})" if error.line else ""
         message = _redact_secrets(f"{error.message}{where}", cls, use)
-        return [Finding((*key_path, "use"), message, error.hint)]
+        return [ConfigErrorAtKey((*key_path, "use"), message, error.hint)]
     where = ".".join(map(str, key_path[:2]))
     warnings += [f"{where}: {_redact_secrets(each, cls, use)}" for each in messages]
-    return use.model_copy(update={"values": values, "secrets": secret_paths(cls)})
+    return use.model_copy(update={"values": values, "secrets": secret_setting_paths(cls)})
 
 
 def _find_rollout_leaks(
     cls: type[Plugin[Any]], key_path: Place, use: PluginEntry, substituted: Collection[Place]
-) -> Iterator[Finding]:
+) -> Iterator[ConfigErrorAtKey]:
     """Find settings through which a rollout would expose variables or private files."""
     served = [each.split(".") for each in annotated_setting_paths(cls, *PUBLIC_SETTING_TYPES)]
     for path in substituted:
@@ -224,16 +224,16 @@ def _find_rollout_leaks(
         at = key_path if path[: len(key_path)] == key_path else key_path[:-1]
         location = path[len(at) :]
         is_here = path[: len(at)] == at and location and not isinstance(location[0], int)
-        if is_here and any(paths_overlap(location, each) for each in served):
-            yield Finding(path, *SERVED_VARIABLE_ERROR)
-    for setting, name in _served_files(cls, use):
+        if is_here and any(key_paths_overlap(location, each) for each in served):
+            yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
+    for setting, name in _public_file_settings(cls, use):
         try:
-            read_public_file(name, 0)
+            read_world_readable_file(name, 0)
         except OSError as error:
-            yield Finding((*key_path, *setting), f"{name}: {error_reason(error)}")
+            yield ConfigErrorAtKey((*key_path, *setting), f"{name}: {error_reason(error)}")
 
 
-def _served_files(cls: type[Plugin[Any]], use: PluginEntry) -> Iterator[tuple[list[str], str]]:
+def _public_file_settings(cls: type[Plugin[Any]], use: PluginEntry) -> Iterator[tuple[list[str], str]]:
     """Yield the key path and the file name of each `PublicFile` setting."""
     for each in annotated_setting_paths(cls, "served_file"):
         for name in strings_at(use.settings, each.split(".")):
@@ -243,35 +243,39 @@ def _served_files(cls: type[Plugin[Any]], use: PluginEntry) -> Iterator[tuple[li
 def _redact_secrets(message: str, cls: type[Plugin[Any]], use: PluginEntry) -> str:
     """Redact secrets from a plugin's message, which may quote an invalid value."""
     message = redact_password(message)
-    for path in secret_paths(cls):
+    for path in secret_setting_paths(cls):
         for text in strings_at(use.settings, path.split(".")):
             message = redact_text(message, text)
     return message
 
 
-def _convert_error(key_path: Place, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails) -> Finding:
+def _convert_error(
+    key_path: Place, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails
+) -> ConfigErrorAtKey:
     """Convert a pydantic error for a plugin setting, as `validate` does for other keys."""
     context = error.get("ctx", {})
     location = tuple(part for part in error["loc"] if part != "[key]")
     path = (*key_path, *location, *context.get("at", ()))
     if len(location) == 1 and (new := _renamed_setting(cls, use, str(location[0]))):
-        return Finding(path, rename_message(str(location[0]), new), f"write {new}", at_key=True)
+        return ConfigErrorAtKey(path, rename_message(str(location[0]), new), f"write {new}", at_key=True)
     match error["type"]:
         case "accord":
             at_key = not location or error["loc"][-1] == "[key]"
             message = _redact_secrets(context["message"], cls, use)
-            secret = any(paths_overlap(location, path.split(".")) for path in secret_paths(cls))
-            return Finding(path, message, context["hint"], at_key=at_key, secret=secret)
+            secret = any(key_paths_overlap(location, path.split(".")) for path in secret_setting_paths(cls))
+            return ConfigErrorAtKey(path, message, context["hint"], at_key=at_key, secret=secret)
         case "extra_forbidden":
             key = str(location[-1])
             hint = did_you_mean(key, [*build_settings_section(cls).model_fields, "use", "on_error"])
-            return Finding(path, f'unknown key "{key}" in plugin {cls.name}', hint, at_key=True)
+            return ConfigErrorAtKey(path, f'unknown key "{key}" in plugin {cls.name}', hint, at_key=True)
         case "missing":
-            return Finding(key_path, f"plugin {cls.name} requires {location[-1]}", "add it", at_key=True)
+            return ConfigErrorAtKey(
+                key_path, f"plugin {cls.name} requires {location[-1]}", "add it", at_key=True
+            )
         case "model_type" | "dict_type" | "model_attributes_type":
-            return Finding(path, "this value must be a table", f"write {location[-1]} = {{ ... }}")
+            return ConfigErrorAtKey(path, "this value must be a table", f"write {location[-1]} = {{ ... }}")
         case _:
-            return Finding(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
+            return ConfigErrorAtKey(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
 
 
 def _renamed_setting(cls: type[Plugin[Any]], use: PluginEntry, key: str) -> str | None:
@@ -282,27 +286,27 @@ def _renamed_setting(cls: type[Plugin[Any]], use: PluginEntry, key: str) -> str 
     return new if new in known and has_old_meaning else None
 
 
-def _unknown_name_finding(key_path: Place, name: str, names: list[str], noun: str) -> Finding:
+def _unknown_name_finding(key_path: Place, name: str, names: list[str], noun: str) -> ConfigErrorAtKey:
     if noun == "balancer":
         names = [*POLICIES, *names]
     known = BALANCE_HINTS.get(name, "") if noun == "balancer" else ""
     hint = known or did_you_mean(name, names) or f"available: {', '.join(names)}"
-    return Finding(key_path, f"unknown {noun} {quote_value(name)}", hint)
+    return ConfigErrorAtKey(key_path, f"unknown {noun} {quote_value(name)}", hint)
 
 
-def _used_balancers_and_checks(config: Config) -> list[tuple[Place, str, str]]:
+def _custom_balancers_and_health_checks(config: Config) -> list[tuple[Place, str, str]]:
     """Return (key path, kind, name) of each plugin balancer and health check in use."""
     found: list[tuple[Place, str, str]] = []
     for name, upstream in config.upstream.items():
-        if upstream.balance_plugin:
-            found.append((("upstream", name, "balance"), "balancer", upstream.balance_plugin))
-        if upstream.health is not None and upstream.health.type_plugin:
+        if upstream.plugin_balancer_name:
+            found.append((("upstream", name, "balance"), "balancer", upstream.plugin_balancer_name))
+        if upstream.health is not None and upstream.health.plugin_check_type:
             key_path = ("upstream", name, "health", "type")
-            found.append((key_path, "health_check", upstream.health.type_plugin))
+            found.append((key_path, "health_check", upstream.health.plugin_check_type))
     return found
 
 
-def _embed_plugins(
+def _embed_plugin_code_and_settings(
     config: Config, checked: Mapping[Place, PluginEntry], code: dict[str, dict[str, str]], served: list[str]
 ) -> Config:
     def uses(key_path: Place, before: list[PluginEntry]) -> list[PluginEntry]:
@@ -345,7 +349,7 @@ def _scan_directory(directory: Path, known: PluginCatalogue, *, bundled: bool) -
         try:
             found = read_plugin_file(file, bundled=bundled)
         except PluginError as error:
-            known.problems.append(error_to_problem(error))
+            known.problems.append(plugin_error_to_diagnostic(error))
             continue
         if not found.names:
             known.warnings.append(f"{file} does not define a plugin")
@@ -355,7 +359,7 @@ def _scan_directory(directory: Path, known: PluginCatalogue, *, bundled: bool) -
                 kind, called = each
                 message = f"{kind.replace('_', ' ')} {called} is defined twice"
                 duplicate = PluginError(message, f"first defined in {first.file}", file, found.line)
-                known.problems.append(error_to_problem(duplicate))
+                known.problems.append(plugin_error_to_diagnostic(duplicate))
             else:
                 known.files[each] = found
 
@@ -422,7 +426,7 @@ def _find_plugin_classes(tree: ast.Module) -> list[ast.ClassDef]:
     classes = [each for each in tree.body if isinstance(each, ast.ClassDef) and each.bases]
     names, found = {"Plugin"}, []
     for each in classes:
-        if names.intersection(map(_base_name, each.bases)):
+        if names.intersection(map(_base_class_name, each.bases)):
             names.add(each.name)
             found.append(each)
     return found or classes
@@ -440,7 +444,7 @@ def _validate_names(tree: ast.Module, names: list[tuple[str, str, int]], file: s
             )
     for node in () if names else tree.body:
         # A base class needs no name, but if the file declares no name, this is the plugin.
-        if isinstance(node, ast.ClassDef) and "Plugin" in map(_base_name, node.bases):
+        if isinstance(node, ast.ClassDef) and "Plugin" in map(_base_class_name, node.bases):
             raise PluginError(
                 f"the class of plugin {node.name} does not set `name` to a string literal",
                 'add name = "..." to the class',
@@ -449,7 +453,7 @@ def _validate_names(tree: ast.Module, names: list[tuple[str, str, int]], file: s
             )
 
 
-def _base_name(base: ast.expr) -> str:
+def _base_class_name(base: ast.expr) -> str:
     """Return a base class's name without its module and type arguments."""
     if isinstance(base, ast.Subscript):
         base = base.value
@@ -503,16 +507,18 @@ def _add_entry_points(names: list[str], known: PluginCatalogue) -> None:
         if name not in installed:
             hint = did_you_mean(name, list(installed)) or "install the package that provides it"
             known.findings.append(
-                Finding(at, f"no installed package provides plugin {quote_value(name)}", hint)
+                ConfigErrorAtKey(at, f"no installed package provides plugin {quote_value(name)}", hint)
             )
         elif ("plugin", name) in known.files:
             where = known.files["plugin", name].file
-            known.findings.append(Finding(at, f"plugin {name} is defined twice", f"also defined in {where}"))
+            known.findings.append(
+                ConfigErrorAtKey(at, f"plugin {name} is defined twice", f"also defined in {where}")
+            )
         else:
             known.entries[name] = installed[name]
 
 
-def error_to_problem(error: PluginError) -> Problem:
+def plugin_error_to_diagnostic(error: PluginError) -> Problem:
     """Convert a PluginError to a `Problem` that quotes the source line."""
     source = ""
     if error.line:

@@ -16,7 +16,7 @@ from lb.config.environment import has_variables
 from lb.config.plugin_refs import INTERNAL_PREFIX
 from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.toml_positions import PATH_PARTS_MAX, Path
-from lb.config.validate import is_file_name, is_plugin_file
+from lb.config.validate import is_file_setting, is_plugin_file_setting
 
 # Keys that reach outside the text although their type is not a file name.
 _PRIVILEGED: Final[dict[Path, str]] = {
@@ -28,32 +28,32 @@ _PRIVILEGED: Final[dict[Path, str]] = {
 }
 
 
-def privileged_settings(value: Any, path: Path = ()) -> Iterator[str]:
+def find_settings_requiring_token(value: Any, path: Path = ()) -> Iterator[str]:
     """
     Yield a phrase such as "route.a.files names a file" for each setting that needs a token.
 
     `value` is the parsed TOML of a rollout, before variables are replaced. It need not be valid.
     """
-    if reason := _privilege_reason(value, path):
+    if reason := _reason_token_is_required(value, path):
         yield f"{'.'.join(map(str, path))} {reason}"
     elif isinstance(value, dict | list):
         for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from privileged_settings(inner, (*path, key))
+            yield from find_settings_requiring_token(inner, (*path, key))
 
 
-def _privilege_reason(value: Any, path: Path) -> str:
+def _reason_token_is_required(value: Any, path: Path) -> str:
     if len(path) > PATH_PARTS_MAX:
         return "is nested too deeply"
     if path and str(path[-1]).startswith(INTERNAL_PREFIX):
         return "is an internal key"
     if path in _PRIVILEGED and value != []:
         return _PRIVILEGED[path]
-    return _string_privilege_reason(value, path) if isinstance(value, str) and value else ""
+    return _reason_string_requires_token(value, path) if isinstance(value, str) and value else ""
 
 
-def _string_privilege_reason(text: str, path: Path) -> str:
+def _reason_string_requires_token(text: str, path: Path) -> str:
     if has_variables(text):
         return "uses an environment variable"
-    if is_file_name(path) or is_plugin_file(path, served=True):
+    if is_file_setting(path) or is_plugin_file_setting(path, served=True):
         return "names a file or directory"
     return "names a Unix socket" if "unix:/" in text else ""

@@ -3,7 +3,7 @@ Masks secrets in the config line that is quoted below an error.
 
 The line may reach people who cannot read the config file: through a log, a `read` token or a
 ticket. `mask_values` therefore masks every value and comment, which works even on invalid TOML.
-If the file could be parsed, `quotable_value` then restores each value that the schema shows to be
+If the file could be parsed, `value_if_safe_to_show` then restores each value that the schema shows to be
 harmless. Masking preserves lengths, because carets point into the line. `${NAMES}`, booleans and
 numbers of up to six characters are never masked.
 """
@@ -43,7 +43,7 @@ _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
 _URL_USER: Final = re.compile(r"://[^/:@]*@")
 
 
-def quotable_value(path: Path, literal: str) -> str | None:
+def value_if_safe_to_show(path: Path, literal: str) -> str | None:
     """
     Return a value as an error may quote it, or None if it must stay masked.
 
@@ -65,7 +65,7 @@ def _is_non_secret_path(annotation: Any, path: Path, literal: str) -> bool:
     """Whether `path` leads from a type of the schema to a known key that holds no secret."""
     origin, inner = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return not _has_secret(inner) and _is_non_secret_path(inner[0], path, literal)
+        return not _has_secret_annotation(inner) and _is_non_secret_path(inner[0], path, literal)
     if origin in (Union, UnionType):
         return any(_is_non_secret_path(each, path, literal) for each in inner if each is not type(None))
     if origin is list:  # A single value may be written in place of a list.
@@ -86,12 +86,12 @@ def _is_non_secret_key(section: type[Section], path: Path, literal: str) -> bool
         # Only the plugin knows which of its settings are secrets, but "100/s" is not one.
         return section is PluginEntry and _QUANTITY.fullmatch(literal) is not None
     # A secret is sometimes pasted in place of the name of its file.
-    if key.endswith("_file") or _has_secret(field.metadata):
+    if key.endswith("_file") or _has_secret_annotation(field.metadata):
         return False
     return _is_non_secret_path(field.annotation, path[1:], literal)
 
 
-def _has_secret(metadata: Iterable[object]) -> bool:
+def _has_secret_annotation(metadata: Iterable[object]) -> bool:
     return any(isinstance(mark, Secret) for mark in metadata)
 
 
@@ -113,7 +113,7 @@ class _TomlMasker:
         while self._offset < len(self._text):
             self._begin_line()
             while self._offset < len(self._text) and self._text[self._offset] != "\n":
-                self._copy_match(_SPACE)
+                self._copy_match_unmasked(_SPACE)
                 if not self._consume_token():
                     self._mask_match(_REST_OF_LINE)
             self._pieces.append("\n" if self._offset < len(self._text) else "")
@@ -122,12 +122,12 @@ class _TomlMasker:
 
     def _begin_line(self) -> None:
         """Resynchronise after an unclosed bracket, whose error is reported on a later line."""
-        self._copy_match(_SPACE)
+        self._copy_match_unmasked(_SPACE)
         if "{" in self._brackets or _KEY.match(self._text, self._offset):
             self._brackets.clear()
         self._expects_value = bool(self._brackets)
         header = _PLAIN_HEADER if self._brackets else _HEADER
-        if self._copy_match(header):
+        if self._copy_match_unmasked(header):
             self._brackets.clear()
 
     def _consume_token(self) -> bool:
@@ -138,16 +138,16 @@ class _TomlMasker:
         if char in ",]}":
             return self._consume_delimiter(char)
         if not self._expects_value:
-            if self._copy_match(_KEY):
+            if self._copy_match_unmasked(_KEY):
                 self._expects_value = True
                 return True
-            self._copy_match(_YAML)
+            self._copy_match_unmasked(_YAML)
             return False
         if char in "[{":
             self._brackets.append(char)
             self._expects_value = char == "["
             return self._copy_chars(1)
-        return self._copy_match(_SCALAR) or self._mask_string()
+        return self._copy_match_unmasked(_SCALAR) or self._mask_string()
 
     def _consume_delimiter(self, char: str) -> bool:
         if not self._brackets:
@@ -168,7 +168,7 @@ class _TomlMasker:
         self._offset = found.end()
         return True
 
-    def _copy_match(self, pattern: re.Pattern[str]) -> bool:
+    def _copy_match_unmasked(self, pattern: re.Pattern[str]) -> bool:
         found = pattern.match(self._text, self._offset)
         return found is not None and self._copy_chars(len(found[0]))
 

@@ -29,20 +29,20 @@ from lb.config.acme import Acme, Certificate
 from lb.config.admin import Admin, AdminTls, Token
 from lb.config.cluster import Cluster, ClusterTls
 from lb.config.http_types import (
+    CookieOrQueryNamePattern,
     HeaderName,
     HostPattern,
     Location,
     Method,
-    NamePattern,
     PathPattern,
-    RequestKey,
-    UpgradeToken,
+    RequestHashKey,
+    UpgradeProtocolName,
     UrlPath,
 )
 from lb.config.kubernetes import Kubernetes
 from lb.config.listeners import Listener, ListenerLimits, ListenerTimeouts
-from lb.config.match_values import CookieName, MatchedHeaderName, MatchValue, ParameterName
-from lb.config.plugin_refs import PluginEntry, Plugins, SectionWithInternals
+from lb.config.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
+from lb.config.plugin_refs import PluginEntry, Plugins, SectionWithInternalFields
 from lb.config.secrets import redact_passwords
 from lb.config.section import (
     Bool,
@@ -124,7 +124,7 @@ def default_node_name() -> str:
     return name if name.strip(".") else "lb"
 
 
-class Node(SectionWithInternals):
+class Node(SectionWithInternalFields):
     """Settings of this instance, which are never shared with other cluster members."""
 
     noun = "[node]"
@@ -165,7 +165,7 @@ class Node(SectionWithInternals):
         " in that case only if another cluster member still has a usable backend.",
     )
     watch: Bool = setting(False, "Reload automatically when a config file changes.")
-    private: list[str] = internal_field([], "*private")  # See `with_private_paths`.
+    private: list[str] = internal_field([], "*private")  # See `with_never_served_paths`.
     public_files: bool = internal_field(False, "*public_files")
     # configured path -> real path
     served_directories: dict[str, str] = internal_field({}, "*served_directories")
@@ -255,13 +255,13 @@ class RouteCache(Section):
         " `stale`, it does not apply while they work.",
         "1h",
     )
-    ignore_cookies: OneOrMany[Annotated[str, NamePattern("cookie")]] = setting(
+    ignore_cookies: OneOrMany[Annotated[str, CookieOrQueryNamePattern("cookie")]] = setting(
         list,
         "Cookies to remove from GET and HEAD requests, so that they do not prevent caching. A name"
         " that ends in `*` matches by prefix.",
         ["_ga*", "_gid", "_fbp"],
     )
-    ignore_query: OneOrMany[Annotated[str, NamePattern("query parameter")]] = setting(
+    ignore_query: OneOrMany[Annotated[str, CookieOrQueryNamePattern("query parameter")]] = setting(
         list,
         "Query parameters to remove from GET and HEAD requests, so that URLs that differ only in"
         " them share a cached response. A name that ends in `*` matches by prefix.",
@@ -310,14 +310,14 @@ class Respond(Section):
         return self
 
 
-def _target_kind(value: object) -> str:
+def _upstream_name_or_split_tag(value: object) -> str:
     return "<split>" if isinstance(value, dict) else "<name>"
 
 
 Target = Annotated[
     Annotated[Annotated[str, Name()], Tag("<name>")]
     | Annotated[dict[Annotated[str, Name()], Annotated[float, Percentage()]], Tag("<split>")],
-    Discriminator(_target_kind),
+    Discriminator(_upstream_name_or_split_tag),
 ]
 
 
@@ -350,7 +350,7 @@ class Route(Section):
         " another route matches them.",
         ["GET", "POST"],
     )
-    header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, MatchValue()]] = setting(
+    header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, ValueMatchPattern()]] = setting(
         {},
         'Match only requests that have all of these headers. A value is exact, or a pattern: "a*" is a'
         ' prefix, "*a" a suffix, "*a*" a substring, "*" any value, and "~^a+$" a regular expression in'
@@ -358,12 +358,12 @@ class Route(Section):
         {"x-canary": "1"},
         {"content-type": "application/grpc*"},
     )
-    cookie: dict[Annotated[str, CookieName()], Annotated[str, MatchValue(source="cookie")]] = setting(
+    cookie: dict[Annotated[str, CookieName()], Annotated[str, ValueMatchPattern(source="cookie")]] = setting(
         {},
         "Match only requests that have all of these cookies. A value is exact, or a pattern as in header.",
         {"canary": "always"},
     )
-    query: dict[Annotated[str, ParameterName()], Annotated[str, MatchValue(source="query")]] = setting(
+    query: dict[Annotated[str, ParameterName()], Annotated[str, ValueMatchPattern(source="query")]] = setting(
         {},
         "Match only requests that have all of these query parameters. A value is exact, or a pattern as"
         " in header. Names and values are percent-decoded before matching.",
@@ -376,7 +376,7 @@ class Route(Section):
         "api",
         {"api": "99%", "canary": "1%"},
     )
-    split_by: Annotated[str, RequestKey(("client_ip", "request"))] = setting(
+    split_by: Annotated[str, RequestHashKey(("client_ip", "request"))] = setting(
         "client_ip",
         "Request attribute that keeps a client on the same upstream of a traffic split:"
         ' "client_ip", "cookie:NAME" or "header:NAME". If the cookie or header is missing, the'
@@ -405,7 +405,7 @@ class Route(Section):
     timeout: Seconds = setting(
         0.0, 'Timeout for the entire request and response, including retries. "0s" means no timeout.'
     )
-    upgrade: OneOrMany[Annotated[str, UpgradeToken()]] = setting(
+    upgrade: OneOrMany[Annotated[str, UpgradeProtocolName()]] = setting(
         ["websocket"],
         "Protocols that a request may upgrade to. An Upgrade header for any other protocol is removed.",
         ["websocket"],

@@ -12,14 +12,14 @@ from pydantic_core import PydanticCustomError
 
 from lb.config.admin import Token
 from lb.config.cluster import Cluster
-from lb.config.cross_checks import Finding
+from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
 from lb.config.schema import Acme, Config
 from lb.config.secrets import (
     WEAK_LENGTH,
     BearerToken,
-    PlainSecret,
     SharedSecrets,
+    UnhashedSecret,
     read_secret_file,
     weak_secret_warnings,
 )
@@ -36,7 +36,7 @@ class SecretsResult:
     """The config with its secrets filled in. It is usable only if `findings` is empty."""
 
     config: Config
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[ConfigErrorAtKey] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     texts: list[str] = field(default_factory=list)
 
@@ -53,11 +53,11 @@ def secret_file_paths(config: Config) -> tuple[str, ...]:
 def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     """Read all secret files, whose paths must be absolute. `tree` is the config as written."""
     reader = _SecretReader(config, tree)
-    update: dict[str, Any] = {"admin": reader.resolve_admin()}
+    update: dict[str, Any] = {"admin": reader.load_admin_tokens()}
     if config.acme.secret_file or config.acme.eab_key_file:
-        update["acme"] = reader.resolve_acme()
+        update["acme"] = reader.load_acme_secrets()
     if config.cluster is not None:
-        update["cluster"] = reader.resolve_cluster()
+        update["cluster"] = reader.load_cluster_secrets()
     resolved = config.model_copy(update=update)
     warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
     texts = list(reader.texts.values())
@@ -68,22 +68,22 @@ class _SecretReader:
     def __init__(self, config: Config, tree: Mapping[str, Any]) -> None:
         self._config = config
         self._tree = tree
-        self.findings: list[Finding] = []
+        self.findings: list[ConfigErrorAtKey] = []
         self.warnings: list[str] = []
         self.texts: dict[str, str] = {}
 
-    def resolve_cluster(self) -> Cluster:
+    def load_cluster_secrets(self) -> Cluster:
         cluster = self._config.cluster
         assert cluster is not None
         path: Path = ("cluster",)
         cluster = self._fill_from_file(cluster, (*path, "secret_file"), SharedSecrets(), "secret")
-        return self._fill_from_file(cluster, (*path, "store_password_file"), PlainSecret(), "password")
+        return self._fill_from_file(cluster, (*path, "store_password_file"), UnhashedSecret(), "password")
 
-    def resolve_acme(self) -> Acme:
-        acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), PlainSecret(), "secret")
-        return self._fill_from_file(acme, ("acme", "eab_key_file"), PlainSecret(), "key")
+    def load_acme_secrets(self) -> Acme:
+        acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), UnhashedSecret(), "secret")
+        return self._fill_from_file(acme, ("acme", "eab_key_file"), UnhashedSecret(), "key")
 
-    def resolve_admin(self) -> Any:
+    def load_admin_tokens(self) -> Any:
         admin = self._config.admin
         raw = self._tree.get("admin", {}).get("tokens")
         seen: dict[str, str] = {}
@@ -135,7 +135,7 @@ class _SecretReader:
                 key = str(path[-1])
                 message = "no such file; the value looks like a secret rather than a file name"
                 hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
-                self.findings.append(Finding(path, message, hint, secret=True))
+                self.findings.append(ConfigErrorAtKey(path, message, hint, secret=True))
                 return ""
             reason = describe_read_error(error)
         except OSError as error:
@@ -155,4 +155,4 @@ class _SecretReader:
         return ""
 
     def _add_finding(self, path: Path, message: str, hint: str = "") -> None:
-        self.findings.append(Finding(path, message, hint))
+        self.findings.append(ConfigErrorAtKey(path, message, hint))

@@ -154,7 +154,7 @@ class SharedSecrets(Secret):
 
 
 @dataclass(frozen=True, slots=True)
-class PlainSecret(Secret):
+class UnhashedSecret(Secret):
     """A single secret that is retained in plain text, because its real value is needed."""
 
     description = "secret string"
@@ -196,7 +196,7 @@ def token_digest(token: str) -> str:
     return f"sha256:{sha256(token.encode(errors='surrogatepass')).hexdigest()}"
 
 
-def strip_fingerprints(text: str) -> str:
+def strip_secret_fingerprints(text: str) -> str:
     """Replace the digests of a `DUMP_DIGESTS` dump with `***`."""
     return _MARK.sub(REDACTED, text)
 

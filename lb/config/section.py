@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
 
 from lb.config.value_types import (
-    AllowSingle,
+    AcceptScalarAsList,
     Duration,
     FileName,
     Flag,
@@ -30,7 +30,7 @@ Seconds = Annotated[float, Duration()]
 PositiveSeconds = Annotated[float, Duration(allow_zero=False)]
 Fraction = Annotated[float, Percentage()]
 Bytes = Annotated[int, Size()]
-OneOrMany = Annotated[list[T], AllowSingle()]  # also accepts a single value
+OneOrMany = Annotated[list[T], AcceptScalarAsList()]  # also accepts a single value
 
 
 class Section(BaseModel):

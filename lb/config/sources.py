@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from lb.config import environment
 from lb.config.diagnostics import SOURCE_COLUMNS_MAX, Problem, trim_source_line
-from lb.config.redact import mask_values, quotable_value
+from lb.config.redact import mask_values, value_if_safe_to_show
 from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, shared_sections_digest
 from lb.config.secrets import redact_text
 from lb.config.toml_positions import (
@@ -111,7 +111,7 @@ class SourceFile:
             # Values further away are outside the excerpt anyway.
             if number == position.line and abs(column - position.column) <= SOURCE_COLUMNS_MAX:
                 start, end = column - 1, column - 1 + width
-                if value := quotable_value(path, line[start:end]):
+                if value := value_if_safe_to_show(path, line[start:end]):
                     masked = masked[:start] + value + masked[end:]
         return masked
 
@@ -228,7 +228,7 @@ class ConfigFiles:
         """Find the position of `path` or its nearest ancestor, as defaults are in no file."""
         source = self._source_of(path)
         positions = source.positions
-        path = _to_source_path(path, positions)
+        path = _drop_implicit_list_indexes(path, positions)
         first, second = (positions.keys, positions.values) if at_key else (positions.values, positions.keys)
         for length in range(len(path), 0, -1):
             position = first.get(path[:length]) or second.get(path[:length])
@@ -317,7 +317,9 @@ class ConfigFiles:
                     if unset:
                         self.unresolved.add(path)
                     for each in unset:
-                        position = _narrow_position(source, source.positions.values.get(path), each.reference)
+                        position = _narrow_position_to_substring(
+                            source, source.positions.values.get(path), each.reference
+                        )
                         self.problems.append(source.make_problem(position, each.message, each.hint))
                     return text
                 case _:
@@ -343,7 +345,7 @@ class ConfigFiles:
         if glob.has_magic(pattern):
             self.patterns.append(os.path.abspath(os.path.join(directory, pattern)))
             names = glob.glob(pattern, root_dir=directory or ".")
-            names = sorted({*names, *self._match_candidate(directory, pattern)})
+            names = sorted({*names, *self._candidate_paths_matching_glob(directory, pattern)})
             parent = os.path.join(directory, os.path.dirname(pattern))
             if not (names or glob.has_magic(parent) or os.path.isdir(parent or ".")):
                 self.warnings.append(
@@ -353,7 +355,7 @@ class ConfigFiles:
             file = os.path.join(directory, name)
             self._add_file(file, ancestors, partial(_include_problem, source, path, file))
 
-    def _match_candidate(self, directory: str, pattern: str) -> Iterator[str]:
+    def _candidate_paths_matching_glob(self, directory: str, pattern: str) -> Iterator[str]:
         """Yield the draft's target path if `pattern` would match it, as glob would spell it."""
         if self._candidate is None:
             return
@@ -396,7 +398,7 @@ def _include_problem(source: SourceFile, path: Path, file: str, reason: str) -> 
     return source.make_problem(source.positions.values.get(path), f"{file}: {reason}")
 
 
-def _to_source_path(path: Path, positions: Positions) -> Path:
+def _drop_implicit_list_indexes(path: Path, positions: Positions) -> Path:
     """Drop index 0 from a path where a single value was written in place of a list."""
     written: Path = ()
     for part in path:
@@ -410,13 +412,13 @@ def _to_source_path(path: Path, positions: Positions) -> Path:
 def _parse_source(source: SourceFile, problems: list[Problem]) -> bool:
     """Parse `source` into its tree. On failure, append to `problems` and return False."""
     # Check first: tomllib takes quadratic time in the number of parts of a key.
-    problem = _depth_problem(source) if _LONG_KEY.search(source.text) else None
+    problem = _nesting_depth_error(source) if _LONG_KEY.search(source.text) else None
     try:
         if problem is None:
             source.tree = tomllib.loads(source.text)
-            problem = _depth_problem(source) if _is_too_deep(source.tree) else None
+            problem = _nesting_depth_error(source) if _is_too_deep(source.tree) else None
     except RecursionError:
-        problem = _depth_problem(source)
+        problem = _nesting_depth_error(source)
     except tomllib.TOMLDecodeError as error:
         problem = _toml_problem(source, str(error))
     except ValueError:
@@ -437,7 +439,7 @@ def _is_too_deep(value: Any, depth_left: int = PATH_PARTS_MAX) -> bool:
     return depth_left < 0 or any(_is_too_deep(each, depth_left - 1) for each in inner)
 
 
-def _depth_problem(source: SourceFile) -> Problem | None:
+def _nesting_depth_error(source: SourceFile) -> Problem | None:
     """Return an error if a key has too many parts or values are nested too deeply."""
     try:
         scan_positions(source.text)
@@ -487,7 +489,9 @@ def _duplicate_key_problem(source: SourceFile) -> Problem | None:
     return source.make_problem(second, f"{label} is defined twice", f"first defined on line {first.line}")
 
 
-def _narrow_position(source: SourceFile, position: Position | None, substring: str) -> Position | None:
+def _narrow_position_to_substring(
+    source: SourceFile, position: Position | None, substring: str
+) -> Position | None:
     """Narrow a string's position to `substring`, if that is on the same line."""
     if position is None:
         return None

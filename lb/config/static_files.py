@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from lb.config.permission_hints import permission_hint
 from lb.config.section import setting
 from lb.config.value_types import PublicText, Text, ValueType, quote_value, suggestion_hint, value_error
-from lb.http.static_paths import is_bundler_output, is_hidden, resolve_file_name
+from lb.http.static_paths import is_hidden, is_hidden_site_asset, non_hidden_file_name
 from lb.support.safe_open import OUTPUTS, describe_read_error
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ def validate_static_files(route: Route) -> None:
             at=("fallback",),
         )
     elif route.fallback:
-        name = resolve_file_name(route.fallback.encode(), "") or ""
+        name = non_hidden_file_name(route.fallback.encode(), "") or ""
         if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
             message = f"{quote_value(route.fallback)} is not the path of a file with an extension"
             raise value_error(message, suggestion_hint("/index.html"), at=("fallback",))
@@ -168,7 +168,7 @@ def _validate_internal_route(route: Route) -> None:
             raise value_error(f"{key} has no effect on an internal route", hint, at=(key,))
 
 
-def with_private_paths(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:
+def with_never_served_paths(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:
     """
     Return the config with the list of paths that no route may serve.
 
@@ -227,7 +227,7 @@ def hidden_file_warnings(config: Config) -> Iterator[str]:
     for name, route in config.route.items():
         if route.files is None or (route.path and all(path[0] == "=" for path in route.path)):
             continue
-        for file in _bundled_dotfiles(route.files):
+        for file in _find_bundler_output_dotfiles(route.files):
             if is_hidden(file, route.allow_dotfiles):
                 yield (
                     f"route.{name}.files: {file} is not served, because its name starts with a dot;"
@@ -236,7 +236,7 @@ def hidden_file_warnings(config: Config) -> Iterator[str]:
                 break
 
 
-def _bundled_dotfiles(top: str) -> Iterator[str]:
+def _find_bundler_output_dotfiles(top: str) -> Iterator[str]:
     """Yield the dotfiles in subdirectories that look like a bundler's output, breadth first."""
     pending, left = deque([""]), CHECKED_ENTRIES_MAX
     while pending and left:
@@ -250,7 +250,7 @@ def _bundled_dotfiles(top: str) -> Iterator[str]:
         for name, is_directory in entries:
             if name[0] != "." and is_directory:
                 pending.append(f"{directory}{name}/")
-            elif name[0] == "." and directory and is_bundler_output(name):
+            elif name[0] == "." and directory and is_hidden_site_asset(name):
                 yield directory + name
 
 

@@ -157,7 +157,7 @@ class _Scanner:
                 name = self._consume(_BARE_KEY)
                 if not name:
                     raise ScanError("expected a key", start)
-            parts.append((name, self._position_from(start)))
+            parts.append((name, self._span_from_offset(start)))
             self._skip(_SPACE)
             if not self._text.startswith(".", self._offset):
                 return parts
@@ -176,7 +176,7 @@ class _Scanner:
             if not scalar:
                 raise ScanError("expected a value", start)
             self._offset = start + len(scalar.rstrip())
-        self.positions.values[path] = self._position_from(start)
+        self.positions.values[path] = self._span_from_offset(start)
 
     def _scan_array(self, path: Path) -> None:
         self._offset += 1
@@ -207,7 +207,7 @@ class _Scanner:
         self._offset = found.end()
         return found[0]
 
-    def _position_from(self, start: int) -> Position:
+    def _span_from_offset(self, start: int) -> Position:
         """Return the span from `start` to the current offset, up to the end of the line."""
         line = bisect_right(self._line_starts, start)
         column = start - self._line_starts[line - 1] + 1

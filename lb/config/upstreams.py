@@ -8,8 +8,15 @@ from pydantic import model_validator
 
 from lb.balance import POLICIES
 from lb.balance.outlier import FAILURES_MAX
-from lb.config.addresses import is_host
-from lb.config.http_types import BackendHost, ChoiceOrPlugin, HostHeader, RequestKey, Statuses, UrlPath
+from lb.config.addresses import is_host_name_or_ip
+from lb.config.http_types import (
+    BackendHostHeader,
+    HostHeader,
+    KeywordOrPluginName,
+    RequestHashKey,
+    StatusCodeRanges,
+    UrlPath,
+)
 from lb.config.section import (
     Bool,
     Bytes,
@@ -68,7 +75,7 @@ class Health(Section):
 
     noun = "a health check"
 
-    type: Annotated[str, ChoiceOrPlugin(CHECK_TYPES)] = setting(
+    type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
         "http",
         'Type of health check: "http" requests `path`, "tcp" only opens a connection, and "grpc"'
         " calls the gRPC health service. Plugins can add other types.",
@@ -84,7 +91,9 @@ class Health(Section):
     fall: Annotated[int, Integer(1, 100)] = setting(
         3, "Number of consecutive failed checks that mark a backend unhealthy."
     )
-    expect: Annotated[str, Statuses()] = setting("200-399", "Status codes that count as a successful check.")
+    expect: Annotated[str, StatusCodeRanges()] = setting(
+        "200-399", "Status codes that count as a successful check."
+    )
     port: Annotated[int, Integer(1, 65535)] | None = setting(
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
@@ -113,7 +122,7 @@ class Health(Section):
         return self.type != "http" or self.path is not None
 
     @property
-    def type_plugin(self) -> str:
+    def plugin_check_type(self) -> str:
         """The name of a plugin's health check type, or "" for a built-in type."""
         return "" if self.type in CHECK_TYPES else self.type
 
@@ -317,7 +326,7 @@ class UpstreamTls(Section):
     @model_validator(mode="after")
     def _check_consistency(self) -> UpstreamTls:
         require_cert_and_key(self.cert, self.key)
-        if self.server_name and not is_host(self.server_name):
+        if self.server_name and not is_host_name_or_ip(self.server_name):
             raise value_error(
                 f"{quote_value(self.server_name)} is not a host",
                 "use a host name or an IP address, without a scheme, brackets or a port",
@@ -333,10 +342,10 @@ class Upstream(Section):
 
     noun = "an upstream"
 
-    balance: Annotated[str, ChoiceOrPlugin(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
+    balance: Annotated[str, KeywordOrPluginName(tuple(POLICIES), aliases=(("weighted", "round_robin"),))] = (
         setting("round_robin", "Load balancing algorithm. All algorithms take backend weights into account.")
     )
-    hash_key: Annotated[str, RequestKey(("client_ip", "path"))] = setting(
+    hash_key: Annotated[str, RequestHashKey(("client_ip", "path"))] = setting(
         "client_ip",
         'Request attribute to hash when balance is "hash": "client_ip", "header:NAME",'
         ' "cookie:NAME" or "path".',
@@ -386,7 +395,7 @@ class Upstream(Section):
         "TLS settings for https:// backends. This table also enables TLS for kubernetes:// and srv://"
         " backends, even if it is empty.",
     )
-    host_header: Annotated[str, BackendHost()] = setting(
+    host_header: Annotated[str, BackendHostHeader()] = setting(
         "preserve",
         'Host header to send to backends: "preserve" passes on the client\'s Host header,'
         ' "backend" uses the backend\'s address, and any other value is sent as it is.',
@@ -444,6 +453,6 @@ class Upstream(Section):
         return self
 
     @property
-    def balance_plugin(self) -> str:
+    def plugin_balancer_name(self) -> str:
         """The name of a plugin's balancer, or "" for a built-in algorithm."""
         return "" if self.balance in POLICIES else self.balance

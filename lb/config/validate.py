@@ -17,7 +17,7 @@ from typing import Any, get_args, get_origin
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from lb.config.cross_checks import SERVED_VARIABLE_ERROR, Finding, cross_check, find_undefined_names
+from lb.config.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey, cross_check, find_undefined_names
 from lb.config.diagnostics import PROBLEMS_MAX, ConfigErrors, Problem
 from lb.config.migration_hints import KEY_HINTS, TABLE_EXAMPLES
 from lb.config.schema import Config, Section
@@ -51,7 +51,7 @@ def validate_config(files: ConfigFiles, directory: str) -> Config:
         findings += _convert_errors(files.tree, details[:FINDINGS_MAX])
         omitted = max(0, len(details) - FINDINGS_MAX)
         if not omitted:
-            rest = _build_partial_config(files.tree)
+            rest = _config_from_valid_values(files.tree)
     error_free = config is not None and not files.problems and not findings
     if rest is not None:
         findings += cross_check(rest, files.tree, error_free=error_free)
@@ -61,9 +61,11 @@ def validate_config(files: ConfigFiles, directory: str) -> Config:
     return config
 
 
-def build_config_errors(files: ConfigFiles, findings: list[Finding], omitted: int = 0) -> ConfigErrors:
+def build_config_errors(
+    files: ConfigFiles, findings: list[ConfigErrorAtKey], omitted: int = 0
+) -> ConfigErrors:
     """Sort and deduplicate errors, and locate the first ones. `omitted` adds to the total."""
-    found: dict[tuple[SortKey, str], Problem | Finding] = {
+    found: dict[tuple[SortKey, str], Problem | ConfigErrorAtKey] = {
         (files.problem_sort_key(problem), problem.message): problem for problem in files.problems
     }
     for each in findings:
@@ -78,14 +80,14 @@ def build_config_errors(files: ConfigFiles, findings: list[Finding], omitted: in
             each.message,
             each.hint,
             at_key=each.at_key,
-            quoted=not (each.secret or is_secret(each.path)),
+            quoted=not (each.secret or is_secret_setting(each.path)),
         )
         for _, each in first
     ]
     return ConfigErrors(map(files.redact_variables, problems), len(found) + omitted)
 
 
-def section_at(path: Sequence[str | int]) -> type[Section]:
+def section_class_at_path(path: Sequence[str | int]) -> type[Section]:
     """Return the innermost section class along a key path."""
     section: type[Section] = Config
     steps = iter(path)
@@ -97,7 +99,7 @@ def section_at(path: Sequence[str | int]) -> type[Section]:
     return section
 
 
-def is_secret(path: Path) -> bool:
+def is_secret_setting(path: Path) -> bool:
     """Whether a key path is at or below a secret setting."""
     return _has_annotation(path, lambda kind: isinstance(kind, Secret))
 
@@ -108,7 +110,7 @@ def find_secrets(tree: Any, path: Path = ()) -> Iterator[str]:
     for key, value in inner:
         if isinstance(value, dict | list):
             yield from find_secrets(value, (*path, key))
-        elif isinstance(value, str) and value and is_secret((*path, key)):
+        elif isinstance(value, str) and value and is_secret_setting((*path, key)):
             yield value
 
 
@@ -121,16 +123,20 @@ def find_referenced_files(tree: Any, directory: str, path: Path = ()) -> Iterato
             continue
         if isinstance(value, dict | list):
             yield from find_referenced_files(value, directory, key_path)
-        elif isinstance(value, str) and value and (is_file_name(key_path) or is_plugin_file(key_path)):
+        elif (
+            isinstance(value, str)
+            and value
+            and (is_file_setting(key_path) or is_plugin_file_setting(key_path))
+        ):
             yield os.path.join(directory, value)
 
 
-def is_file_name(path: Path) -> bool:
+def is_file_setting(path: Path) -> bool:
     """Whether the schema declares the value at `path` to be the name of a file or directory."""
     return _has_annotation(path, lambda kind: isinstance(kind, FileName))
 
 
-def is_plugin_file(path: Path, *, served: bool = False) -> bool:
+def is_plugin_file_setting(path: Path, *, served: bool = False) -> bool:
     """
     Whether the value at `path` is a plugin setting that names a file, based on its key.
 
@@ -143,15 +149,15 @@ def is_plugin_file(path: Path, *, served: bool = False) -> bool:
     return key == "file" or key.endswith("_file") or (served and key in SERVED_PLUGIN_FILES)
 
 
-def find_variable_leaks(files: ConfigFiles, local_secrets: Set[str]) -> Iterator[Finding]:
+def find_variable_leaks(files: ConfigFiles, local_secrets: Set[str]) -> Iterator[ConfigErrorAtKey]:
     """
     Find variables through which a rollout would leak values. `local_secrets` are local secrets.
     """
     for path, values in files.rollout_variables.items():
         if _has_annotation(path, lambda kind: isinstance(kind, ValueType) and kind.sent_to_clients):
-            yield Finding(path, *SERVED_VARIABLE_ERROR)
+            yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
         elif not local_secrets.isdisjoint(values):
-            yield Finding(
+            yield ConfigErrorAtKey(
                 path,
                 "this environment variable contains one of the instance's own secrets, which a"
                 " rollout must not use",
@@ -191,7 +197,7 @@ def _flatten_annotations(types: Iterable[Any]) -> Iterator[object]:
         yield from _flatten_annotations(get_args(each))
 
 
-def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[Finding]:
+def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[ConfigErrorAtKey]:
     """Convert pydantic errors. A default that conflicts with an upstream is reported there."""
     found = [(each["loc"], _convert_error(tree, each)) for each in errors]
     default_errors = {finding.message for location, finding in found if location[0] == "upstream_defaults"}
@@ -199,42 +205,42 @@ def _convert_errors(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Ite
         if finding.path[:1] != ("upstream_defaults",) or finding.message in default_errors:
             yield finding
         else:
-            own, shared = _resolve_error_location(tree, location)[0], ".".join(map(str, finding.path))
+            own, shared = _key_path_and_value_at(tree, location)[0], ".".join(map(str, finding.path))
             yield replace(
                 finding, path=own, hint=f"{finding.hint}; {shared} also applies to this upstream", at_key=True
             )
 
 
-def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> Finding:
+def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigErrorAtKey:
     location, kind, context = error["loc"], error["type"], error.get("ctx", {})
     at = tuple(int(part) if part.isdecimal() else part for part in context.get("at", ()))
-    path, value = _resolve_source_location(tree, (*location, *at))
-    section = section_at(path[:-1] if kind == "extra_forbidden" else path)
+    path, value = _locate_in_section_or_defaults(tree, (*location, *at))
+    section = section_class_at_path(path[:-1] if kind == "extra_forbidden" else path)
     match kind:
         case "accord":
             on_key = location[-1] == "[key]"
-            return Finding(path, context["message"], context["hint"], at_key=on_key)
+            return ConfigErrorAtKey(path, context["message"], context["hint"], at_key=on_key)
         case "extra_forbidden":
             return _unknown_key_finding(path, section, value)
         case "missing":
             needed = location[-1]
             example = section.model_fields[str(needed)].examples or [""]
             hint = f"add {needed} = {quote_value(example[0])}"
-            return Finding(path, f"{section.noun} requires {needed}", hint, at_key=True)
+            return ConfigErrorAtKey(path, f"{section.noun} requires {needed}", hint, at_key=True)
         case "too_short":
-            return Finding(path, f"{section.noun} requires at least one {location[-1]}", "add one")
+            return ConfigErrorAtKey(path, f"{section.noun} requires at least one {location[-1]}", "add one")
         case "model_type" | "dict_type" | "model_attributes_type":
-            return Finding(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
+            return ConfigErrorAtKey(path, f"{quote_value(value)} is not a table", _table_hint(path, section))
         case _:
-            return Finding(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
+            return ConfigErrorAtKey(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
 
 
-def _unknown_key_finding(path: Path, section: type[Section], value: object) -> Finding:
+def _unknown_key_finding(path: Path, section: type[Section], value: object) -> ConfigErrorAtKey:
     key = str(path[-1])
     if new := renamed_config_key(path):
-        return Finding(path, rename_message(key, new), f"write {new}", at_key=True)
+        return ConfigErrorAtKey(path, rename_message(key, new), f"write {new}", at_key=True)
     if key in section.planned_keys:
-        return Finding(path, f'"{key}" is not yet supported', "remove it", at_key=True)
+        return ConfigErrorAtKey(path, f'"{key}" is not yet supported', "remove it", at_key=True)
     hint = KEY_HINTS.get(section.noun, {}).get(key) or did_you_mean(
         key, [*config_keys(section), *section.planned_keys]
     )
@@ -246,7 +252,7 @@ def _unknown_key_finding(path: Path, section: type[Section], value: object) -> F
                 hint = f'did you mean "{name}.{key}"?'
     if not hint and len(path) == 3 and _looks_like_dotted_name(value, section):
         hint = f'put a name that contains a dot in quotes: [{path[0]}."{path[1]}.{key}"]'
-    return Finding(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
+    return ConfigErrorAtKey(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
 
 
 def _looks_like_dotted_name(value: object, section: type[Section]) -> bool:
@@ -263,7 +269,7 @@ def _table_hint(path: Path, section: type[Section]) -> str:
     return f"write {path[-1]} = {TABLE_EXAMPLES.get(section.noun, '{ ... }')}"
 
 
-def _resolve_error_location(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
+def _key_path_and_value_at(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
     """
     Follow a pydantic error location through the tree, and return the path and value reached.
 
@@ -283,17 +289,17 @@ def _resolve_error_location(tree: Any, location: Sequence[str | int]) -> tuple[P
     return path, tree
 
 
-def _resolve_source_location(tree: dict[str, Any], location: Sequence[str | int]) -> tuple[Path, Any]:
+def _locate_in_section_or_defaults(tree: dict[str, Any], location: Sequence[str | int]) -> tuple[Path, Any]:
     """Resolve a location to where it was written, which may be `upstream_defaults`."""
-    own = _resolve_error_location(tree, location)
+    own = _key_path_and_value_at(tree, location)
     if location[:1] == ("upstream",) and "upstream_defaults" in tree:
-        shared = _resolve_error_location(tree, ("upstream_defaults", *location[2:]))
+        shared = _key_path_and_value_at(tree, ("upstream_defaults", *location[2:]))
         if len(shared[0]) >= len(own[0]) > 1:  # That path has no name, so equal length is deeper.
             return shared
     return own
 
 
-def _build_partial_config(tree: dict[str, Any]) -> Config | None:
+def _config_from_valid_values(tree: dict[str, Any]) -> Config | None:
     """Build a `Config` from the valid values only, or return None."""
     rest = copy.deepcopy(tree)
     for _ in range(SALVAGE_ROUNDS_MAX):
@@ -302,7 +308,7 @@ def _build_partial_config(tree: dict[str, Any]) -> Config | None:
         except ValidationError as error:
             for each in error.errors(include_url=False):
                 at = each.get("ctx", {}).get("at", ())
-                _remove_value(rest, _resolve_source_location(rest, (*each["loc"], *at))[0])
+                _remove_value(rest, _locate_in_section_or_defaults(rest, (*each["loc"], *at))[0])
     return None
 
 

@@ -28,7 +28,7 @@ from lb.support.duration import UNIT_SECONDS, parse_duration
 from lb.telemetry.access_log_format import check_format
 
 REDACTED: Final = "***"
-CORRECTIONS_MAX = 4  # successive corrections that `ValueType._ensure_valid_hint` tries
+CORRECTIONS_MAX = 4  # successive corrections that `ValueType._correct_or_drop_hint` tries
 QUOTED_CHARS_MAX = 60  # characters of an invalid value that an error quotes
 NAME_MAX = 63
 POSITIVE_DURATION_MIN = 0.001  # The resolution of the event loop's timers, in seconds.
@@ -122,12 +122,12 @@ def did_you_mean(word: str, known: list[str]) -> str:
     return f'did you mean "{close[0]}"?' if close else ""
 
 
-def keywords_or_schema(keywords: Iterable[str], other: dict[str, Any]) -> dict[str, Any]:
+def enum_or_other_schema(keywords: Iterable[str], other: dict[str, Any]) -> dict[str, Any]:
     """Return the JSON Schema of a value that is a keyword, which editors offer, or matches `other`."""
     return {"anyOf": [{"enum": list(keywords)}, other]}
 
 
-def allow_env_variable(schema: dict[str, Any]) -> dict[str, Any]:
+def schema_allowing_env_variable(schema: dict[str, Any]) -> dict[str, Any]:
     """Return a JSON Schema that accepts what `schema` does, and any string with a `${VAR}`."""
     return {"anyOf": [*(schema["anyOf"] if schema.keys() == {"anyOf"} else [schema]), VARIABLE_SCHEMA]}
 
@@ -137,7 +137,7 @@ def is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def coerce_int(value: object) -> object:
+def whole_float_to_int(value: object) -> object:
     """Convert a float such as `3.0` to int, because Helm's `toToml` writes integers that way."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
@@ -183,7 +183,7 @@ class ValueType:
         self, core: CoreSchema, handler: GetJsonSchemaHandler
     ) -> JsonSchemaValue:
         base = self.schema()
-        return base if base == ValueType.schema(self) else allow_env_variable(base)
+        return base if base == ValueType.schema(self) else schema_allowing_env_variable(base)
 
     def validate(self, value: object) -> Any:
         """Call `parse`, and ensure that any correction its error suggests is itself valid."""
@@ -191,10 +191,10 @@ class ValueType:
             return self.parse(value)
         except PydanticCustomError as error:
             context = error.context or {}
-            hint = self._ensure_valid_hint(context.get("hint", ""))
+            hint = self._correct_or_drop_hint(context.get("hint", ""))
             raise value_error(context["message"], hint, context.get("at", ())) from None
 
-    def _ensure_valid_hint(self, hint: str) -> str:
+    def _correct_or_drop_hint(self, hint: str) -> str:
         """Return `hint` if its suggestion parses, or else follow the hint of that failure."""
         for _ in range(CORRECTIONS_MAX):
             suggestion = _SUGGESTION.match(hint)
@@ -283,7 +283,7 @@ class LogOutput(FileName):
 
     def schema(self) -> dict[str, Any]:
         others = sorted(_OUTPUT_KEYWORDS.difference(self.options))
-        return keywords_or_schema(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
+        return enum_or_other_schema(self.options, {"type": "string", "minLength": 1, "not": {"enum": others}})
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,7 +302,7 @@ class LogFormat(ValueType):
         return text
 
     def schema(self) -> dict[str, Any]:
-        return keywords_or_schema(("json", "combined"), {"type": "string", "pattern": r"\{"})
+        return enum_or_other_schema(("json", "combined"), {"type": "string", "pattern": r"\{"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,7 +337,7 @@ class Integer(ValueType):
         """Parse an integer or a string of digits, and check the range."""
         if isinstance(value, str) and value.isascii() and value.isdigit():
             value = int(value[:20])
-        value = coerce_int(value)
+        value = whole_float_to_int(value)
         if not isinstance(value, int) or isinstance(value, bool):
             raise value_error(f"{quote_value(value)} is not an integer")
         if not self.minimum <= value <= self.maximum:
@@ -611,7 +611,7 @@ class DnsServer(ValueType):
         return str(address)
 
 
-class AllowSingle:
+class AcceptScalarAsList:
     """An annotation for list types that accepts a single value as a list of one."""
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:

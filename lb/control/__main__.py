@@ -24,14 +24,14 @@ def main() -> int:
     parser_process.send_parse_request(parser.stdin, args.config, at_start=True)
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
     # Imported after the fork, so that the parser starts sooner and stays small.
-    from lb.control.lifecycle import run_controllers  # noqa: PLC0415
+    from lb.control.lifecycle import run_controller_with_restarts  # noqa: PLC0415
 
     # While another thread holds the GIL, each event loop iteration waits this long for it.
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()  # A collection would write to memory pages shared with the forked parser.
     gc.enable()
     daemon_log.start("controller")
-    return child.main(lambda: run_controllers(args.config, args.fd, parser))
+    return child.main(lambda: run_controller_with_restarts(args.config, args.fd, parser))
 
 
 if __name__ == "__main__":

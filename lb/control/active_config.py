@@ -18,7 +18,7 @@ import orjson
 
 from lb.admin.peer_calls import config_hash
 from lb.config.load import LoadedConfig
-from lb.control.parser_process import config_to_dict, loaded_from_dict, loaded_to_dict
+from lb.control.parser_process import config_to_dict, loaded_config_from_dict, loaded_config_to_dict
 from lb.ipc import channel
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotFormatError, unpack
 
@@ -68,7 +68,7 @@ class ActiveConfig:
     def part(self) -> bytes:
         """This object as a config snapshot part. Cached, since many config snapshots include it."""
         data = {
-            "loaded": loaded_to_dict(self.loaded, self.config_json),
+            "loaded": loaded_config_to_dict(self.loaded, self.config_json),
             "generation": self.generation,
             "source": self.path,
             "since": self.since,
@@ -81,7 +81,7 @@ class ActiveConfig:
         """The hash by which cluster members compare their configs."""
         return config_hash(self.loaded.config, os.path.dirname(os.path.abspath(self.path)))
 
-    def precompute(self) -> None:
+    def precompute_part_and_hash(self) -> None:
         """Precompute `part` and `hash`, which is slow with thousands of upstreams."""
         _ = self.part, self.hash
 
@@ -94,11 +94,11 @@ class ActiveConfig:
         return replace(self, loaded=replace(self.loaded, config=config))
 
     @classmethod
-    def from_part(cls, body: bytes) -> ActiveConfig:
+    def from_snapshot_part(cls, body: bytes) -> ActiveConfig:
         """Deserialise the result of `part`."""
         data = orjson.loads(body)
         return cls(
-            loaded=loaded_from_dict(data["loaded"]),
+            loaded=loaded_config_from_dict(data["loaded"]),
             generation=data["generation"],
             path=data["source"],
             since=data["since"],

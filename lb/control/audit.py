@@ -44,7 +44,7 @@ from lb.registry import (
     SetSplit,
     SetSplits,
     affected_rollout,
-    changed_splits,
+    requested_route_shares,
     to_full_dict,
 )
 from lb.registry.purges import format_purge as purge_in_words
@@ -65,12 +65,12 @@ MEMBER_MESSAGES: Final = {
 }
 
 
-def log_applied(entries: Sequence[AppliedEntry]) -> None:
+def write_audit_lines(entries: Sequence[AppliedEntry]) -> None:
     """Log each entry that changed the revision, except for entries replayed at startup."""
     fresh = [each for each in entries if not each.replayed]
     by_author: dict[Actor, list[AppliedEntry]] = {}  # Grouped by author: members may start concurrently.
     for each in fresh:
-        if each.command is not None and is_new_file_upstream(each):
+        if each.command is not None and created_upstream_from_file(each):
             by_author.setdefault(each.command.by, []).append(each)
     batches = [each for each in by_author.values() if len(each) > BATCH_THRESHOLD]  # Possibly thousands.
     batched = {id(each) for batch in batches for each in batch}
@@ -82,7 +82,7 @@ def log_applied(entries: Sequence[AppliedEntry]) -> None:
         log.info(MultiLineMessage(lines))
 
 
-def is_new_file_upstream(applied: AppliedEntry) -> bool:
+def created_upstream_from_file(applied: AppliedEntry) -> bool:
     """Return whether the entry created a new upstream from a config file."""
     reply = applied.reply
     return isinstance(applied.command, ApplyFile) and reply is not None and reply.outcome is Outcome.CREATED
@@ -91,7 +91,7 @@ def is_new_file_upstream(applied: AppliedEntry) -> bool:
 def _format_new_upstreams_line(entries: Sequence[AppliedEntry]) -> str:
     names = ", ".join(each.command.upstream for each in entries if each.command is not None)
     first, last = entries[0], entries[-1]
-    return _format_line(
+    return _format_line_with_author(
         f"{len(entries)} new upstreams added with their backends from a config file: {names}",
         f"revisions {first.revision} to {last.revision}",
         last,
@@ -115,10 +115,10 @@ def audit_fields(applied: AppliedEntry) -> dict[str, object]:
 
 def format_audit_line(applied: AppliedEntry) -> str:
     """Format the audit line: the change, its revision, its author and the author's note."""
-    return _format_line(describe_entry(applied), f"revision {applied.revision}", applied)
+    return _format_line_with_author(describe_applied_entry(applied), f"revision {applied.revision}", applied)
 
 
-def describe_entry(applied: AppliedEntry) -> str:
+def describe_applied_entry(applied: AppliedEntry) -> str:
     """Describe the change that an entry made."""
     command, reply = applied.command, applied.reply
     if command is not None and reply is not None:
@@ -127,7 +127,7 @@ def describe_entry(applied: AppliedEntry) -> str:
     return MEMBER_MESSAGES[applied.member_change].format(applied.member)
 
 
-def _format_line(what: str, revision: str, applied: AppliedEntry) -> str:
+def _format_line_with_author(what: str, revision: str, applied: AppliedEntry) -> str:
     """Append the revision, time and author, truncating `what` to fit `LINE_MAX`."""
     by, at = applied.author_and_time
     when = _format_time(at) if at else ""
@@ -138,11 +138,11 @@ def _format_line(what: str, revision: str, applied: AppliedEntry) -> str:
 
 
 def _format_time(at: float) -> str:
-    return _format_second(int(at))
+    return _format_utc_timestamp_cached(int(at))
 
 
 @lru_cache(maxsize=16)
-def _format_second(at: int) -> str:
+def _format_utc_timestamp_cached(at: int) -> str:
     return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -207,7 +207,7 @@ def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
     Describe the effect of a command in `MISC_COMMANDS`: splits, blocks, purges, locks and so on.
     """
     if isinstance(command, SetSplit | SetSplits):
-        for route, pairs in changed_splits(command):
+        for route, pairs in requested_route_shares(command):
             shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in pairs)
             yield f"traffic split of route {route} set to {shares or 'the config file values'}"
     if isinstance(command, BlockClient):

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from lb.admin import api_types as api
-from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError, RegistryStore, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, RefusedError, RegistryStore, UnknownOutcome, WriteNotStored
 from lb.config.schema import Config
 from lb.errors import StartError, error_reason
 from lb.model import State
@@ -42,8 +42,8 @@ from lb.registry import (
 )
 from lb.renames import public_name
 from lb.storage.atomic_file import (
+    AtomicFileIo,
     CorruptFileError,
-    Disk,
     NotDurableError,
     decode_checksummed,
     encode_checksummed,
@@ -77,7 +77,7 @@ class LastAppliedStore:
     """
 
     def __init__(
-        self, path: Path, upstreams: Mapping[str, AppliedRecord], disk: Disk, warning: str = ""
+        self, path: Path, upstreams: Mapping[str, AppliedRecord], disk: AtomicFileIo, warning: str = ""
     ) -> None:
         self._path = path
         self._upstreams = dict(upstreams)
@@ -86,9 +86,9 @@ class LastAppliedStore:
         self.warning = warning
 
     @classmethod
-    def open(cls, data_dir: str | Path, disk: Disk | None = None) -> LastAppliedStore:
+    def open(cls, data_dir: str | Path, disk: AtomicFileIo | None = None) -> LastAppliedStore:
         """Load the record if it exists. Raise StartError if the file cannot be read."""
-        disk = disk or Disk()
+        disk = disk or AtomicFileIo()
         path = Path(data_dir) / MEMORY_FILE
         try:
             data = disk.read(path)
@@ -200,7 +200,7 @@ def runtime_change_warnings(before: Container[str], file: FileUpstreams, registr
             )
 
 
-def plan_proposals(
+def plan_apply_file_commands(
     memory: LastAppliedStore,
     declared: FileUpstreams,
     registry: Registry,
@@ -230,7 +230,7 @@ def plan_proposals(
     return plans
 
 
-def plan_sync(declared: FileUpstreams, *, by: Actor, at: float) -> list[SyncFile]:
+def plan_sync_file_commands(declared: FileUpstreams, *, by: Actor, at: float) -> list[SyncFile]:
     """Return the commands for `lb config sync`, which resets the file view to this file."""
     return [
         SyncFile(
@@ -304,7 +304,7 @@ class FileSyncResult:
         ]
 
 
-async def propose_all(
+async def propose_file_commands(
     store: RegistryStore, memory: LastAppliedStore, commands: Sequence[ApplyFile | SyncFile]
 ) -> FileSyncResult:
     """
@@ -326,7 +326,7 @@ async def propose_all(
                 outcome.replies[command.upstream] = reply
             elif isinstance(reply, RefusedError):
                 outcome.rejected[command.upstream] = reply
-            elif isinstance(reply, NoQuorum | NotStored | UnknownOutcome):
+            elif isinstance(reply, NoQuorum | WriteNotStored | UnknownOutcome):
                 # Retrying is safe, because an edit takes effect only once.
                 outcome.pending.append(command.upstream)
                 outcome.pending_reason = reply.message
@@ -342,10 +342,10 @@ async def propose_all(
     return outcome
 
 
-def dry_run_all(
+def dry_run_file_commands(
     registry: Registry, commands: Sequence[ApplyFile | SyncFile | RemoveUpstream]
 ) -> tuple[FileSyncResult, Registry]:
-    """Dry-run `propose_all`: return its outcome and the resulting registry, changing nothing."""
+    """Dry-run `propose_file_commands`: return its outcome and the resulting registry, changing nothing."""
     outcome = FileSyncResult()
     for command in commands:
         registry, outcome.replies[command.upstream] = apply(registry, command)

@@ -34,7 +34,7 @@ from lb.config.certificates import (
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
 from lb.ipc.config_snapshot import TLS
-from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, acme_cert_paths
+from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, acme_cert_paths
 from lb.model import CertificateRef
 from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
 from lb.support.file_stamp import FileStamps, file_stamps
@@ -130,7 +130,7 @@ class CertificateStore:
         self._prepared = {}
         await asyncio.to_thread(acme_account_for, config)
         ordered = set(acme_cert_paths(config).values())
-        for key in _referenced_files(config):
+        for key in _cert_files_with_users(config):
             entry, stamp = self._entries.get(key) or _CertEntry(None), file_stamps(key)
             try:
                 self._prepared[key] = await asyncio.to_thread(self._load_entry, key, entry)
@@ -143,16 +143,16 @@ class CertificateStore:
                 if not lenient:
                     raise
                 self._prepared[key] = replace(entry, error=error.message)
-                log.error("%s: %s", error.message, _describe_fallback(entry))
+                log.error("%s: %s", error.message, _describe_cert_still_in_use(entry))
 
     def activate(self, config: Config) -> None:
         """Switch to `config`, which must have been passed to `preload` or be the previous one."""
-        wanted = _referenced_files(config)
+        wanted = _cert_files_with_users(config)
         self._users, self.account = wanted, acme_account_for(config)
         known = {**self._previous, **self._entries, **self._prepared}
         self._previous, self._prepared = self._entries, {}
         self._entries = {key: known[key] for key in wanted}
-        self._rebuild_current()
+        self._rebuild_worker_certificates()
 
     async def run(self) -> None:
         """Poll the files until cancelled."""
@@ -171,8 +171,8 @@ class CertificateStore:
             if stamp == entry.stamp and entry.bad_since is None and now < entry.retry_at:
                 continue
             changed |= await self._reload_entry(key, entry, stamp)
-        if changed or self.current.out_of_date != self._keys_outside_validity():
-            self._rebuild_current()
+        if changed or self.current.out_of_date != self._certs_outside_validity_period():
+            self._rebuild_worker_certificates()
             self._on_change()
 
     async def _reload_entry(self, key: Key, entry: _CertEntry, stamp: FileStamps) -> bool:
@@ -206,7 +206,7 @@ class CertificateStore:
             again_at = self._wall_clock() + RETRY_S
             entry.retry_at = error.until if isinstance(error, CertValidityError) else again_at
             if entry.error != error.message:
-                log.error("%s: %s", error.message, _describe_fallback(entry))
+                log.error("%s: %s", error.message, _describe_cert_still_in_use(entry))
             entry.error = error.message
 
     def _load_entry(self, key: Key, before: _CertEntry) -> _CertEntry:
@@ -246,7 +246,7 @@ class CertificateStore:
             return f"{key[0]} expired at {format_utc_minute(pair.not_after)}: renew it"
         return f"{key[0]} expires in {(pair.not_after - now) / 86_400:.1f} days: renew it"
 
-    def _rebuild_current(self) -> None:
+    def _rebuild_worker_certificates(self) -> None:
         self._contexts.clear()
         pairs, bundles, parts = {}, {}, {}
         for key, entry in self._entries.items():
@@ -260,15 +260,15 @@ class CertificateStore:
                 pairs[key[0], key[1]] = CertificateRef(value.digest, value.names)
             else:
                 bundles[key[0]] = value.digest
-        self.current = Certificates(
+        self.current = LoadedCertificates(
             pairs,
             bundles,
             parts,
             self.account.thumbprint if self.account else "",
-            self._keys_outside_validity(),
+            self._certs_outside_validity_period(),
         )
 
-    def _keys_outside_validity(self) -> frozenset[Key]:
+    def _certs_outside_validity_period(self) -> frozenset[Key]:
         now = self._wall_clock()
         return frozenset(
             key
@@ -316,7 +316,7 @@ class CertificateStore:
                 "starts": entry.value.not_before if isinstance(entry.value, CertKeyPair) else None,
                 "expires": entry.value.not_after if isinstance(entry.value, CertKeyPair) else None,
                 "error": error,
-                "trouble": f"{error}: {_describe_fallback(entry)}"
+                "trouble": f"{error}: {_describe_cert_still_in_use(entry)}"
                 if error
                 else self._expiry_warning(key, entry),
             }
@@ -325,7 +325,7 @@ class CertificateStore:
             for error in [entry.error or self.failed.get(key)]
         ]
 
-    def probe_tls_context(self, config: Config, upstream: str) -> ssl.SSLContext:
+    def health_check_tls_context(self, config: Config, upstream: str) -> ssl.SSLContext:
         """Return the TLS context for an upstream's health checks, with the workers' settings."""
         policy = config.upstream[upstream]
         tls = policy.tls
@@ -364,7 +364,7 @@ class CertificateStore:
         return context
 
 
-def _referenced_files(config: Config) -> dict[Key, list[str]]:
+def _cert_files_with_users(config: Config) -> dict[Key, list[str]]:
     """Map each certificate and CA bundle in a config to the sections that use it."""
     wanted: defaultdict[Key, list[str]] = defaultdict(list)
     for name, listener in config.listener.items():
@@ -387,7 +387,7 @@ def _referenced_files(config: Config) -> dict[Key, list[str]]:
     return dict(sorted(wanted.items()))
 
 
-def _describe_fallback(entry: _CertEntry) -> str:
+def _describe_cert_still_in_use(entry: _CertEntry) -> str:
     if entry.value is None:
         return "no previous version is available to use instead"
     until = (

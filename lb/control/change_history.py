@@ -22,7 +22,7 @@ import orjson
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.cluster.state_machine import AppliedEntry
-from lb.control.audit import BATCH_THRESHOLD, describe_entry, is_new_file_upstream
+from lb.control.audit import BATCH_THRESHOLD, created_upstream_from_file, describe_applied_entry
 from lb.control.reloader import summarize_changes
 from lb.errors import error_reason
 from lb.registry import (
@@ -42,7 +42,7 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.renames import public_name
-from lb.storage.atomic_file import Disk, NotDurableError
+from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ RELOAD_UNDO_PATH: Final = "/v1/config/reload?undo=true"
 Undo = tuple[str, str, JsonDict | None]  # A request to the admin API: method, path, body.
 
 
-class PolledState(NamedTuple):
+class InstanceStateSample(NamedTuple):
     """State that changes without a command, and is therefore polled every second."""
 
     leader: str
@@ -88,7 +88,7 @@ class ChangeHistory:
                 for line in file:
                     self._torn = not line.endswith(b"\n")
                     with suppress(ValueError, KeyError, TypeError):  # A truncated line.
-                        self._append_line(float(orjson.loads(line)["at"]), line)
+                        self._buffer_line_and_trim(float(orjson.loads(line)["at"]), line)
                 self._on_disk = file.tell()
         except FileNotFoundError:
             pass
@@ -104,14 +104,14 @@ class ChangeHistory:
             before, self._registry = self._registry, each.registry
             if each.replayed or is_too_frequent_to_record(each.command):
                 continue
-            if is_new_file_upstream(each) and len(entries) > BATCH_THRESHOLD:
+            if created_upstream_from_file(each) and len(entries) > BATCH_THRESHOLD:
                 new_upstreams.append(each.command.upstream if each.command else "")
                 continue
             by, at = each.author_and_time
             kind = each.command.kind if each.command else f"member-{each.member_change}"
-            undo = undo_request(each, before)
+            undo = build_undo_request(each, before)
             touched = [] if undo else changed_api_paths(each)
-            text = describe_entry(each)
+            text = describe_applied_entry(each)
             self.record(kind, text, by, undo=undo, touched=touched, at=at, revision=each.revision)
         if new_upstreams:
             self.record("apply-file", f"{len(new_upstreams)} new upstreams added from a config file")
@@ -147,7 +147,7 @@ class ChangeHistory:
         if touched:
             record["touched"] = touched
         line = orjson.dumps(record, option=orjson.OPT_APPEND_NEWLINE)
-        self._append_line(at, line)
+        self._buffer_line_and_trim(at, line)
         self._unwritten.append(line)
 
     def record_reload(self, changed: Sequence[str], by: Actor, *, undo: bool) -> None:
@@ -184,7 +184,7 @@ class ChangeHistory:
             touched = record.pop("touched", [])
             if record["undo"] is not None:
                 _, path, body = record["undo"]
-                paths = list(map(_split_path, body["splits"])) if path == "/v1/splits" else [path]
+                paths = list(map(_traffic_split_api_path, body["splits"])) if path == "/v1/splits" else [path]
                 touched += paths
                 if not changed_since.isdisjoint((*paths, path.partition("/backends/")[0])):
                     record["undo"] = None
@@ -193,12 +193,12 @@ class ChangeHistory:
         return found[::-1]
 
     async def run(self, instance: ControllerApi) -> None:
-        """Record changes in `PolledState` and flush the history to disk, until cancelled."""
-        before = sample_state(instance)
+        """Record changes in `InstanceStateSample` and flush the history to disk, until cancelled."""
+        before = sample_instance_state(instance)
         while True:
             await asyncio.sleep(POLL_S)
-            now = sample_state(instance)
-            for kind, text in diff_states(before, now):
+            now = sample_instance_state(instance)
+            for kind, text in describe_state_changes(before, now):
                 self.record(kind, text)
             before = now
             if self._unwritten:
@@ -216,7 +216,7 @@ class ChangeHistory:
         try:
             if self._on_disk + len(data) > 2 * HISTORY_BYTES_MAX:
                 data = b"".join([line for _, line in tuple(self._lines)])
-                Disk().replace(self._path, data)
+                AtomicFileIo().replace(self._path, data)
                 self._on_disk, written = 0, len(data)
             else:
                 with open(self._path, "ab", buffering=0) as file:
@@ -227,7 +227,7 @@ class ChangeHistory:
         self._on_disk += written
         self._torn = written < len(data)
 
-    def _append_line(self, at: float, line: bytes) -> None:
+    def _buffer_line_and_trim(self, at: float, line: bytes) -> None:
         self._lines.append((at, line))
         self._bytes += len(line)
         too_old = self._wall_clock() - RETENTION_S
@@ -235,15 +235,17 @@ class ChangeHistory:
             self._bytes -= len(self._lines.popleft()[1])
 
 
-def sample_state(instance: ControllerApi) -> PolledState:
-    """Return the instance's current `PolledState`."""
+def sample_instance_state(instance: ControllerApi) -> InstanceStateSample:
+    """Return the instance's current `InstanceStateSample`."""
     status = instance.status()
     ends = {", ".join(each["names"]): each["expires"] for each in status.certificates}
     leader = instance.cluster.status().leader
-    return PolledState(leader, instance.not_ready_reason(), ends, instance.forced())
+    return InstanceStateSample(leader, instance.not_ready_reason(), ends, instance.forced())
 
 
-def diff_states(before: PolledState, now: PolledState) -> Iterator[tuple[str, str]]:
+def describe_state_changes(
+    before: InstanceStateSample, now: InstanceStateSample
+) -> Iterator[tuple[str, str]]:
     """Yield (kind, description) for each difference between two samples."""
     if now.leader != before.leader:
         was = f"; the previous leader was {before.leader}" if before.leader else ""
@@ -266,7 +268,7 @@ def is_too_frequent_to_record(command: Command | None) -> bool:
     return isinstance(command, UNRECORDED) or (isinstance(command, PurgeCache) and bool(command.tags))
 
 
-def _split_path(route: str) -> str:
+def _traffic_split_api_path(route: str) -> str:
     return f"/v1/splits/{quote(route, safe='')}"
 
 
@@ -276,12 +278,16 @@ def _split_percentages(registry: Registry, route: str) -> JsonDict | None:
     return None if split is None else {name: f"{100 * share:g}%" for name, share in split.shares}
 
 
-def undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
+def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
     if isinstance(command, SetSplit):
         shares = _split_percentages(before, command.route)
-        return "PUT" if shares else "DELETE", _split_path(command.route), shares and {"shares": shares}
+        return (
+            "PUT" if shares else "DELETE",
+            _traffic_split_api_path(command.route),
+            shares and {"shares": shares},
+        )
     if isinstance(command, SetSplits):
         splits = {route: _split_percentages(before, route) for route, _ in command.splits}
         return "PATCH", "/v1/splits", {"splits": splits}
@@ -295,11 +301,11 @@ def changed_api_paths(applied: AppliedEntry) -> list[str]:
     command, changes = applied.command, applied.reply.changes if applied.reply else ()
     name = command.upstream if command is not None else ""
     if len(changes) == 1:
-        return [_api_path(changes[0].upstream or name, changes[0].key)]
-    return sorted({_api_path(each.upstream or name) for each in changes})
+        return [_upstream_or_backend_path(changes[0].upstream or name, changes[0].key)]
+    return sorted({_upstream_or_backend_path(each.upstream or name) for each in changes})
 
 
-def _api_path(upstream: str, key: str = "") -> str:
+def _upstream_or_backend_path(upstream: str, key: str = "") -> str:
     path = f"/v1/upstreams/{quote(upstream, safe='')}"
     return f"{path}/backends/{quote(key, safe=':')}" if key else path
 
@@ -309,7 +315,7 @@ def _backend_undo_request(command: Command, reply: Reply | None, before: Registr
         return None
     [change] = reply.changes
     name = change.upstream or command.upstream
-    path = _api_path(name, change.key)
+    path = _upstream_or_backend_path(name, change.key)
     upstream = before.upstreams.get(name)
     entry = upstream.backends.get(change.key) if upstream else None
     if entry is None:

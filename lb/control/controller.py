@@ -25,9 +25,9 @@ from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.middleware import wall_time
-from lb.admin.peer_calls import VIEW_TIMEOUT_S, MemberApi, query_members
-from lb.admin.peer_fields import with_peer_fields
-from lb.admin.server import AdminServer, ProbeServer
+from lb.admin.peer_calls import VIEW_TIMEOUT_S, PeerCallHandlers, query_members
+from lb.admin.peer_fields import wrap_with_peer_field_names
+from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
@@ -37,18 +37,18 @@ from lb.config.schema import Config
 from lb.control import certificates
 from lb.control.acme import renewal
 from lb.control.active_config import PART, ActiveConfig, read_saved_snapshot, via_pseudonym
-from lb.control.audit import format_requester, log_applied
+from lb.control.audit import format_requester, write_audit_lines
 from lb.control.backend_sync import LastAppliedStore
 from lb.control.certificates import CertificateStore
 from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
 from lb.control.file_watcher import CHANGED, FileWatcher
 from lb.control.parser_client import ParserClient
-from lb.control.publisher import SnapshotPublisher, watch_debounced
+from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
 from lb.control.readiness import IsolationDetector
 from lb.control.reloader import Reloader, ReloaderDeps, Wait, listener_addresses, summarize_changes
 from lb.control.rollouts import RolloutManager
 from lb.control.supervisor_client import SupervisorClient
-from lb.control.worker_links import WorkerLinks
+from lb.control.worker_links import WorkerConnections
 from lb.discovery.address_cache import AddressCache
 from lb.discovery.admin_guard import AdminEndpointTracker
 from lb.discovery.dns import DnsClient
@@ -58,7 +58,7 @@ from lb.errors import AccordError
 from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.probe import ProbeClient
-from lb.health.prober import Prober, ProbeTargets
+from lb.health.prober import Prober, ProbeTargetCollector
 from lb.ipc import channel
 from lb.ipc.channel import Message
 from lb.ipc.child import SupervisorLink
@@ -112,7 +112,9 @@ class Controller:
         self._loop = asyncio.get_running_loop()
         self._finished: asyncio.Future[bool] = self._loop.create_future()
         self._welcome: asyncio.Future[tuple[Message, list[int]]] = self._loop.create_future()
-        self._channel = SupervisorLink(fd, self._on_message, self._request_exit, self._pop_readiness_probed)
+        self._channel = SupervisorLink(
+            fd, self._on_message, self._request_exit, self._read_and_clear_probed_flag
+        )
         self._supervisor = SupervisorClient(self._channel, lambda: (self.config, self._cluster.registry))
         working = self._loop.create_task(self._run())
         try:
@@ -136,11 +138,11 @@ class Controller:
         begin = self._restarting.start
         begin(self._certificates.run)
         begin(
-            lambda: watch_debounced(
+            lambda: poll_for_stable_change(
                 lambda: self._cluster.connected_instances, self._publisher.schedule_publish
             )
         )
-        begin(lambda: watch_debounced(lambda: self._admins.current, self._on_backends_change))
+        begin(lambda: poll_for_stable_change(lambda: self._admins.current, self._on_backends_change))
         await self._watcher.run()
 
     # Startup and shutdown
@@ -154,14 +156,14 @@ class Controller:
         saved = read_saved_snapshot(fds)
         active = await self._initial_config(saved)
         self._active = active.with_worker_count(welcome["slots"])
-        await asyncio.to_thread(self._active.precompute)
+        await asyncio.to_thread(self._active.precompute_part_and_hash)
         config = self._active.loaded.config
         # A controller that is taking over in an upgrade may fail, since the old version keeps
         # serving.
         serving = saved is not None and not welcome["taking"]
-        await self._open_data_dir(config, welcome["disk_failed"], serving=serving)
+        await self._lock_and_load_data_dir(config, welcome["disk_failed"], serving=serving)
         self._certificates = CertificateStore(wall_time, self._on_backends_change)
-        self._targets = ProbeTargets(self._certificates.probe_tls_context)
+        self._targets = ProbeTargetCollector(self._certificates.health_check_tls_context)
         self._acme = renewal.AcmeManager(
             self._cluster,
             self._certificates,
@@ -178,7 +180,9 @@ class Controller:
         if self._cluster.has_leader:
             await self._reloader.start()
         else:
-            self._spawn(self._reloader.start())  # Traffic must not wait for cluster consensus.
+            self._start_background_task(
+                self._reloader.start()
+            )  # Traffic must not wait for cluster consensus.
         addresses = listener_addresses(config)
         await self._supervisor.bind_listeners(addresses)
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
@@ -190,8 +194,8 @@ class Controller:
         self._started = True
         for message, descriptors in self._early_messages:
             self._on_message(message, descriptors)
-        admin = await self._open_admin(socks[: len(own)])
-        await self._join_cluster(socks[-1] if listen else None, admin, serving=serving)
+        admin = await self._start_admin_servers(socks[: len(own)])
+        await self._start_serving_peers(socks[-1] if listen else None, admin, serving=serving)
         # These objects are long-lived and include almost no garbage. Scanning them would block the
         # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
@@ -202,29 +206,34 @@ class Controller:
         self._restarting.start(lambda: self._changes.run(self))
         self._supervisor.notify_ready(in_doubt=self._cluster.halted is not None)
 
-    async def _join_cluster(self, sock: socket.socket | None, admin: AdminServer, *, serving: bool) -> None:
+    async def _start_serving_peers(
+        self, sock: socket.socket | None, admin: AdminServer, *, serving: bool
+    ) -> None:
         """Start serving peer requests and connect to the other members."""
-        views = MemberApi(self)
+        views = PeerCallHandlers(self)
 
         def own() -> JsonDict:
             return {**views.local_status(), "alarms": admin.alarms.for_peers}
 
         async def standing(_: PeerIdentity, __: JsonDict) -> JsonDict:
-            admins = self._admins.own_addresses()
-            shared = self.cluster.status_report() | self._isolation.peer_status()
+            admins = self._admins.own_admin_addresses()
+            shared = self.cluster.status_report_for_peers() | self._isolation.status_for_peers()
             return {**own(), **shared, "admins": admins}
 
         methods = {**self.cluster.rpc_handlers(), **views.methods(), "standing": standing}
         methods |= {"rollout": self.rollouts.wait_applied, "summary": admin.overview.summary}
-        methods |= {"certificate": self._acme.on_peer_query}
-        methods |= {"exchange": admin.requests.on_peer_query, "clients": admin.clients.on_peer_query}
-        methods = {name: with_peer_fields(name, method) for name, method in methods.items()}
+        methods |= {"certificate": self._acme.share_certificate_with_peer}
+        methods |= {
+            "exchange": admin.requests.find_local_request_record,
+            "clients": admin.clients.local_busiest_clients,
+        }
+        methods = {name: wrap_with_peer_field_names(name, method) for name, method in methods.items()}
         await self._cluster.serve(sock, methods, own, serving=serving)
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:
         """Return the previously active config. The file is read only when the instance starts."""
         if saved is not None and PART in saved.parts:
-            active = ActiveConfig.from_part(saved.parts[PART])
+            active = ActiveConfig.from_snapshot_part(saved.parts[PART])
         else:
             loaded = await self._parser.parse(at_start=True)
             active = ActiveConfig(loaded, 1, self._path, wall_time())
@@ -233,7 +242,7 @@ class Controller:
         daemon_log.apply_settings(active.loaded.config.log.model_dump())
         return active
 
-    async def _open_data_dir(self, config: Config, disk_failed: bool, *, serving: bool) -> None:
+    async def _lock_and_load_data_dir(self, config: Config, disk_failed: bool, *, serving: bool) -> None:
         directory = config.node.data_dir
         self._lock = await asyncio.to_thread(lock_data_dir, directory, serving=serving)
         self.name, warning = load_or_store_name(directory, config.node.name)
@@ -262,7 +271,7 @@ class Controller:
         self._resolver = Resolver(self._on_backends_change, self._dns, self._kubernetes.watch_service)
         self._overrides = BackendOverrides(self._on_health_change)
         self._ejections = OutlierEjector(
-            self._snapshot_sources, self._on_health_change, time.monotonic, random.Random()
+            self._current_snapshot_inputs, self._on_health_change, time.monotonic, random.Random()
         )
         if saved is None:
             self._resolver.restore(self._address_cache.read())
@@ -279,10 +288,10 @@ class Controller:
             self._controller_state_parts,
             saved,
         )
-        self._links = WorkerLinks(self._publisher, self._ejections, self._replace_unlinked_worker)
+        self._links = WorkerConnections(self._publisher, self._ejections, self._replace_unlinked_worker)
         self._watcher = FileWatcher(self._parser.parse, self._on_file_change, wall_time)
         self._cluster.subscribe(self._on_registry_change)
-        self._cluster.subscribe_applied(log_applied)
+        self._cluster.subscribe_applied(write_audit_lines)
         self._cluster.subscribe_applied(self._changes.on_applied)
         self._closers += [probes.close, self._prober.close, self._resolver.close, self._dns.close]
         parts = ReloaderDeps(
@@ -323,10 +332,10 @@ class Controller:
         entry = self._cluster.registry.upstreams.get(upstream)
         return explain_endpoint_denial(entry, backend, self.resolved(), self._admins.current)
 
-    async def _open_admin(self, socks: list[socket.socket]) -> AdminServer:
+    async def _start_admin_servers(self, socks: list[socket.socket]) -> AdminServer:
         admin = AdminServer(self, lambda: self._certificates.admin_tls_context(self.config))
         self._cluster.subscribe_applied(admin.events.on_applied)
-        for server, sock in zip((admin, ProbeServer(self, admin.alarms)), socks, strict=False):
+        for server, sock in zip((admin, ProbeAndMetricsServer(self, admin.alarms)), socks, strict=False):
             self._closers.append(server.stop)
             await server.start(sock)
         return admin
@@ -344,7 +353,7 @@ class Controller:
         self._cluster.apply_config()
         self._dns.set_servers(config.node.resolver)
         self._kubernetes.configure(config.kubernetes)
-        self._watcher.track_config(active.loaded, active.undone)
+        self._watcher.set_active_config(active.loaded, active.undone)
         self._certificates.activate(config)
         self._acme.shorten_backoffs()
         self._on_backends_change()
@@ -372,17 +381,17 @@ class Controller:
     def _on_message(self, message: Message, fds: list[int]) -> None:
         {
             "welcome": self._on_welcome,
-            "bound": self._supervisor.on_bound,
-            "workers": lambda workers, _: self._supervisor.on_workers(workers),
+            "bound": self._supervisor.on_bind_response,
+            "workers": lambda workers, _: self._supervisor.on_worker_list(workers),
             "metrics": self._supervisor.on_counter_fds,
             "link": self._on_worker_link,
             "reload": self._on_reload,
             "upgraded": self._supervisor.on_upgrade_result,
-            "yours": self._supervisor.on_handover,
-            "unready": self._on_unready,
+            "yours": self._supervisor.on_upgrade_handover,
+            "unready": self._on_shutdown_announced,
             "reopen": lambda _, __: daemon_log.reopen(),
             "stop": lambda _, __: self._request_exit(),
-            "rest": self._on_pause,
+            "rest": self._on_pause_for_upgrade,
         }[message["kind"]](message, fds)
 
     def _on_welcome(self, message: Message, fds: list[int]) -> None:
@@ -393,24 +402,24 @@ class Controller:
 
     def _on_worker_link(self, message: Message, fds: list[int]) -> None:
         if self._started:
-            self._spawn(self._links.open(message["slot"], socket.socket(fileno=fds[0])))
+            self._start_background_task(self._links.open(message["slot"], socket.socket(fileno=fds[0])))
         else:
             self._early_messages.append((message, fds))
 
     def _on_reload(self, message: Message, fds: list[int]) -> None:
         if self._started:
-            self._spawn(self._reload_for_signal())
+            self._start_background_task(self._reload_for_signal())
         else:
             self._early_messages.append((message, fds))
 
-    def _on_unready(self, _: Message, __: list[int]) -> None:
+    def _on_shutdown_announced(self, _: Message, __: list[int]) -> None:
         self._stopping = True
         self._channel.send_heartbeat()
 
-    def _on_pause(self, _: Message, __: list[int]) -> None:
+    def _on_pause_for_upgrade(self, _: Message, __: list[int]) -> None:
         finish = functools.partial(self._request_exit, again=True)
         if self._started:
-            self._spawn(self._reloader.when_idle(finish))
+            self._start_background_task(self._reloader.call_after_pending_reloads(finish))
         else:
             finish()
 
@@ -419,11 +428,11 @@ class Controller:
         if not self._finished.done():
             self._finished.set_result(again)
 
-    def _pop_readiness_probed(self) -> bool:
+    def _read_and_clear_probed_flag(self) -> bool:
         probed, self._readiness_probed = self._readiness_probed, False
         return probed
 
-    def _spawn(self, work: Coroutine[Any, Any, Any]) -> None:
+    def _start_background_task(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run a background task, and report its exception to the event loop's handler."""
         assert len(self._tasks) < TASKS_MAX, "internal error: too many controller tasks"
         task = self._loop.create_task(work)
@@ -447,7 +456,7 @@ class Controller:
 
     # Changes
 
-    def _snapshot_sources(self) -> SnapshotInputs:
+    def _current_snapshot_inputs(self) -> SnapshotInputs:
         return SnapshotInputs(
             config=self._active.loaded.config,
             registry=self._cluster.registry,
@@ -479,20 +488,20 @@ class Controller:
 
     def _on_registry_change(self, registry: Registry) -> None:
         # Lock operations occur by the thousand and do not concern the workers.
-        if not self._publisher.try_mark_routed(registry) and self._started:
+        if not self._publisher.advance_revision_if_routing_unchanged(registry) and self._started:
             self._publisher.schedule_publish()
 
     def _on_backends_change(self) -> None:
         """Update health checks and DNS lookups for the current backends, and notify the workers."""
-        self._track_backends()
+        self._update_dns_and_health_targets()
         if self._started:
             self._publisher.schedule_publish()
 
-    def _track_backends(self) -> None:
+    def _update_dns_and_health_targets(self) -> None:
         config, registry = self._active.loaded.config, self._cluster.registry
         self._checked_upstreams = registry.upstreams
         self._resolver.watch(names_to_resolve(config, registry))
-        self._prober.update(self._targets.collect(self._snapshot_sources()))
+        self._prober.update(self._targets.collect(self._current_snapshot_inputs()))
         self._ejections.on_backends_change()
 
     def _sources_to_publish(self) -> SnapshotInputs:
@@ -500,20 +509,20 @@ class Controller:
         # Checking here handles many registry changes in one pass, including the latest one, whose
         # notification may not have arrived yet.
         if self._checked_upstreams is not self._cluster.registry.upstreams:
-            self._track_backends()
-        return self._overrides.apply_to(self._snapshot_sources())
+            self._update_dns_and_health_targets()
+        return self._overrides.apply_to(self._current_snapshot_inputs())
 
     async def _on_file_change(self) -> None:
         """Reload if `node.watch` is enabled. Errors propagate so that the watcher retries."""
         if self.config.node.watch and self._watcher.on_disk == CHANGED:
             with suppress(RefusedError):  # A rollout stays active until it is released.
-                await self._auto_reload("watch")
+                await self._reload_once_files_settle("watch")
 
     async def _reload_for_signal(self) -> None:
         with suppress(AccordError):  # There is no caller to notify, and the error is logged.
-            await self._auto_reload("signal")
+            await self._reload_once_files_settle("signal")
 
-    async def _auto_reload(self, source: str) -> None:
+    async def _reload_once_files_settle(self, source: str) -> None:
         by = Actor(member=self.name, source=source)
         await self.reload(by, dry_run=False, force=False, after=self._watcher.wait_until_stable)
 
@@ -580,7 +589,7 @@ class Controller:
         behind = [each.slot for each in self._worker_statuses() if not each.up or each.snapshot == 0]
         if behind or not self._worker_statuses():
             return f"waiting for workers to start serving: {', '.join(map(str, behind)) or 'none'}"
-        if name := self._resolver.first_unresolved():
+        if name := self._resolver.first_never_resolved_name():
             server = "Kubernetes API server" if name.startswith(KUBERNETES) else "DNS server"
             return f"the {server} has returned no address for {name}"
         if reason := self._cluster.awaiting_promotion_reason():

@@ -78,7 +78,7 @@ class FileWatcher:
         self.on_disk = SAME
         self.rollout: AppliedRollout | None = None  # How the files last compared with the active rollout.
 
-    def track_config(self, loaded: LoadedConfig, undone: str = "") -> None:
+    def set_active_config(self, loaded: LoadedConfig, undone: str = "") -> None:
         """Track `loaded` as the active config. `undone` is the digest of rolled-back files."""
         self._files, self._digest = loaded.files, loaded.digest
         # The directories of secret files are not polled, since unrelated files may change there.

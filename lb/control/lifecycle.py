@@ -11,7 +11,7 @@ from lb.control.parser_client import ParserClient, ParserProcess
 log = logging.getLogger(__name__)
 
 
-async def run_controllers(config_path: str, fd: int, first: ParserProcess) -> int:
+async def run_controller_with_restarts(config_path: str, fd: int, first: ParserProcess) -> int:
     """
     Run the controller, and restart it whenever the supervisor requests that.
 

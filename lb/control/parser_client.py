@@ -21,7 +21,7 @@ from lb.control.parser_process import (
     PARSE_TIMEOUT_S,
     STDERR_BYTES_MAX,
     ForkedParser,
-    loaded_from_dict,
+    loaded_config_from_dict,
     send_parse_request,
 )
 from lb.errors import InternalError, OperatorError
@@ -154,7 +154,7 @@ class ParserClient:
 
 def _decode_loaded_config(data: dict[str, Any], known: Config | None) -> LoadedConfig:
     with gc_paused():
-        return loaded_from_dict(data, known)
+        return loaded_config_from_dict(data, known)
 
 
 def _spawn_parser() -> ParserProcess:

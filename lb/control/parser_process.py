@@ -144,14 +144,14 @@ def parse_to_dict(path: str, offered: str = "", *, at_start: bool = False, known
     """
     build = {"build": build_id_on_disk()}
     try:
-        data = build | loaded_to_dict(_load(path, offered, at_start=at_start))
+        data = build | loaded_config_to_dict(_load_config_with_rollout(path, offered, at_start=at_start))
     except ConfigErrors as errors:
         return build | errors.to_dict()
     content = hashlib.sha256(json.dumps(data["config"]).encode()).hexdigest()
     return data | {"content": content} | ({"config": None} if content == known else {})
 
 
-def _load(path: str, offered: str, *, at_start: bool) -> LoadedConfig:
+def _load_config_with_rollout(path: str, offered: str, *, at_start: bool) -> LoadedConfig:
     if offered:
         rolled = rollout.read_rollout_file(Path(offered))
         return load(path, os.environ, CERT_GRACE_S, lambda _: rolled)
@@ -196,7 +196,7 @@ def config_to_dict(config: Config) -> dict[str, Any]:
     return config.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
 
 
-def loaded_to_dict(loaded: LoadedConfig, config_json: object = None) -> dict[str, Any]:
+def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> dict[str, Any]:
     """Convert a `LoadedConfig` to JSON data. `config_json` is its config, if already converted."""
     return {
         "config": config_json or config_to_dict(loaded.config),
@@ -207,8 +207,8 @@ def loaded_to_dict(loaded: LoadedConfig, config_json: object = None) -> dict[str
     }
 
 
-def loaded_from_dict(data: dict[str, Any], known: Config | None = None) -> LoadedConfig:
-    """Invert `loaded_to_dict`. `known` is the config, if the parser did not resend it."""
+def loaded_config_from_dict(data: dict[str, Any], known: Config | None = None) -> LoadedConfig:
+    """Invert `loaded_config_to_dict`. `known` is the config, if the parser did not resend it."""
     return LoadedConfig(
         config=known or Config.model_validate(data["config"]),
         files=tuple(data["files"]),

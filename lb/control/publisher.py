@@ -23,7 +23,7 @@ WAITERS_MAX = 1024  # Maximum concurrent requests waiting for workers.
 HISTORY_MAX: Final = 64  # Config snapshots retained to explain how past requests were routed.
 PAUSE_MIN_S = 0.002  # Minimum seconds between config snapshots; changes in between are combined.
 PAUSE_FACTOR = 3.0  # The pause is also at least this multiple of the last build time.
-POLL_S: Final = 1.0  # Polling interval of `watch_debounced`.
+POLL_S: Final = 1.0  # Polling interval of `poll_for_stable_change`.
 STABLE_POLLS: Final = 2  # Polls for which a value must be stable, because a peer link may flap.
 
 
@@ -89,7 +89,7 @@ class SnapshotPublisher:
         worker = self._workers.get(slot)
         return 0 if worker is None else worker.acked_number
 
-    def lagging_slots(self, number: int) -> set[int]:
+    def lagging_worker_slots(self, number: int) -> set[int]:
         """Return the slots of attached workers that have not applied config snapshot `number`."""
         return {slot for slot, each in self._workers.items() if each.acked_number < number}
 
@@ -105,8 +105,8 @@ class SnapshotPublisher:
 
     async def wait_acked(self, number: int, seconds: float) -> set[int]:
         """Wait up to `seconds` for workers to apply `number`. Return the slots still behind."""
-        await self._wait_until(lambda: not self.lagging_slots(number), seconds)
-        return self.lagging_slots(number)
+        await self._wait_until(lambda: not self.lagging_worker_slots(number), seconds)
+        return self.lagging_worker_slots(number)
 
     async def wait_routed(self, revision: int, seconds: float) -> bool:
         """
@@ -128,7 +128,7 @@ class SnapshotPublisher:
             at = max(loop.time(), self._next_at)
             self._timer = loop.call_at(at, self.publish)
 
-    def try_mark_routed(self, registry: Registry) -> bool:
+    def advance_revision_if_routing_unchanged(self, registry: Registry) -> bool:
         """Mark a revision as routed if it does not affect workers. Return False if it does."""
         last = self._registry
         if (
@@ -284,7 +284,7 @@ def _same_for_workers(snapshot: ConfigSnapshot, last: ConfigSnapshot) -> bool:
     return snapshot.revision == last.revision and snapshot.worker_parts() == last.worker_parts()
 
 
-async def watch_debounced(poll: Callable[[], object], on_change: Callable[[], None]) -> None:
+async def poll_for_stable_change(poll: Callable[[], object], on_change: Callable[[], None]) -> None:
     """Poll `poll`, and call `on_change` once a new value is stable for `STABLE_POLLS` polls."""
     reported, seen, stable_polls = poll(), None, 0
     while True:

@@ -37,7 +37,7 @@ class IsolationDetector:
         changed: Callable[[], None],
     ) -> None:
         """
-        `others` returns each other member's latest status, which includes its `peer_status` fields.
+        `others` returns each other member's latest status, which includes its `status_for_peers` fields.
         """
         self._instance = instance
         self._peer_statuses = others
@@ -52,7 +52,7 @@ class IsolationDetector:
             self.check(monotonic())
             await asyncio.sleep(POLL_S)
 
-    def peer_status(self) -> dict[str, Any]:
+    def status_for_peers(self) -> dict[str, Any]:
         """Return the status fields to share with other members."""
         return {"reaches": self.can_reach}
 

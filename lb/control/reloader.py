@@ -22,7 +22,7 @@ from typing import Any
 
 from lb.admin import api_types as api
 from lb.cluster.registry_store import RefusedError, RegistryStore
-from lb.config.diff import ConfigDiff, auth_restart_keys, diff
+from lb.config.diff import ConfigDiff, cluster_auth_keys_needing_restart, diff
 from lb.config.drift import find_backend_drift
 from lb.config.load import LoadedConfig, digests_match
 from lb.config.schema import Cluster, Config
@@ -33,10 +33,10 @@ from lb.control.backend_sync import (
     FileSyncResult,
     FileUpstreams,
     LastAppliedStore,
-    dry_run_all,
-    plan_proposals,
-    plan_sync,
-    propose_all,
+    dry_run_file_commands,
+    plan_apply_file_commands,
+    plan_sync_file_commands,
+    propose_file_commands,
     runtime_change_warnings,
 )
 from lb.control.publisher import SnapshotPublisher
@@ -108,7 +108,7 @@ class Reloader:
         async with self._lock:
             return await self._propose(Actor(member=self._deps.member, source="file"), force=False)
 
-    async def when_idle(self, then: Callable[[], None]) -> None:
+    async def call_after_pending_reloads(self, then: Callable[[], None]) -> None:
         """Call `then` once all previously requested reloads have finished."""
         async with self._lock:
             then()
@@ -138,7 +138,7 @@ class Reloader:
         async with self._reload_lock():
             if after is not None:
                 await after()
-            loaded = await (self._load_previous() if undo else self._deps.parse())
+            loaded = await (self._load_previous_config() if undo else self._deps.parse())
             await self._deps.prepare(loaded.config)
             if loaded.rollout is not None and loaded.rollout.strays:
                 raise RefusedError(
@@ -191,9 +191,9 @@ class Reloader:
                 "edit the config file and reload it",
             )
 
-    async def _load_previous(self) -> LoadedConfig:
+    async def _load_previous_config(self) -> LoadedConfig:
         self.require_undoable()
-        return (await asyncio.to_thread(ActiveConfig.from_part, self._previous)).loaded
+        return (await asyncio.to_thread(ActiveConfig.from_snapshot_part, self._previous)).loaded
 
     async def bind_sockets(self, config: Config) -> list[str]:
         """
@@ -235,13 +235,13 @@ class Reloader:
         async with self._reload_lock():
             config = self._active.loaded.config
             declared = FileUpstreams.from_config(config)
-            commands = plan_sync(declared, by=by, at=deps.wall())
+            commands = plan_sync_file_commands(declared, by=by, at=deps.wall())
             if dry_run:
-                outcome, _ = dry_run_all(deps.store.registry, commands)
-                live = _runtime_differences(config, deps.store.registry)
-                return _sync_reply(outcome, dry_run=True) | {"live": live}
-            outcome = await propose_all(deps.store, deps.memory, commands)
-            return _sync_reply(outcome, dry_run=False)
+                outcome, _ = dry_run_file_commands(deps.store.registry, commands)
+                live = _describe_backend_drift(config, deps.store.registry)
+                return _build_config_sync_response(outcome, dry_run=True) | {"live": live}
+            outcome = await propose_file_commands(deps.store, deps.memory, commands)
+            return _build_config_sync_response(outcome, dry_run=False)
 
     async def close(self) -> None:
         """Stop retrying pending proposals."""
@@ -273,9 +273,9 @@ class Reloader:
         loop, deps, before = asyncio.get_running_loop(), self._deps, self._active
         start = loop.time()
         after = before.next_generation(loaded, deps.wall(), undone)
-        await asyncio.to_thread(after.precompute)
+        await asyncio.to_thread(after.precompute_part_and_hash)
         old, new = listener_addresses(before.loaded.config), listener_addresses(loaded.config)
-        with deps.resolver.also_resolving(_backend_addresses(loaded.config)):
+        with deps.resolver.temporarily_resolve(_backend_addresses(loaded.config)):
             with ExitStack() as undo:
                 added = [address for address in new if address not in old]
                 await deps.supervisor.bind_listeners(added)
@@ -336,9 +336,11 @@ class Reloader:
     ) -> api.Reload:
         """Return the response that a reload would give, as far as a dry run can tell."""
         commands = self._plan_proposals(loaded, by, force=force)
-        _, registry = dry_run_all(self._deps.store.registry, await self._plan_evictions(loaded, commands))
-        outcome, after = dry_run_all(registry, commands)
-        live = _runtime_differences(
+        _, registry = dry_run_file_commands(
+            self._deps.store.registry, await self._plan_evictions(loaded, commands)
+        )
+        outcome, after = dry_run_file_commands(registry, commands)
+        live = _describe_backend_drift(
             loaded.config, after
         )  # The file's own changes are reported under `changed`.
         return {**self._build_reply(changes, outcome, loaded), "live": live, "dry_run": True}
@@ -349,7 +351,7 @@ class Reloader:
         deps = self._deps
         if loaded.rollout is not None:
             return []  # Its backends were applied in the revision that activated the rollout.
-        return plan_proposals(
+        return plan_apply_file_commands(
             deps.memory,
             FileUpstreams.from_config(loaded.config),
             deps.store.registry,
@@ -367,8 +369,8 @@ class Reloader:
     async def _propose(self, by: Actor, *, force: bool) -> FileSyncResult:
         """Propose the backend changes, and retry undecided ones in the background."""
         await self.close()
-        outcome = await self._propose_once(by, force=force)
-        _log_outcome(outcome)
+        outcome = await self._propose_backend_changes_once(by, force=force)
+        _log_file_sync_warnings(outcome)
         if outcome.pending:
             loop = asyncio.get_running_loop()
             self._retry_task = loop.create_task(self._retry_proposals(by, force=force))
@@ -383,17 +385,17 @@ class Reloader:
         while True:
             await asyncio.sleep(PENDING_RETRY_S)
             # Plan again: a proposal with an unknown outcome may have been committed by now.
-            outcome = await self._propose_once(by, force=force)
+            outcome = await self._propose_backend_changes_once(by, force=force)
             if not outcome.pending:
-                _log_outcome(outcome)
+                _log_file_sync_warnings(outcome)
                 log.info("pending backend changes from the config file have been processed")
                 return
 
-    async def _propose_once(self, by: Actor, *, force: bool) -> FileSyncResult:
+    async def _propose_backend_changes_once(self, by: Actor, *, force: bool) -> FileSyncResult:
         deps, loaded = self._deps, self._active.loaded
         commands = self._plan_proposals(loaded, by, force=force)
         await evict_upstreams(deps.store, await self._plan_evictions(loaded, commands))
-        return await propose_all(deps.store, deps.memory, commands)
+        return await propose_file_commands(deps.store, deps.memory, commands)
 
 
 def keep_restart_only_settings(running: Config, wanted: Config) -> Config:
@@ -411,7 +413,7 @@ def keep_restart_only_settings(running: Config, wanted: Config) -> Config:
         # Leaving an external store requires `members`, which changes only at a restart.
         store = {key: getattr(running.cluster, key) for key in STORE_KEYS if not cluster.join}
         update["cluster"] = cluster.model_copy(update=store)
-    if auth_restart_keys(running, wanted):
+    if cluster_auth_keys_needing_restart(running, wanted):
         assert running.cluster is not None
         # Never let a peer listener that others can reach run without authentication.
         retained = {key: getattr(running.cluster, key) for key in ("tls", "secret", "secret_file")}
@@ -462,7 +464,7 @@ def _backend_addresses(config: Config) -> Collection[str]:
     return {b.address for upstream in config.upstream.values() for b in upstream.backends or ()}
 
 
-def _log_outcome(outcome: FileSyncResult) -> None:
+def _log_file_sync_warnings(outcome: FileSyncResult) -> None:
     for refusal in outcome.refused():
         about = {"upstream": refusal["upstream"]}
         log.warning(
@@ -493,7 +495,7 @@ def _log_outcome(outcome: FileSyncResult) -> None:
         )
 
 
-def _runtime_differences(config: Config, registry: Registry) -> list[str]:
+def _describe_backend_drift(config: Config, registry: Registry) -> list[str]:
     """Describe how the registry's backends differ from the config, and who changed them."""
     upstreams = [
         {"name": name, "backends": list(map(to_full_dict, each.backends.values()))}
@@ -502,7 +504,7 @@ def _runtime_differences(config: Config, registry: Registry) -> list[str]:
     return find_backend_drift(config, upstreams)
 
 
-def _sync_reply(outcome: FileSyncResult, *, dry_run: bool) -> api.Reload:
+def _build_config_sync_response(outcome: FileSyncResult, *, dry_run: bool) -> api.Reload:
     reply: api.Reload = {
         "changed": [_format_backend_change(each) for each in outcome.changed()],
         "refused": outcome.refused(),

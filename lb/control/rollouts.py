@@ -20,9 +20,9 @@ from typing import cast
 
 from lb.admin import api_types as api
 from lb.cluster.member import ClusterMember
-from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError, UnknownOutcome, raise_if_refused
+from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored, raise_if_refused
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
-from lb.config.load import ConfigErrors, LoadedConfig, read_shared_digest
+from lb.config.load import ConfigErrors, LoadedConfig, read_shared_sections_digest
 from lb.config.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
 from lb.control.backend_sync import FileUpstreams
 from lb.control.parser_client import ParserClient
@@ -39,7 +39,7 @@ from lb.registry import (
     apply,
 )
 from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_TIMEOUT_S, pending_rollout_id
-from lb.storage.atomic_file import Disk, NotDurableError
+from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class PreparedConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class RolloutProblem:
+class RolloutApplyFailure:
     """
     Why this instance cannot apply a rollout, or its own file if `rollout` is 0.
 
@@ -94,13 +94,13 @@ class RolloutManager:
         self._wall_clock = wall
         self._record_change = record_change
         self._loop = asyncio.get_running_loop()
-        self._disk = Disk()
+        self._disk = AtomicFileIo()
         self._is_stored = False  # Whether a rolled-out config is stored in the data_dir.
         self._prepared: dict[str, asyncio.Task[PreparedConfig]] = {}  # Keyed by config text.
         self._offering: set[str] = set()  # Config texts that this instance is offering.
         self._file_lock = asyncio.Lock()  # All offers use the same temporary file.
         self._applying = False
-        self._problem: RolloutProblem | None = None
+        self._problem: RolloutApplyFailure | None = None
         self._seen: tuple[Rollout, ...] | None = None
         self._wakeup = asyncio.Event()
         self._applied: asyncio.Future[None] = self._loop.create_future()
@@ -121,7 +121,7 @@ class RolloutManager:
                 self._wakeup.clear()
                 try:
                     await self._reconcile()
-                except (NoQuorum, NotStored, UnknownOutcome) as error:
+                except (NoQuorum, WriteNotStored, UnknownOutcome) as error:
                     log.debug("config rollout step postponed: %s", error.message)
                     self._loop.call_later(RETRY_S, self._wakeup.set)
                 except (AccordError, OSError) as error:
@@ -141,7 +141,7 @@ class RolloutManager:
         wanted = pending_rollout_id(registry, self._active_rollout_id, self._failed_rollout_id)
         if wanted is not None or (active is None and self._is_stored):
             await self._apply_decision(wanted or 0)
-        await self._release_unused()
+        await self._release_unused_prepared_configs()
 
     @property
     def _active_rollout_id(self) -> int:
@@ -170,7 +170,7 @@ class RolloutManager:
         except AccordError as error:
             objection = error.summary[:REASON_LENGTH_MAX]
         vote = VoteOnRollout(
-            rollout=id_, by=self._actor(), at=self._wall_clock(), no=objection, digest=digest, says=says
+            rollout=id_, by=self._audit_actor(), at=self._wall_clock(), no=objection, digest=digest, says=says
         )
         try:
             raise_if_refused(await self._cluster.propose(vote))
@@ -215,7 +215,7 @@ class RolloutManager:
         except AccordError as error:
             self._record_problem(rollout.id, error)
             path = self._reloader.active.path
-            instead_of = await asyncio.to_thread(read_shared_digest, path, os.environ)
+            instead_of = await asyncio.to_thread(read_shared_sections_digest, path, os.environ)
             await self._save_rollout(replace(rolled, replaced_digest=instead_of))
             log.error(
                 "cannot apply rollout %d (%s) on this instance; keeping the last good config: %s",
@@ -231,7 +231,7 @@ class RolloutManager:
         _, last = max((each for each in ended if each[1].since), default=(0, None), key=lambda each: each[0])
         if last is not None and last.stage is RolloutStage.REVERTED:
             try:
-                reply = await self._reloader.reload(self._actor())
+                reply = await self._reloader.reload(self._audit_actor())
                 self._record_change(last, reply["changed"])
             except AccordError as error:
                 self._record_problem(0, error)
@@ -239,9 +239,9 @@ class RolloutManager:
         await self._reloader.detach_rollout()
 
     def _record_problem(self, rollout: int, error: AccordError) -> None:
-        self._problem = RolloutProblem(rollout, self._reloader.active.generation, error.summary)
+        self._problem = RolloutApplyFailure(rollout, self._reloader.active.generation, error.summary)
 
-    def _actor(self) -> Actor:
+    def _audit_actor(self) -> Actor:
         return Actor(member=self._cluster.name, source="rollout")
 
     # --- Preparing ----------------------------------------------------------------------------
@@ -260,12 +260,12 @@ class RolloutManager:
                 await asyncio.to_thread(self._disk.write, path, StoredRollout(0, name, config).to_bytes())
                 loaded = await self._parser.parse(str(path))
             except OSError as error:
-                raise NotStored(f"cannot write {path}: {error.strerror}") from error
+                raise WriteNotStored(f"cannot write {path}: {error.strerror}") from error
             finally:
                 await asyncio.to_thread(self._disk.remove, path)
         return PreparedConfig(loaded, tuple(await self._reloader.bind_sockets(loaded.config)))
 
-    async def _release_unused(self) -> None:
+    async def _release_unused_prepared_configs(self) -> None:
         """Release the resources prepared for configs that are no longer needed."""
         registry = self._cluster.registry
         needed = {registry.voting_rollout.config} if registry.voting_rollout else set()

@@ -15,7 +15,7 @@ from lb.cluster.registry_store import RegistryStore
 from lb.config.load import LoadedConfig
 from lb.config.schema import Config
 from lb.errors import AccordError
-from lb.registry import Actor, SetSplit, SetSplits, Split, changed_splits
+from lb.registry import Actor, SetSplit, SetSplits, Split, requested_route_shares
 from lb.registry.splits import ROUTES_MAX
 
 
@@ -59,7 +59,7 @@ async def reset_superseded_splits(
             outcome = f"keeps its runtime split, which overrides the config file: {error.summary}"
         else:
             outcome = "uses the config file again instead of the split from `lb split set`"
-        messages += [f"route {route} {outcome}" for route, _ in changed_splits(command)]
+        messages += [f"route {route} {outcome}" for route, _ in requested_route_shares(command)]
     return messages
 
 

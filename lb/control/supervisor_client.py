@@ -42,7 +42,7 @@ class SupervisorClient:
 
     # Messages from the supervisor
 
-    def on_bound(self, message: Message, fds: list[int]) -> None:
+    def on_bind_response(self, message: Message, fds: list[int]) -> None:
         """Handle the response to a `bind`, whose caller may have stopped waiting."""
         future = self._pending.pop(message["id"], None)
         if future is None or future.done():
@@ -57,7 +57,7 @@ class SupervisorClient:
         if message["taking"]:
             self.upgrading = {"state": "taking over", "error": None, "at": None}
 
-    def on_handover(self, _: Message, __: list[int]) -> None:
+    def on_upgrade_handover(self, _: Message, __: list[int]) -> None:
         """Handle the notice that the previous version has handed the instance over."""
         self.upgrading = None
 
@@ -70,7 +70,7 @@ class SupervisorClient:
         if future is not None and not future.done():
             future.set_result((message, []))
 
-    def on_workers(self, message: Message) -> None:
+    def on_worker_list(self, message: Message) -> None:
         """Record the current worker of each slot."""
         self._workers = message["workers"]
 

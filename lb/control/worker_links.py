@@ -21,7 +21,7 @@ QUERY_TIMEOUT_S: Final = 1.0  # A slower worker is busy, and is left out of the 
 QUERIES_MAX: Final = 64  # Maximum concurrent queries.
 
 
-class WorkerLinks:
+class WorkerConnections:
     """
     The streams to the connected workers, by slot.
 
@@ -66,7 +66,7 @@ class WorkerLinks:
                     self._on_response(slot, number, [])
                 asyncio.get_running_loop().call_later(REPLACE_DELAY_S, self._replace, slot)
 
-        await channel.open_stream(sock, on_frame, on_close)
+        await channel.open_frame_stream(sock, on_frame, on_close)
 
     def close(self) -> None:
         """Close all streams without triggering `replace`, since shutdown may take some time."""

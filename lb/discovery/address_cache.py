@@ -11,8 +11,8 @@ from typing import Final
 from lb.discovery.resolver import Resolver
 from lb.errors import error_reason
 from lb.storage.atomic_file import (
+    AtomicFileIo,
     CorruptFileError,
-    Disk,
     NotDurableError,
     decode_checksummed,
     encode_checksummed,
@@ -30,7 +30,7 @@ class AddressCache:
 
     def __init__(self, data_dir: str | Path) -> None:
         self._path = Path(data_dir) / NAMES_FILE
-        self._disk = Disk()
+        self._disk = AtomicFileIo()
         self._written: Mapping[str, list[str]] = {}
 
     def read(self) -> Mapping[str, list[str]]:

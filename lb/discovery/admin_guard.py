@@ -95,7 +95,7 @@ class AdminEndpointTracker:
             AdminEndpoints(),
         )
 
-    def own_addresses(self) -> list[str]:
+    def own_admin_addresses(self) -> list[str]:
         """Return this instance's admin addresses, as reported to the other members."""
         admin = self._get_inputs()[0].admin
         return [admin.address, *([admin.probe_address] if admin.probe_address else [])]
@@ -106,7 +106,7 @@ class AdminEndpointTracker:
         before, cache_key, current = self._cache
         if any(map(is_not, inputs, before)):  # The inputs are replaced, never mutated.
             reported = [each for one in statuses.values() for each in one.get("admins", ())]
-            listening = frozenset([*self.own_addresses(), *filter(_is_address, reported)])
+            listening = frozenset([*self.own_admin_addresses(), *filter(_is_valid_listen_address, reported)])
             named = {each.address for each in members.values()} - {""}  # "" if standalone.
             hosts = frozenset(parse_backend_address(each).host for each in named)
             if (listening, hosts) != cache_key:
@@ -115,7 +115,7 @@ class AdminEndpointTracker:
         return current
 
 
-def _is_address(text: object) -> bool:
+def _is_valid_listen_address(text: object) -> bool:
     try:
         return isinstance(text, str) and bool(str(parse_listen_address(text)))
     except BadAddressError:

@@ -148,7 +148,7 @@ class DnsClient:
         self._queries: dict[tuple[str, str], _Query] = {}
         self._running: set[asyncio.Task[None]] = set()
         self._swept_at = 0.0
-        self._slots = _make_semaphores(QUERIES_MAX)
+        self._slots = _semaphores_by_record_type(QUERIES_MAX)
 
     def set_servers(self, servers: Sequence[str]) -> None:
         """Use these DNS servers from the next lookup on."""
@@ -174,24 +174,24 @@ class DnsClient:
         resolver = self._get_resolver()
         if resolver is None:
             return await _system_lookup(host)
-        slots = _make_semaphores(TARGET_QUERIES_MAX)
-        queries = [self._get_or_start_query(resolver, host, kind, slots) for kind in _address_types()]
+        slots = _semaphores_by_record_type(TARGET_QUERIES_MAX)
+        queries = [self._get_or_start_query(resolver, host, kind, slots) for kind in _address_record_types()]
         await _wait_for_queries(queries, lambda: any(each.has_fresh_records for each in queries))
         if not any(each.has_fresh_records for each in queries):
-            raise _lookup_error(queries)
+            raise _error_for_failed_queries(queries)
         return _merge_addresses(queries)
 
     async def _resolve_srv(self, name: str) -> DnsAnswer:
         resolver = self._get_resolver()
         if resolver is None:
             raise LookupFailedError(0, "no DNS server is configured for SRV lookups")
-        query = self._get_or_start_query(resolver, name, "SRV", _make_semaphores(1))
+        query = self._get_or_start_query(resolver, name, "SRV", _semaphores_by_record_type(1))
         await _wait_for_queries([query], lambda: False)
         if not query.has_fresh_records:
-            raise _lookup_error([query])
+            raise _error_for_failed_queries([query])
         answer, ttl = query.records, query.ttl(_now())
         offered = [record for record in answer if record.target != dns.name.root and record.port]
-        additional = _additional_addresses(answer.response)
+        additional = _additional_section_addresses(answer.response)
         failures: list[LookupFailedError] = []
         unusable = sorted(
             f"{_srv_target(record)} (its SRV record has port 0)"
@@ -229,7 +229,7 @@ class DnsClient:
             for record in records[TARGETS_MAX:]
         ]
         records = records[:TARGETS_MAX]
-        rdtypes, slots = _address_types(), _make_semaphores(TARGET_QUERIES_MAX)
+        rdtypes, slots = _address_record_types(), _semaphores_by_record_type(TARGET_QUERIES_MAX)
         hosts: dict[str, DnsAnswer] = {}
         host_queries: dict[str, list[_Query]] = {}
         for host in map(_srv_target, records):
@@ -242,7 +242,7 @@ class DnsClient:
         queries = [query for each in host_queries.values() for query in each]
         await _wait_for_queries(queries, lambda: bool(hosts) or any(each.records for each in queries))
         if not hosts and not any(each.records for each in queries):
-            return _lookup_error(queries)
+            return _error_for_failed_queries(queries)
         hosts |= {host: _merge_addresses(each) for host, each in host_queries.items()}
         weights: dict[str, float] = {}
         for record in records:
@@ -252,7 +252,7 @@ class DnsClient:
                 share = max(record.weight, 0.1) / len(ips)
                 weights |= {join_host_port(ip, record.port): share for ip in ips}
             elif any(each.error is not None for each in host_queries[host]):
-                unresolved.append(f"{host} ({_lookup_error(host_queries[host]).strerror})")
+                unresolved.append(f"{host} ({_error_for_failed_queries(host_queries[host]).strerror})")
         return DnsAnswer(
             tuple(sorted(weights)),
             min(each.ttl for each in hosts.values()),
@@ -372,7 +372,7 @@ class DnsClient:
         return self._hosts_cache[1]
 
 
-def _address_types() -> tuple[str, ...]:
+def _address_record_types() -> tuple[str, ...]:
     return ("A", "AAAA") if _has_ipv6() else ("A",)
 
 
@@ -384,7 +384,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _make_semaphores(count: int) -> Slots:
+def _semaphores_by_record_type(count: int) -> Slots:
     """Return a semaphore per record type, so that an unresponsive type blocks no other."""
     return defaultdict(lambda: asyncio.Semaphore(count))
 
@@ -409,7 +409,7 @@ def _merge_addresses(queries: Sequence[_Query]) -> DnsAnswer:
     return DnsAnswer(tuple(ips), min(each.ttl(_now()) for each in queries), unanswered=unanswered)
 
 
-def _lookup_error(queries: Sequence[_Query]) -> LookupFailedError:
+def _error_for_failed_queries(queries: Sequence[_Query]) -> LookupFailedError:
     """Return the error for queries without current records; NoSuchNameError only if certain."""
     # NXDOMAIN holds for all types, but broken servers also return it for AAAA alone (RFC 4074).
     errors = [(each, each.error) for each in queries if isinstance(each.error, LookupFailedError)]
@@ -427,9 +427,9 @@ def _min_ttl(answer: Any) -> float:
     return float(answer.chaining_result.minimum_ttl)
 
 
-def _additional_addresses(response: dns.message.Message) -> dict[str, DnsAnswer]:
+def _additional_section_addresses(response: dns.message.Message) -> dict[str, DnsAnswer]:
     """Return the addresses in the additional section, which saves one query per SRV target."""
-    rdtypes = _address_types()
+    rdtypes = _address_record_types()
     found: dict[str, DnsAnswer] = {}
     for each in response.additional:
         if each.rdtype.name in rdtypes:

@@ -143,7 +143,7 @@ def choose_port(written: str, slices: Collection[Slice], spec: Spec | None) -> P
     return PortSelector(number=number, unlisted=spec is not None and not _ports_of(spec))
 
 
-def select_endpoints(slices: Collection[Slice], port: str, spec: Spec | None = None) -> DnsAnswer:
+def select_serving_endpoints(slices: Collection[Slice], port: str, spec: Spec | None = None) -> DnsAnswer:
     """
     Return the endpoints (`ip:port`) that should receive requests, and why the others should not.
 
@@ -263,7 +263,7 @@ class KubernetesClient:
             async with self._new_session() as session:
                 slices, version = await self._list_slices(session, service)
                 if not slices:
-                    spec = await self._get_spec(session, service)
+                    spec = await self._fetch_service_spec(session, service)
                     raise NoSuchNameError(0, _explain_no_slices(service, spec))
                 spec, port_names = None, None
                 changed = asyncio.Event()
@@ -276,8 +276,8 @@ class KubernetesClient:
                         if (names := _port_names(*current)) != port_names:  # The Service may have changed.
                             port_names, spec = names, None
                             if service.port not in names and (not service.port or service.port.isdigit()):
-                                spec = await self._get_spec(session, service)
-                        if (now := select_endpoints(current, service.port, spec)) != last:
+                                spec = await self._fetch_service_spec(session, service)
+                        if (now := select_serving_endpoints(current, service.port, spec)) != last:
                             last = now
                             yield now
                             await asyncio.sleep(UPDATE_INTERVAL_S)
@@ -313,7 +313,7 @@ class KubernetesClient:
         self, session: aiohttp.ClientSession, service: Service
     ) -> tuple[dict[str, Slice], str]:
         """Return a service's slices by name, and the resourceVersion at which to start a watch."""
-        status, data, body = await _get_json(session, **_request_args(service))
+        status, data, body = await _get_json(session, **_endpoint_slice_request_args(service))
         if status != HTTPStatus.OK:
             raise LookupFailedError(0, _format_api_error(status, service, body))
         try:
@@ -322,7 +322,7 @@ class KubernetesClient:
         except (KeyError, TypeError):
             raise LookupFailedError(0, BAD_RESPONSE) from None
 
-    async def _get_spec(self, session: aiohttp.ClientSession, service: Service) -> Spec | None:
+    async def _fetch_service_spec(self, session: aiohttp.ClientSession, service: Service) -> Spec | None:
         """
         Return a Service's spec, or None if it does not exist or the Role does not allow reading it.
 
@@ -349,7 +349,9 @@ class KubernetesClient:
         watch = {"watch": "1", "resourceVersion": version, "timeoutSeconds": str(WATCH_TIMEOUT_S)}
         timeout = aiohttp.ClientTimeout(total=None, sock_read=READ_TIMEOUT_S)
         try:
-            async with session.get(**_request_args(service, watch), timeout=timeout) as response:
+            async with session.get(
+                **_endpoint_slice_request_args(service, watch), timeout=timeout
+            ) as response:
                 while line := await response.content.readline():
                     if not apply_watch_event(orjson.loads(line), slices):
                         break
@@ -441,7 +443,7 @@ def apply_watch_event(event: Any, slices: dict[str, Slice]) -> bool:
     return True
 
 
-def _request_args(service: Service, more: Mapping[str, str] | None = None) -> dict[str, Any]:
+def _endpoint_slice_request_args(service: Service, more: Mapping[str, str] | None = None) -> dict[str, Any]:
     """Return the request arguments (`url` and `params`) for a service's slices."""
     selector = f"kubernetes.io/service-name={service.name}"
     path = f"apis/discovery.k8s.io/v1/namespaces/{service.namespace}/endpointslices"

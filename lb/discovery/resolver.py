@@ -117,7 +117,7 @@ class Resolver:
         host = _name_to_look_up(address)
         return self.errors.get(host) or self._unused.get(host)
 
-    def first_unresolved(self) -> str:
+    def first_never_resolved_name(self) -> str:
         """Return a name whose lookups have all failed, or "". Always "" after `STARTUP_WAIT_S`."""
         if self._loop.time() - self._started_at >= STARTUP_WAIT_S:
             return ""
@@ -135,19 +135,19 @@ class Resolver:
     def watch(self, addresses: Iterable[str]) -> None:
         """Resolve exactly these addresses."""
         self._wanted = frozenset(addresses)
-        self._sync_tasks()
+        self._start_and_stop_lookup_tasks()
 
     @contextmanager
-    def also_resolving(self, addresses: Iterable[str]) -> Iterator[None]:
+    def temporarily_resolve(self, addresses: Iterable[str]) -> Iterator[None]:
         """Also resolve these addresses within the block, so new backends are usable right away."""
         assert not self._extra, "internal error: two reloads are resolving names concurrently"
         self._extra = frozenset(filter(needs_resolving, addresses))
-        self._sync_tasks()
+        self._start_and_stop_lookup_tasks()
         try:
             yield
         finally:
             self._extra = frozenset()
-            self._sync_tasks()
+            self._start_and_stop_lookup_tasks()
 
     async def wait_first_lookups(self, seconds: float) -> bool:
         """Wait until every name's first lookup has succeeded or failed. False on timeout."""
@@ -166,7 +166,7 @@ class Resolver:
             self._remove_host(host)
         await asyncio.gather(*self._cancelled, return_exceptions=True)
 
-    def _sync_tasks(self) -> None:
+    def _start_and_stop_lookup_tasks(self) -> None:
         hosts = {_name_to_look_up(address) for address in self._wanted | self._extra}
         for host in self._tasks.keys() - hosts:
             self._remove_host(host)
@@ -176,7 +176,7 @@ class Resolver:
                 self._addresses[host] = self._unconfirmed[host] = answer
             self._start_lookup(host)
         self._update_first_lookups_done()
-        self._publish()
+        self._publish_resolved_addresses()
 
     def _start_lookup(self, host: str) -> None:
         task = self._tasks[host] = self._loop.create_task(self._lookup_loop(host))
@@ -216,7 +216,7 @@ class Resolver:
     async def _lookup_loop(self, host: str) -> None:
         while True:
             try:
-                async with aclosing(self._result_stream(host)) as answers:
+                async with aclosing(self._watch_or_poll_name(host)) as answers:
                     async for found in answers:
                         self._record_answer(host, found)
                         self._schedule_notify(host)
@@ -226,8 +226,8 @@ class Resolver:
             # Add jitter, so that instances do not retry in lockstep when the server recovers.
             await asyncio.sleep(self._retry * self._rng.uniform(1.0, 2.0))
 
-    def _result_stream(self, host: str) -> AsyncGenerator[DnsAnswer]:
-        if self._watch_service is not None and _is_push_based(host):
+    def _watch_or_poll_name(self, host: str) -> AsyncGenerator[DnsAnswer]:
+        if self._watch_service is not None and _is_kubernetes_service(host):
             return self._watch_service(host)
         return self._poll_dns(host)
 
@@ -253,7 +253,8 @@ class Resolver:
         self._record_excluded_endpoints(host, (*found.unresolved, *unused), found.inactive)
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
-            self._resolved = {}  # Force `_publish` to notify, even if the addresses are unchanged.
+            # Force `_publish_resolved_addresses` to notify, even if the addresses are unchanged.
+            self._resolved = {}
         self._nxdomain.pop(host, None)
 
     def _schedule_notify(self, host: str) -> None:
@@ -267,7 +268,7 @@ class Resolver:
         self._notify_timer = None
         start = self._loop.time()
         self._update_first_lookups_done()
-        self._publish()
+        self._publish_resolved_addresses()
         done = self._loop.time()
         self._notify_at = done + PAUSE_FACTOR * (done - start)
 
@@ -315,7 +316,7 @@ class Resolver:
         else:
             self._all_tried.set()
 
-    def _publish(self) -> None:
+    def _publish_resolved_addresses(self) -> None:
         resolved = {}
         for address in sorted(self._wanted | self._extra):
             scheme = HTTPS if address.startswith(HTTPS) else ""
@@ -338,7 +339,7 @@ def _name_to_look_up(address: str) -> str:
     return split_host_port(address.removeprefix(HTTPS))[0]
 
 
-def _is_push_based(host: str) -> bool:
+def _is_kubernetes_service(host: str) -> bool:
     """Return whether the source pushes changes, so that it need not be polled."""
     return host.startswith(KUBERNETES)
 

@@ -17,7 +17,7 @@ from lb.balance.outlier import Ejected, Ejection, Ejections
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.endpoints import (
     KUBERNETES,
-    BackendRow,
+    BackendSettingsRow,
     backend_hostname,
     backend_rows,
     endpoint_ids_of,
@@ -63,7 +63,7 @@ class OutlierEjector:
         self._rng = rng
         self._upstreams: dict[str, Ejections] = {}
         self._last_health: dict[tuple[str, str], Health] = {}  # Last health status of ejected endpoints.
-        # Cache for `_cached_ejection_pool`.
+        # Cache for `_cached_endpoint_passing_map`.
         self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}
         self._log_throttle = LogThrottle(WARN_INTERVAL_S)
         self.ejections: Ejected = {}
@@ -82,7 +82,7 @@ class OutlierEjector:
             cause,
             slot,
             rule=outlier_settings(configured),
-            pool=self._cached_ejection_pool(upstream, sources),
+            pool=self._cached_endpoint_passing_map(upstream, sources),
             now=now,
             rng=self._rng,
         )
@@ -126,7 +126,9 @@ class OutlierEjector:
             configured = sources.config.upstream.get(name)
             rule = configured and outlier_settings(configured)
             present = set(ejection_pool(name, sources)) if rule and rule.errors and rule.ejected_max else ()
-            changed |= self._upstreams[name].retain(present and present | self._omitted_by_dns(name, sources))
+            changed |= self._upstreams[name].forget_endpoints_except(
+                present and present | self._unexpired_dns_backend_ejections(name, sources)
+            )
             if not present:
                 del self._upstreams[name]
                 self._pools.pop(name, None)
@@ -146,7 +148,7 @@ class OutlierEjector:
             # transition ends an ejection.
             self._last_health.update(dict.fromkeys(((name, each) for each in ejections), Health.HEALTHY))
 
-    def _omitted_by_dns(self, upstream: str, sources: SnapshotInputs) -> set[str]:
+    def _unexpired_dns_backend_ejections(self, upstream: str, sources: SnapshotInputs) -> set[str]:
         """Return ejected endpoints that DNS may list again: many servers return only a subset."""
         by_name = {
             endpoint_id("", backend_hostname(row.address))  # The ID suffix of all endpoints of this name.
@@ -160,7 +162,7 @@ class OutlierEjector:
             if now < ejection.until and each.endswith(tuple(by_name))
         }
 
-    def _cached_ejection_pool(self, upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
+    def _cached_endpoint_passing_map(self, upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
         """
         Return `ejection_pool`, cached: in a total outage, thousands of reports arrive per second.
         """
@@ -202,7 +204,7 @@ def ejection_pool(upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
     }
 
 
-def _active_backends(upstream: str, sources: SnapshotInputs) -> Iterator[BackendRow]:
+def _active_backends(upstream: str, sources: SnapshotInputs) -> Iterator[BackendSettingsRow]:
     rows = backend_rows(upstream, sources.config.upstream[upstream], sources.registry.upstreams.get(upstream))
     return (row for row in rows if row.state == State.ACTIVE and row.weight)
 

@@ -91,7 +91,7 @@ def encode_grpc_check(service: str) -> bytes:
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
-def grpc_check_error(response: ProbeResponse) -> str:
+def grpc_health_failure_reason(response: ProbeResponse) -> str:
     """Return why a gRPC health check failed, or "" if the service is serving."""
     if response.status != 200:
         return f"status {response.status}: the backend may not be a gRPC server"

@@ -30,10 +30,16 @@ from lb.health import http2_probe
 from lb.http1.parser import RESPONSE_HEAD_BYTES_MAX
 from lb.model import ENABLE_TLS_HINT, HTTPS, endpoint_id, sni_from_host
 from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
-from lb.net.tls import alert_hint, received_alert
-from lb.plugin.loader import PLUGIN_FAILURES, PluginError, find_extensions, format_error, load_module
+from lb.net.tls import alert_hint, alert_name_from_error
+from lb.plugin.loader import (
+    PLUGIN_FAILURES,
+    PluginError,
+    find_balancers_or_health_checks,
+    format_error,
+    load_module,
+)
 from lb.support.host_port import join_host_port, split_host_port
-from lb.support.linux import is_local_exhaustion
+from lb.support.linux import is_local_resource_error
 
 BODY_BYTES_MAX = 64 * 1024  # How much of a response body is searched for `body`.
 REASON_MAX = 300
@@ -98,7 +104,7 @@ class ProbeTarget:
                 check.service]  # fmt: skip
 
 
-class _ProbeProgress:
+class _ProbeConnectedFlag:
     """Tracks whether a probe has connected."""
 
     __slots__ = ("connected",)
@@ -133,7 +139,7 @@ class ProbeClient:
 
         If the probe is cancelled before it connects, the CancelledError has the note `UNCONNECTED`.
         """
-        progress = _ProbeProgress()
+        progress = _ProbeConnectedFlag()
         try:
             return await self._probe_catching_errors(target, progress)
         except asyncio.CancelledError as error:
@@ -141,7 +147,7 @@ class ProbeClient:
                 error.add_note(UNCONNECTED)
             raise
 
-    async def _probe_catching_errors(self, target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+    async def _probe_catching_errors(self, target: ProbeTarget, progress: _ProbeConnectedFlag) -> ProbeResult:
         inconclusive = False
         try:
             return await self._probe_by_type(target, progress)
@@ -150,7 +156,7 @@ class ProbeClient:
         except aiohttp.ClientConnectorError as error:
             reason, inconclusive = (
                 _format_connect_error(error.os_error),
-                _is_local_exhaustion(error.os_error, target),
+                _is_local_resource_error(error.os_error, target),
             )
         except aiohttp.ServerDisconnectedError:
             reason = "the backend closed the connection without a response"
@@ -161,12 +167,12 @@ class ProbeClient:
             if re.search(TLS_ALERT, reason):
                 reason = f"the backend uses TLS: {ENABLE_TLS_HINT}"
         except OSError as error:
-            reason, inconclusive = _format_connect_error(error), _is_local_exhaustion(error, target)
+            reason, inconclusive = _format_connect_error(error), _is_local_resource_error(error, target)
         except aiohttp.ClientError as error:
             reason = f"{type(error).__name__}: {error}"
         return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], inconclusive)
 
-    async def _probe_by_type(self, target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+    async def _probe_by_type(self, target: ProbeTarget, progress: _ProbeConnectedFlag) -> ProbeResult:
         if target.code is not None:
             progress.connected = True  # Only the plugin knows whether it connected.
             return await _probe_plugin(target, target.code)
@@ -179,21 +185,21 @@ class ProbeClient:
     async def close(self) -> None:
         await self._session.close()
 
-    async def _probe_http1(self, target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+    async def _probe_http1(self, target: ProbeTarget, progress: _ProbeConnectedFlag) -> ProbeResult:
         scheme, path = "http" if target.tls is None else "https", target.check.path
         if target.proxy_header or target.address.startswith("unix:"):
             async with _new_session(_SingleTargetConnector(target)) as session:
                 url = URL(f"{scheme}://probed{path}", encoded=True)
-                return await _check_http_response(session, url, target, progress)
+                return await _send_and_check_http_probe(session, url, target, progress)
         url = URL(f"{scheme}://{_probed_address(target)}{path}", encoded=True)
-        return await _check_http_response(self._session, url, target, progress)
+        return await _send_and_check_http_probe(self._session, url, target, progress)
 
 
 async def _probe_plugin(target: ProbeTarget, code: Mapping[str, str]) -> ProbeResult:
     """Run a plugin's health check. Any exception that it raises fails the check."""
-    name = target.check.type_plugin
+    name = target.check.plugin_check_type
     try:
-        check = find_extensions(load_module(code), "health_check").get(name)
+        check = find_balancers_or_health_checks(load_module(code), "health_check").get(name)
         if check is None:
             return ProbeResult(False, f"plugin check {name} is not in {code['file']}")
         await check(_probed_address(target), target.check.timeout)
@@ -223,11 +229,11 @@ async def _on_connected(_: aiohttp.ClientSession, context: Any, __: object) -> N
     context.trace_request_ctx.connected = True
 
 
-async def _check_http_response(
+async def _send_and_check_http_probe(
     session: aiohttp.ClientSession,
     url: URL,
     target: ProbeTarget,
-    progress: _ProbeProgress,
+    progress: _ProbeConnectedFlag,
     *,
     over_tls: bool = False,
 ) -> ProbeResult:
@@ -247,13 +253,13 @@ async def _check_http_response(
         status = response.status
         expects_2xx = any(first < 300 for first, _ in check.expected)  # Not just redirects.
         if expects_2xx and not over_tls and _redirects_to_https(response, url.raw_path_qs):
-            return await _check_http_response(session, url, target, progress, over_tls=True)
+            return await _send_and_check_http_probe(session, url, target, progress, over_tls=True)
         if not any(first <= status <= last for first, last in check.expected):
             reason = f"status {status}, expected {check.expect}"
             if status == 400 and target.tls is None and await _body_matches(response, PLAIN_TO_TLS):
                 reason += f"; the backend requires TLS: {ENABLE_TLS_HINT}"
             else:
-                reason += _host_hint(target, status)
+                reason += _host_header_mismatch_hint(target, status)
             return ProbeResult(False, reason[:REASON_MAX])
         if check.body is not None and not await _body_matches(response, re.escape(check.body.encode())):
             return ProbeResult(
@@ -284,7 +290,7 @@ def _describe_redirect(response: aiohttp.ClientResponse) -> str:
     return f"{REDIRECT_MARKER}{where}" if where else ""
 
 
-def _host_hint(target: ProbeTarget, status: int) -> str:
+def _host_header_mismatch_hint(target: ProbeTarget, status: int) -> str:
     host = target.check.host or target.host
     if status == 421 and target.tls is not None and sni_from_host(host.encode()) != target.server_name:
         names = f"the TLS server name was {target.server_name}, but the Host header was {host}"
@@ -307,7 +313,7 @@ async def _body_matches(response: aiohttp.ClientResponse, pattern: bytes) -> boo
     return False
 
 
-async def _probe_http2(target: ProbeTarget, progress: _ProbeProgress) -> ProbeResult:
+async def _probe_http2(target: ProbeTarget, progress: _ProbeConnectedFlag) -> ProbeResult:
     check = target.check
     reader, writer = await asyncio.open_connection(
         sock=await _open_socket(target),
@@ -329,7 +335,9 @@ async def _probe_http2(target: ProbeTarget, progress: _ProbeProgress) -> ProbeRe
             headers += [(b"content-type", b"application/grpc"), (b"te", b"trailers")]
             request = http2_probe.encode_grpc_check(check.service or "")
             response = await http2_probe.send_request(reader, writer, headers, request)
-            problem = http2_probe.grpc_check_error(response) + _host_hint(target, response.status)
+            problem = http2_probe.grpc_health_failure_reason(response) + _host_header_mismatch_hint(
+                target, response.status
+            )
             return ProbeResult(not problem, problem[:REASON_MAX] or "serving")
         response = await http2_probe.send_request(reader, writer, headers)
     except http2_probe.ProbeError as error:
@@ -338,7 +346,7 @@ async def _probe_http2(target: ProbeTarget, progress: _ProbeProgress) -> ProbeRe
         writer.transport.abort()
     if not any(first <= response.status <= last for first, last in check.expected):
         reason = f"status {response.status}, expected {check.expect}"
-        return ProbeResult(False, (reason + _host_hint(target, response.status))[:REASON_MAX])
+        return ProbeResult(False, (reason + _host_header_mismatch_hint(target, response.status))[:REASON_MAX])
     if check.body is not None and check.body.encode() not in response.body:
         return ProbeResult(False, f"the body does not contain {check.body!r}"[:REASON_MAX])
     return ProbeResult(True, f"status {response.status}")
@@ -408,8 +416,8 @@ def _probed_address(target: ProbeTarget) -> str:
     return join_host_port(split_host_port(address)[0], target.check.port)
 
 
-def _is_local_exhaustion(error: OSError, target: ProbeTarget) -> bool:
-    return is_local_exhaustion(error, split_host_port(_probed_address(target))[0])
+def _is_local_resource_error(error: OSError, target: ProbeTarget) -> bool:
+    return is_local_resource_error(error, split_host_port(_probed_address(target))[0])
 
 
 def _format_connect_error(error: Exception) -> str:
@@ -417,7 +425,7 @@ def _format_connect_error(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         message = f"certificate verification failed: {error.verify_message.rstrip('.')}"
         return message + _CERTIFICATE_HINTS.get(error.verify_code, "")
-    if alert := received_alert(error):
+    if alert := alert_name_from_error(error):
         return f"the backend sent the TLS alert {alert}{alert_hint(alert)}"
     if isinstance(error, ssl.SSLError):
         reason = error.reason or str(error)

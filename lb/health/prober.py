@@ -110,7 +110,7 @@ class _ProbeState:
 Context = Callable[[Config, str], ssl.SSLContext]
 
 
-class ProbeTargets:
+class ProbeTargetCollector:
     """
     Lists the endpoints to probe: those of every upstream with an active health check.
 
@@ -288,7 +288,7 @@ class Prober:
             self._states[key].set_in_service(target.in_service)
         if self._loop.time() >= self._ready_by:
             self._restored = {}  # Endpoints that appear later start without a status.
-        self._publish_all()
+        self._publish_all_health_statuses()
 
     async def close(self) -> None:
         """Stop all probes, and wait until they have stopped."""
@@ -377,7 +377,7 @@ class Prober:
                     except TimeoutError as error:
                         result = ProbeResult(False, _describe_timeout(error, check.timeout))
             self._record_result(watch, result, limit.spent)
-            delay = watch.health.next_delay(check.interval, self._rng)
+            delay = watch.health.next_check_delay(check.interval, self._rng)
 
     def _record_result(self, watch: _ProbeState, result: ProbeResult, elapsed: float) -> None:
         target = watch.target
@@ -402,7 +402,7 @@ class Prober:
         if watch.health.record(result.ok, result.reason, watch.last["at"]):
             self._log_transition(target, watch.health.state, result.reason)
             watch.set_in_service(watch.in_service)
-            self._publish_one(target, watch.health.effective_state)
+            self._publish_endpoint_health(target, watch.health.effective_state)
 
     def _warn_local_exhaustion(self, target: ProbeTarget, reason: str) -> None:
         if self._exhaustion_throttle.allow(self._loop.time()):
@@ -439,11 +439,11 @@ class Prober:
         if more > 0:
             log.info("%d more backends are healthy", more)
 
-    def _publish_one(self, target: ProbeTarget, state: Health) -> None:
+    def _publish_endpoint_health(self, target: ProbeTarget, state: Health) -> None:
         self._updates.setdefault(target.upstream, {})[target.endpoint] = state
         self._on_change()
 
-    def _publish_all(self) -> None:
+    def _publish_all_health_statuses(self) -> None:
         verdicts: dict[str, dict[str, Health]] = {}
         for (upstream, address), watch in self._states.items():
             verdicts.setdefault(upstream, {})[address] = watch.health.effective_state

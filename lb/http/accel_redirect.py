@@ -28,7 +28,7 @@ _CONTENT_TYPE: Final = re.compile(rb"\r\nContent-Type:[^\r]*")
 _CACHE_CONTROL: Final = re.compile(rb"\r\nCache-Control:[^\r]*")
 
 
-def redirect_path(lines: bytes) -> str | None:
+def parse_accel_redirect_path(lines: bytes) -> str | None:
     """
     Return the normalised path in the X-Accel-Redirect header among a response's header lines.
 

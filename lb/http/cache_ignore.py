@@ -18,7 +18,7 @@ PARAMETERS_MAX: Final = 256  # Query parameters that are examined. Later ones ar
 _COOKIE_LINE: Final = re.compile(rb"\r\ncookie:([^\r]*)", re.IGNORECASE)
 
 
-class IgnoredNames:
+class CookieAndQueryFilter:
     """A set of case-sensitive names. A pattern that ends in `*` matches by prefix."""
 
     __slots__ = ("_exact", "_prefixes")
@@ -38,21 +38,21 @@ class IgnoredNames:
         pieces: list[bytes] = _COOKIE_LINE.split(lines)
         if len(pieces) == 1:
             return lines
-        remaining = self._filter(b";".join(pieces[1::2]), b";", COOKIES_MAX)
+        remaining = self._unmatched_pairs(b";".join(pieces[1::2]), b";", COOKIES_MAX)
         if remaining is None:
             return lines
         line = b"\r\nCookie: " + b"; ".join(remaining) if remaining else b""
         return pieces[0] + line + b"".join(pieces[2::2])
 
-    def remove_parameters(self, target: bytes) -> bytes:
+    def remove_query_params(self, target: bytes) -> bytes:
         """Return a request target without the matching query parameters."""
         path, _, query = target.partition(b"?")
-        remaining = self._filter(query, b"&", PARAMETERS_MAX) if query else None
+        remaining = self._unmatched_pairs(query, b"&", PARAMETERS_MAX) if query else None
         if remaining is None:
             return target
         return path + b"?" + b"&".join(remaining) if remaining else path
 
-    def _filter(self, text: bytes, separator: bytes, limit: int) -> list[bytes] | None:
+    def _unmatched_pairs(self, text: bytes, separator: bytes, limit: int) -> list[bytes] | None:
         """Return the non-empty `name=value` items that do not match, or None if none matches."""
         remaining: list[bytes] = []
         matched = False

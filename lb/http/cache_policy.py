@@ -125,7 +125,7 @@ class CacheDefaults(NamedTuple):
     stale_if_error: float = 0.0
 
 
-class CacheRequest(NamedTuple):
+class RequestCacheTraits(NamedTuple):
     """The properties of a request's headers that affect caching."""
 
     personal: bool = False  # The request has credentials or otherwise identifies a user.
@@ -135,7 +135,7 @@ class CacheRequest(NamedTuple):
     has_origin: bool = False  # The request has an Origin, so CORS headers may apply.
 
 
-def parse_cache_request(received: bytes, forwarded: bytes) -> CacheRequest | None:
+def parse_request_cache_traits(received: bytes, forwarded: bytes) -> RequestCacheTraits | None:
     """
     Read the headers of a GET or HEAD. Return None if the request must bypass the cache.
 
@@ -149,7 +149,7 @@ def parse_cache_request(received: bytes, forwarded: bytes) -> CacheRequest | Non
     accept: list[bytes] = []
     for line in forwarded.split(b"\r\n"):
         name, _, value = line.partition(b":")
-        role = _header_roles(name)
+        role = _header_cache_flags(name)
         roles |= role
         if role & (_KEYED | _ACCEPT):
             (keyed if role & _KEYED else accept).append(name.lower() + b":" + value.strip(b" \t"))
@@ -158,11 +158,13 @@ def parse_cache_request(received: bytes, forwarded: bytes) -> CacheRequest | Non
     types = b"".join(accept).lower()
     if b"json" in types or b"turbo-stream" in types:
         keyed += accept
-    personal = any(_header_roles(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n"))
-    return CacheRequest(personal, b"\r".join(keyed), bool(roles & _ORIGIN))
+    personal = any(
+        _header_cache_flags(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n")
+    )
+    return RequestCacheTraits(personal, b"\r".join(keyed), bool(roles & _ORIGIN))
 
 
-def _header_roles(name: bytes) -> int:
+def _header_cache_flags(name: bytes) -> int:
     """Return the roles of a request header, given its name in any spelling."""
     role = _roles_by_name.get(name, -1)
     if role < 0:
@@ -179,7 +181,7 @@ def _header_roles(name: bytes) -> int:
     return role
 
 
-def check_storable(
+def freshness_or_no_store_reason(
     status: int, lines: bytes, defaults: CacheDefaults, *, personal: bool, now: float
 ) -> Freshness | str:
     """
@@ -219,7 +221,7 @@ def check_storable(
     return freshness._replace(age=age)
 
 
-def is_inconclusive_304(status: int, lines: bytes) -> bool:
+def is_304_without_cache_headers(status: int, lines: bytes) -> bool:
     """
     Whether a response is a 304 that does not show whether the full response is cacheable.
 
@@ -229,12 +231,12 @@ def is_inconclusive_304(status: int, lines: bytes) -> bool:
     return status == 304 and not any(header_values(lines, name) for name in names)
 
 
-def varies_by_conditions(lines: bytes) -> bool:
+def varies_by_conditional_headers(lines: bytes) -> bool:
     """Whether Vary lists Range or a precondition, so that no full response matches the request."""
     return not _CONDITION_NAMES.isdisjoint(parse_vary(lines) or ())
 
 
-def full_length(lines: bytes) -> int:
+def content_range_total(lines: bytes) -> int:
     """Return the length of the full body according to Content-Range, or -1 if it is unknown."""
     found = _TOTAL_LENGTH.fullmatch(b"".join(header_values(lines, b"content-range")))
     return -1 if found is None else int(found[1])

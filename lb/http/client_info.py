@@ -67,7 +67,7 @@ def _escape_byte(found: re.Match[bytes]) -> bytes:
     return b"\\" + found[0].hex().upper().encode()
 
 
-def generalise_certificate_vary(head: ResponseHead) -> ResponseHead:
+def replace_cert_vary_with_star(head: ResponseHead) -> ResponseHead:
     """
     Return `head` with `Vary: *` if it varies by a client certificate header (RFC 9440 2.4).
 
@@ -147,7 +147,7 @@ def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks
         if not trusted:
             break
         entry = entries[index].strip(" \t")
-        parsed = _parse_entry(entry)
+        parsed = _parse_forwarded_for_entry(entry)
         if parsed is None:
             break  # Entries to the left of an invalid one could be forged.
         address = canonical = str(parsed)
@@ -168,7 +168,7 @@ def forwarded_client(block: bytes, client: ClientInfo, trusted_proxies: Networks
     return info
 
 
-def _parse_entry(entry: str) -> IPv4Address | IPv6Address | None:
+def _parse_forwarded_for_entry(entry: str) -> IPv4Address | IPv6Address | None:
     """Return an entry's address without its port, or None if it is not an address."""
     if len(entry) > ENTRY_CHARS_MAX:
         return None

@@ -54,7 +54,7 @@ _DATES: Final = tuple(
 )
 
 
-class Conditions:
+class ConditionalHeaders:
     """
     The preconditions and the Range of a request.
 
@@ -95,15 +95,15 @@ def _append_value(before: bytes | None, value: bytes) -> bytes:
     return value if before is None else before + b"\n" + value
 
 
-UNCONDITIONAL: Final = Conditions(b"")
+UNCONDITIONAL: Final = ConditionalHeaders(b"")
 
 
-class Selection:
+class StatusAndRange:
     """
     The status to send, and the byte range [`start`, `end`) of the content.
 
     `content_range` is the Content-Range value for a 206 or 416, and b"" otherwise.
-    `derive_response_head` builds the matching response head.
+    `partial_or_conditional_head` builds the matching response head.
     """
 
     __slots__ = ("content_range", "end", "start", "status")
@@ -115,20 +115,26 @@ class Selection:
         self.content_range = content_range
 
 
-def request_conditions(fields: RequestFields) -> Conditions:
+def request_conditions(fields: RequestFields) -> ConditionalHeaders:
     """Return a request's conditions, memoised on `fields`, which later requests may share."""
     if len(fields.conditions) == 0:
         return UNCONDITIONAL
     cached = fields.memo_key
-    if isinstance(cached, Conditions):
+    if isinstance(cached, ConditionalHeaders):
         return cached
-    conditions = fields.memo_key = Conditions(fields.conditions)
+    conditions = fields.memo_key = ConditionalHeaders(fields.conditions)
     return conditions
 
 
 def evaluate_conditions(
-    method: bytes, conditions: Conditions, *, etag: bytes, modified: bytes, size: int, deployed_at: int = 0
-) -> Selection:
+    method: bytes,
+    conditions: ConditionalHeaders,
+    *,
+    etag: bytes,
+    modified: bytes,
+    size: int,
+    deployed_at: int = 0,
+) -> StatusAndRange:
     """
     Evaluate preconditions and Range in the order of RFC 9110 13.2.2.
 
@@ -143,14 +149,14 @@ def evaluate_conditions(
     """
     status = _check_preconditions(conditions, etag, modified, deployed_at)
     if status != OK:
-        return Selection(status, 0, 0)
+        return StatusAndRange(status, 0, 0)
     # An empty representation has no ranges, so Range is ignored.
     if conditions.range is not None and method == b"GET" and size:
         return _select_range(conditions.range, conditions.if_range, etag, modified, size)
-    return Selection(OK, 0, size)
+    return StatusAndRange(OK, 0, size)
 
 
-def derive_response_head(full: ResponseHead, selection: Selection) -> ResponseHead:
+def partial_or_conditional_head(full: ResponseHead, selection: StatusAndRange) -> ResponseHead:
     """Derive the head of a 206, 304, 412 or 416 from the head of the full response."""
     lines, length = full.fields.forwarded, selection.end - selection.start
     if selection.status == NOT_MODIFIED:
@@ -211,7 +217,9 @@ def _to_unix_time(year: int, month: int, day: int, hour: int, minute: int, secon
     return ((days * 24 + hour) * 60 + minute) * 60 + second
 
 
-def _check_preconditions(conditions: Conditions, etag: bytes, modified: bytes, deployed_at: int) -> int:
+def _check_preconditions(
+    conditions: ConditionalHeaders, etag: bytes, modified: bytes, deployed_at: int
+) -> int:
     """Return 200 if the request should be served normally, otherwise 304 or 412."""
     if conditions.if_match is not None:
         if not _etag_matches(conditions.if_match, etag, strong=True):
@@ -232,9 +240,9 @@ def _check_preconditions(conditions: Conditions, etag: bytes, modified: bytes, d
 
 def _select_range(
     range_header: bytes, condition: bytes | None, etag: bytes, modified: bytes, size: int
-) -> Selection:
+) -> StatusAndRange:
     """Select the first range, or the whole content if Range is invalid or If-Range fails."""
-    full = Selection(OK, 0, size)
+    full = StatusAndRange(OK, 0, size)
     found = _RANGE.fullmatch(range_header)
     if found is None or not (condition is None or _if_range_matches(condition, etag, modified)):
         return full
@@ -250,8 +258,8 @@ def _select_range(
     if start >= size and others and others.strip(b" \t,"):
         return full  # One of the other ranges may be satisfiable.
     if start >= size:
-        return Selection(RANGE_NOT_SATISFIABLE, 0, 0, b"bytes */%d" % size)
-    return Selection(PARTIAL_CONTENT, start, end, b"bytes %d-%d/%d" % (start, end - 1, size))
+        return StatusAndRange(RANGE_NOT_SATISFIABLE, 0, 0, b"bytes */%d" % size)
+    return StatusAndRange(PARTIAL_CONTENT, start, end, b"bytes %d-%d/%d" % (start, end - 1, size))
 
 
 def _if_range_matches(condition: bytes, etag: bytes, modified: bytes) -> bool:

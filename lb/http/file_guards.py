@@ -37,7 +37,7 @@ _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 39
 _DirectoryUrl = tuple[Route, str, str]
 
 
-class FileRequest:
+class RoutingInputs:
     """The parts of a request that decide its route. `target` is as received, without the query."""
 
     __slots__ = ("headers", "host", "method", "path")
@@ -51,7 +51,7 @@ class FileRequest:
         self.headers = headers
 
 
-class GuardTable:
+class FileGuardFactory:
     """The routes of one config, with paths in the one spelling that file URLs are given here."""
 
     def __init__(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
@@ -64,19 +64,19 @@ class GuardTable:
         """Return all plugins that run for a route on a listener, in order."""
         return (*self._plugins.get(listener, ()), *route.plugins)
 
-    def for_route(self, listener: str, route: Route) -> FileGuards | None:
+    def for_route(self, listener: str, route: Route) -> FileAccessChecker | None:
         """Return the guards of a route's files on a listener, or None if there can be none."""
         routes = self._routes_on(listener)
         if not any(each.files is None or _has_extra_auth_plugin(each, route) for each in routes):
             return None
         mounts, plugins = self._mounts_on(listener), self.plugins_of(listener, route)
-        return FileGuards(self._router, listener, _with_canonical_path(route), mounts, plugins)
+        return FileAccessChecker(self._router, listener, _with_canonical_path(route), mounts, plugins)
 
-    def for_internal_route(self, listener: str, internal: Route, source: Route) -> FileGuards:
+    def for_internal_route(self, listener: str, internal: Route, source: Route) -> FileAccessChecker:
         """Return the guards of an internal route's files, for requests that the route `source` took."""
         route = replace(_with_canonical_path(internal), files=internal.internal_files, plugins=source.plugins)
         mounts = [*_directory_urls(route, ()), *self._mounts_on(listener)]
-        return FileGuards(self._router, listener, route, mounts, ())
+        return FileAccessChecker(self._router, listener, route, mounts, ())
 
     def _routes_on(self, listener: str) -> list[Route]:
         return [each for each in self._routes if listener in (each.listeners or (listener,))]
@@ -91,7 +91,7 @@ class GuardTable:
         return self._mounts[listener]
 
 
-class FileGuards:
+class FileAccessChecker:
     """Decides which files one route on one listener must withhold."""
 
     def __init__(
@@ -119,7 +119,9 @@ class FileGuards:
             for each in uses
         ]
 
-    def find_guard(self, request: FileRequest, name: str, real: str, suffix: str) -> Route | None:
+    def find_forbidding_route(
+        self, request: RoutingInputs, name: str, real: str, suffix: str
+    ) -> Route | None:
         """
         Return the route that forbids sending a file in response to `request`, or None.
 
@@ -137,7 +139,7 @@ class FileGuards:
         # A rewrite by regular expression cannot be inverted, but this URL is known to lead here.
         urls.setdefault(request.path + suffix, mount_prefix(self._route.path))
         for url, base_url in urls.items():
-            guard = self._find_guard_for_url(request, url, base_url)
+            guard = self._forbidding_route_for_url(request, url, base_url)
             if guard is not None:
                 return guard
         return None
@@ -162,7 +164,7 @@ class FileGuards:
                         urls.setdefault(url, base_url)
         return urls
 
-    def _find_guard_for_url(self, request: FileRequest, url: str, base_url: str) -> Route | None:
+    def _forbidding_route_for_url(self, request: RoutingInputs, url: str, base_url: str) -> Route | None:
         """Return a guard of the file whose own URL is `url`, under that or a shorter URL."""
         aliases = _url_aliases(url)
         for alias in aliases:
@@ -178,12 +180,12 @@ class FileGuards:
                         return other
         return None
 
-    def _find_other_route(self, request: FileRequest, path: str, method: str) -> Route | None:
+    def _find_other_route(self, request: RoutingInputs, path: str, method: str) -> Route | None:
         """Return the route of `path`, unless that is the serving route."""
         found = self._router.find(self._listener, request.host, path, method, request.headers).route
         return None if found is None or found.name == self._route.name else found
 
-    def _overrides_guard(self, guard: Route, request: FileRequest, method: str, base_url: str) -> bool:
+    def _overrides_guard(self, guard: Route, request: RoutingInputs, method: str, base_url: str) -> bool:
         """Whether the serving route, whose directory has the URL `base_url`, overrides `guard`."""
         # A backend chooses an internal route by name, so precedence does not apply to it.
         if self._route.internal_files is None and path_matches(guard.path, request.path):

@@ -111,7 +111,7 @@ class Headers:
 
     def set(self, name: str, value: str) -> None:
         """Replace all values of a header with `value`, or add the header if it is missing."""
-        field = self._claim_name(name)
+        field = self._prepare_name_for_write(name)
         line = field.format_line(value)
         spans = self._find_lines(field.lower) if self._names & field.bit else None
         if spans:
@@ -121,16 +121,16 @@ class Headers:
 
     def append(self, name: str, value: str) -> None:
         """Add a header at the end, keeping any existing values."""
-        field = self._claim_name(name)
+        field = self._prepare_name_for_write(name)
         self._append_line(field, field.format_line(value))
 
     def remove(self, name: str) -> None:
         """Remove all headers with this name."""
-        self._replace_lines(self._find_lines(self._claim_name(name).lower), [])
+        self._replace_lines(self._find_lines(self._prepare_name_for_write(name).lower), [])
 
     def rename(self, name: str, to: str) -> None:
         """Rename all headers with this name, keeping their positions."""
-        old, new = self._claim_name(name), self._claim_name(to)
+        old, new = self._prepare_name_for_write(name), self._prepare_name_for_write(to)
         self._names |= new.bit
         spans = self._find_lines(old.lower)
         self._replace_lines(spans, [new.prefix + _line_value(self.forwarded[at:end]) for at, end in spans])
@@ -179,11 +179,11 @@ class Headers:
         self.forwarded = b"".join(pieces)
         self.changed = True
 
-    def _claim_name(self, name: str) -> _HeaderName:
+    def _prepare_name_for_write(self, name: str) -> _HeaderName:
         """
         Reserve a name and drop its look-alikes. Raise ValueError if it is invalid or read-only.
         """
-        field = _names.get(name) or _cache_name(name)
+        field = _names.get(name) or _validate_and_cache_name(name)
         if field.lower in self._read_only:
             raise ValueError(f"{name} cannot be changed, because Accord manages this header")
         self.claimed += (field.lower,)
@@ -238,7 +238,7 @@ class _HeaderName:
 _names: Final[dict[str, _HeaderName]] = {}  # Memo of validated names.
 
 
-def _cache_name(name: str) -> _HeaderName:
+def _validate_and_cache_name(name: str) -> _HeaderName:
     if len(_names) >= NAMES_CACHED_MAX:
         _names.clear()
     field = _names[name] = _HeaderName(name)

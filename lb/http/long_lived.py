@@ -65,7 +65,7 @@ def _has_stream_type(values: list[bytes]) -> bool:
 def is_streaming(request: RequestHead, head: ResponseHead) -> bool:
     """Whether a response body may be idle for long, as opposed to being a stalled download."""
     return is_event_stream(head) or (
-        head.fields.length < 0 and (is_watch_target(request.target) or _is_inference_request(request))
+        head.fields.length < 0 and (is_watch_or_follow_url(request.target) or _is_llm_api_request(request))
     )
 
 
@@ -82,16 +82,16 @@ def is_long_poll(request: RequestHead) -> bool:
         or any(_PREFER_WAIT.search(value) for value in header_values(lines, b"prefer"))
         or b": microsoft signalr/" in lines  # SignalR may use any path, but clients name it.
         or is_long_poll_target(request.target)
-        or _is_inference_request(request)
+        or _is_llm_api_request(request)
     )
 
 
-def _is_inference_request(request: RequestHead) -> bool:
+def _is_llm_api_request(request: RequestHead) -> bool:
     path = request.target.partition(b"?")[0]
     return request.method == b"POST" and _INFERENCE_PATHS.search(path[-PATH_TAIL_MAX:]) is not None
 
 
-def is_watch_target(target: bytes) -> bool:
+def is_watch_or_follow_url(target: bytes) -> bool:
     """
     Whether the target is a watch or follow request to Kubernetes, Docker, CouchDB or Syncthing.
 

@@ -120,7 +120,7 @@ class RequestHead:
         self.minor = minor
         self.fields = fields
 
-    def with_authority(self, authority: bytes, target: bytes) -> RequestHead:
+    def with_host_and_target(self, authority: bytes, target: bytes) -> RequestHead:
         """Return a copy in origin-form, with the target's authority as Host (RFC 9112 3.2.2)."""
         fields = self.fields.copy()
         fields.host = authority

@@ -161,13 +161,13 @@ def _normalise_aggressively(path: str) -> str:
     text = _merge_slashes(_PARAMETERS.sub("", text))
     blanks = [blank for blank in _WHITESPACE if blank in text]
     if any(last + "/" in text or text.endswith(last) for last in [".", *blanks]):
-        text = _trim_segment_ends(text)
+        text = _strip_trailing_dots_and_blanks(text)
     for blank in blanks:
         text = text.replace(blank, f"%{ord(blank):02X}")
     return text
 
 
-def _trim_segment_ends(path: str) -> str:
+def _strip_trailing_dots_and_blanks(path: str) -> str:
     """Remove dots and blanks from the end of each segment, and resolve `..`."""
     segments: list[str] = []
     name, ignored = "", _WHITESPACE + "."

@@ -34,7 +34,13 @@ from lb.http.paths import (
     normalise_path,
     strip_path_params,
 )
-from lb.http.value_patterns import PatternKind, RequestValues, ValueLookup, ValuePattern, mask_pattern
+from lb.http.value_patterns import (
+    HeaderCookieQueryLookup,
+    PatternKind,
+    ValueLookup,
+    ValuePattern,
+    redact_pattern_if_secret,
+)
 from lb.model import Listener, Route
 
 AMBIGUOUS_PATH: Final = (
@@ -86,7 +92,7 @@ class Match:
         return one == two
 
     @property
-    def has_ambiguous_chars(self) -> bool:
+    def route_has_ambiguous_chars(self) -> bool:
         """
         Whether the route's own path has `;` or an ambiguous escape, which is then intentional.
         """
@@ -94,7 +100,7 @@ class Match:
         return path is not None and _AMBIGUOUS_CHARS.search(path) is not None
 
     @property
-    def has_encoded_punctuation(self) -> bool:
+    def route_has_encoded_punctuation(self) -> bool:
         """Whether the route's own path has an escape such as `%40`, which is then intentional."""
         path = (self.route.path or "").upper() if self.route is not None else ""
         return decode_punctuation(path) != path
@@ -150,7 +156,9 @@ class Router:
             for listener in listeners
         }
 
-    def route_request(self, listener: str, host: str, path: str, method: str, values: RequestValues) -> Match:
+    def route_request(
+        self, listener: str, host: str, path: str, method: str, values: HeaderCookieQueryLookup
+    ) -> Match:
         """
         Like `route`, but also consider the other readings of headers, cookies and query parameters.
 
@@ -160,7 +168,7 @@ class Router:
         """
         match = self.route(listener, host, path, method, values.get)
         if values.was_queried and match.kind is MatchKind.FORWARD:
-            for reading in values.other_readings():
+            for reading in values.alternative_interpretations():
                 if self.route(listener, host, path, method, reading).is_bypassed_by(match):
                     raise ClientError(400, AMBIGUOUS_VALUE)
         return match
@@ -189,7 +197,7 @@ class Router:
             if decoded != path:
                 # Most backends decode `%40` to `@`, so it must not avoid a route for `/@staff/`.
                 other = self.route(listener, host, decoded, method, values)
-                if not match.is_equivalent(other) and not match.has_encoded_punctuation:
+                if not match.is_equivalent(other) and not match.route_has_encoded_punctuation:
                     raise ClientError(400, AMBIGUOUS_ENCODING)
         if not method.isupper():
             upper = method.upper()
@@ -209,7 +217,7 @@ class Router:
                 parameters would bypass a plugin.
         """
         match = self.find(listener, host, path, method, values)
-        if match.has_ambiguous_chars:
+        if match.route_has_ambiguous_chars:
             return path
         stripped = strip_path_params(path)
         if stripped != path:
@@ -237,7 +245,7 @@ class Router:
                 return Match(MatchKind.METHOD_NOT_ALLOWED, allow=allow)
         return table.default
 
-    def constant_match(self, listener: str) -> Match | None:
+    def match_for_all_requests(self, listener: str) -> Match | None:
         """Return the match that applies to every request on a listener, or None if it varies."""
         table = self._tables.get(listener)
         return NOT_FOUND if table is None else table.constant_match
@@ -281,9 +289,9 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
     for route in routes:
         conditions = (
             frozenset(route.hosts),
-            normalise_pattern(route.path),
+            normalise_path_pattern(route.path),
             frozenset(route.methods),
-            frozenset((key, each.kind, each.text) for key, each in value_conditions(route)),
+            frozenset((key, each.kind, each.text) for key, each in header_cookie_query_patterns(route)),
         )
         others = by_conditions.setdefault(conditions, [])
         for other in others:
@@ -297,12 +305,12 @@ def find_route_conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
     return found
 
 
-def value_conditions(route: Route) -> list[tuple[str, ValuePattern]]:
+def header_cookie_query_patterns(route: Route) -> list[tuple[str, ValuePattern]]:
     """Return a route's header, cookie and query conditions, each with its `ValueLookup` key."""
     return [(key, ValuePattern(pattern)) for key, pattern in route.value_patterns()]
 
 
-def normalise_pattern(pattern: str | None) -> str | None:
+def normalise_path_pattern(pattern: str | None) -> str | None:
     """
     Normalise a route's path pattern. The prefix `/v1/` becomes the equivalent `/v1`.
 
@@ -319,14 +327,14 @@ def normalise_pattern(pattern: str | None) -> str | None:
 # --- Tables -----------------------------------------------------------------------------------
 
 
-class _Rule:
+class _RouteConditions:
     """The method and value conditions of a route, checked after host and path have matched."""
 
     __slots__ = ("match", "methods", "patterns", "rank", "unconditional")
 
     def __init__(self, route: Route) -> None:
         self.methods = frozenset(route.methods)
-        self.patterns = value_conditions(route)
+        self.patterns = header_cookie_query_patterns(route)
         for _, pattern in self.patterns:
             pattern.compile()
         self.unconditional = not route.methods and not self.patterns
@@ -346,7 +354,7 @@ class _Rule:
         return all(pattern.matches(values(key)) for key, pattern in self.patterns)
 
 
-_Rules = tuple[_Rule, ...]
+_Rules = tuple[_RouteConditions, ...]
 
 
 class _PathTable:
@@ -355,13 +363,13 @@ class _PathTable:
     __slots__ = ("_any", "_exact", "_lengths", "_patterns", "_prefixes")
 
     def __init__(self, routes: Sequence[Route]) -> None:
-        exact: dict[str, list[_Rule]] = {}
-        prefixes: dict[str, list[_Rule]] = {}
-        patterns: list[tuple[str, _Rule]] = []
-        root: list[_Rule] = []
-        anywhere: list[_Rule] = []
+        exact: dict[str, list[_RouteConditions]] = {}
+        prefixes: dict[str, list[_RouteConditions]] = {}
+        patterns: list[tuple[str, _RouteConditions]] = []
+        root: list[_RouteConditions] = []
+        anywhere: list[_RouteConditions] = []
         for route in routes:
-            rule, path = _Rule(route), normalise_pattern(route.path)
+            rule, path = _RouteConditions(route), normalise_path_pattern(route.path)
             if path is None:
                 anywhere.append(rule)
             elif path[0] == "=":
@@ -399,7 +407,7 @@ class _PathTable:
                 return rule.match
         return _first_match(self._any, method, values) if self._any else None
 
-    def rules_for_path(self, path: str) -> Iterator[_Rule]:
+    def rules_for_path(self, path: str) -> Iterator[_RouteConditions]:
         yield from self._exact.get(path, ())
         for length in self._lengths:
             if path[length : length + 1] in "/":
@@ -409,7 +417,7 @@ class _PathTable:
                 yield rule
         yield from self._any
 
-    def constant_match(self) -> Match | None:
+    def match_for_all_paths(self) -> Match | None:
         """Return the match that applies to every path, or None if there is none."""
         if self._exact or self._patterns or self._prefixes:
             return None
@@ -449,7 +457,7 @@ class _HostTable:
         if not routes:
             self.constant_match = default
         elif self._any is not None and not exact and not suffixes:
-            self.constant_match = self._any.constant_match()
+            self.constant_match = self._any.match_for_all_paths()
 
     def find(self, host: str, path: str, method: str, values: ValueLookup) -> Match | None:
         if self._exact or self._suffixes:
@@ -496,7 +504,7 @@ def _first_match(rules: _Rules, method: str, values: ValueLookup) -> Match | Non
     return None
 
 
-def _sort_by_rank(rules: list[_Rule]) -> _Rules:
+def _sort_by_rank(rules: list[_RouteConditions]) -> _Rules:
     return tuple(sorted(rules, key=lambda rule: rule.rank))
 
 
@@ -510,7 +518,7 @@ def _default_match(upstream: str | None) -> Match:
 
 def _rank_conditions(route: Route) -> tuple[int, int, int, int, str]:
     """Return the sort key for routes with the same host and path. The first route wins."""
-    patterns = [pattern for _, pattern in value_conditions(route)]
+    patterns = [pattern for _, pattern in header_cookie_query_patterns(route)]
     inexact = [each for each in patterns if each.kind is not PatternKind.EXACT]
     return (
         -(bool(route.listeners) + bool(route.methods) + len(patterns)),
@@ -529,7 +537,7 @@ def _route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int,
     longest = max((len(host) for host in route.hosts if host[:2] == "*."), default=0)
     exact = any(host[:2] != "*." for host in route.hosts)
     host_class = 0 if exact else 1 if route.hosts else 2
-    path = normalise_pattern(route.path) or ""
+    path = normalise_path_pattern(route.path) or ""
     path_class = 3 if path == "/" else {"=": 0, "/": 1, "~": 2, "": 3}[path[:1]]
     length = -len(path)
     return host_class, -longest, path_class, length, _rank_conditions(route)
@@ -545,7 +553,10 @@ def _explain_route(
         *([f"host {host}"] if route.hosts else []),
         *([f"path {route.path}"] if route.path is not None else []),
         *([f"method {method}"] if route.methods else []),
-        *(f"{_describe_key(key)}: {mask_pattern(pattern)}" for key, pattern in route.value_patterns()),
+        *(
+            f"{_describe_lookup_key(key)}: {redact_pattern_if_secret(pattern)}"
+            for key, pattern in route.value_patterns()
+        ),
     ]
     return MatchExplanation(route.name, True, ", ".join(conditions) or "the route matches all requests")
 
@@ -569,15 +580,15 @@ def _describe_value_mismatch(route: Route, values: ValueLookup) -> str:
     for key, source in route.value_patterns():
         pattern, found = ValuePattern(source), values(key)
         if not pattern.matches(found):
-            required = f"the route requires {_describe_key(key)} to {pattern.kind.value}"
+            required = f"the route requires {_describe_lookup_key(key)} to {pattern.kind.value}"
             if pattern.kind is PatternKind.PRESENT:
                 return required
-            shown = pattern.text if mask_pattern(source) == source else "***"
+            shown = pattern.text if redact_pattern_if_secret(source) == source else "***"
             return f"{required} {shown}, not {', '.join(found) or 'none'}"
     return ""
 
 
-def _describe_key(key: str) -> str:
+def _describe_lookup_key(key: str) -> str:
     """Describe a `ValueLookup` key, as in "header accept" or "cookie session"."""
     source, colon, name = key.partition(":")
     return f"{'query parameter' if source == 'query' else source} {name}" if colon else f"header {key}"
@@ -599,7 +610,7 @@ def host_matches(pattern: str, host: str) -> bool:
 
 def path_matches(pattern: str | None, path: str) -> bool:
     """Whether a normalised path matches a route's path pattern."""
-    normal = normalise_pattern(pattern)
+    normal = normalise_path_pattern(pattern)
     if normal is None:
         return True
     if normal[0] == "=":

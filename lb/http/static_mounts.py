@@ -22,7 +22,7 @@ _LITERAL_START: Final = re.compile(r"\^?((?:/[\w.~-]+)*)")
 _GLOB_CHARS: Final = re.compile(r"[*?[]")
 
 
-class _PathRule:
+class _PathRewriteRule:
     """What one use of the `rewrite` plugin does to a path that has no query."""
 
     __slots__ = ("add", "pattern", "start", "strip", "to")
@@ -66,7 +66,7 @@ class Mount:
         if path is not None and path[0] == "=" and (exact := decode_file_name(path[1:].encode(), "")):
             # A route that names exactly one file may serve it, whatever its name.
             self._dotfiles = (*files.dotfiles, "/" + _GLOB_CHARS.sub(r"[\g<0>]", exact))
-        self._rules = [_PathRule(use) for use in plugins if use.plugin == "rewrite"]
+        self._rules = [_PathRewriteRule(use) for use in plugins if use.plugin == "rewrite"]
         self.directories: dict[str, str] = {}
         for url in [self.prefix, *[rule.start for rule in self._rules]] if self._rules else []:
             probe = url + ANY_NAME

@@ -17,7 +17,7 @@ from urllib.parse import quote
 from lb.errors import ClientError
 from lb.http.header_lists import split_list_header
 from lb.http.paths import normalise_path, percent_decode
-from lb.http.routing import normalise_pattern
+from lb.http.routing import normalise_path_pattern
 
 INDEX: Final = "index.html"
 HTML_SUFFIX: Final = ".html"  # Many sites omit this extension from their URLs.
@@ -156,11 +156,11 @@ def mount_prefix(pattern: str | None) -> str:
 
     It is empty for an exact path or a regular expression, so the whole path is looked up.
     """
-    path = normalise_pattern(pattern)
+    path = normalise_path_pattern(pattern)
     return path if path and path[0] == "/" and path != "/" else ""
 
 
-def resolve_file_name(target: bytes, prefix: str) -> str | None:
+def non_hidden_file_name(target: bytes, prefix: str) -> str | None:
     """Return the result of `decode_file_name`, or None if that names a dotfile."""
     name = decode_file_name(target, prefix)
     return None if name is None or is_hidden(name, ()) else name
@@ -207,12 +207,12 @@ def is_hidden(name: str, allowed: Sequence[str]) -> bool:
     parts = name.split("/")
     for at, part in enumerate(parts):
         dotted = part[:1] == "." and (at > 0 or part != _WELL_KNOWN)
-        if dotted and not any(_permits_dot_segment(pattern, parts, at) for pattern in allowed):
+        if dotted and not any(_glob_allows_dotfile(pattern, parts, at) for pattern in allowed):
             return True
     return False
 
 
-def _permits_dot_segment(pattern: str, parts: list[str], at: int) -> bool:
+def _glob_allows_dotfile(pattern: str, parts: list[str], at: int) -> bool:
     if "/" in pattern:
         globs = pattern.removeprefix("/").split("/")
         if not at < len(globs) <= len(parts) or not all(map(fnmatchcase, parts, globs)):
@@ -224,7 +224,7 @@ def _permits_dot_segment(pattern: str, parts: list[str], at: int) -> bool:
     )
 
 
-def is_bundler_output(name: str) -> bool:
+def is_hidden_site_asset(name: str) -> bool:
     """Whether a hidden file looks like a part of a site, so that hiding it is probably a mistake."""
     return _BUNDLED.search(name) is not None and not is_hidden(name, (".*",))
 
@@ -240,7 +240,7 @@ def add_trailing_slash(target: bytes) -> str:
     return f"{plain}/{(mark + query).decode('latin-1')}"
 
 
-def accepted_encodings(values: list[bytes]) -> tuple[str, ...]:
+def accepted_precompressed_encodings(values: list[bytes]) -> tuple[str, ...]:
     """Return the names in `CODINGS` that Accept-Encoding allows (RFC 9110 12.5.3)."""
     header = b",".join(values)
     accepted = _encodings_memo.get(header)

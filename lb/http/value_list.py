@@ -19,7 +19,7 @@ class Values(list[str]):
         return "\n".join(self.distinct).encode(errors="replace")
 
     @cached_property
-    def framed(self) -> bytes:
+    def newline_wrapped(self) -> bytes:
         """`lines`, with a line feed before and after it."""
         return b"\n%b\n" % self.lines
 

@@ -66,7 +66,7 @@ class ValuePattern:
     __slots__ = ("_needle", "_regex", "kind", "text")
 
     def __init__(self, pattern: str) -> None:
-        kind, text = _split_pattern(pattern)
+        kind, text = _pattern_kind_and_text(pattern)
         self.kind = kind
         self.text = text
         self._regex: Any = None
@@ -97,7 +97,7 @@ class ValuePattern:
 
     def _search(self, values: Values) -> bool:
         if self._needle is not None:
-            return self._needle in values.framed
+            return self._needle in values.newline_wrapped
         self.compile()
         return self._regex.search(values.lines) is not None
 
@@ -110,7 +110,7 @@ class ValuePattern:
         return (self._needle or b"") in (other._needle or b"")
 
 
-def _split_pattern(pattern: str) -> tuple[PatternKind, str]:
+def _pattern_kind_and_text(pattern: str) -> tuple[PatternKind, str]:
     if pattern[:1] in ("=", "~"):
         return PatternKind.EXACT if pattern[0] == "=" else PatternKind.REGEX, pattern[1:]
     if pattern == "*":
@@ -145,15 +145,15 @@ def _compile_regex(source: str) -> Any:
     return regex
 
 
-def mask_pattern(pattern: str) -> str:
+def redact_pattern_if_secret(pattern: str) -> str:
     """Return a pattern for display, or `***` if it could contain a secret."""
-    is_exact = _split_pattern(pattern)[0] is PatternKind.EXACT
+    is_exact = _pattern_kind_and_text(pattern)[0] is PatternKind.EXACT
     words = [pattern] if is_exact else _TOKEN_RUN.findall(pattern)
     is_secret = any(len(word) >= SECRET_LENGTH_MIN and not _MEDIA_TYPE.fullmatch(word) for word in words)
     return "***" if is_secret else pattern
 
 
-class RequestValues:
+class HeaderCookieQueryLookup:
     """
     The headers, cookies and query parameters of one request. Each is extracted at most once.
 
@@ -202,11 +202,11 @@ class RequestValues:
                 names = _COOKIE_NAME.findall(b";" + b";".join(header_values(self._block, b"cookie")))
             else:
                 encoded = _PARAMETER_NAME.findall(b"&" + self._target.partition(b"?")[2])
-                names = _decode(b"\n".join(encoded).replace(b"+", b" ")).split(b"\n")
+                names = _percent_decode_lines(b"\n".join(encoded).replace(b"+", b" ")).split(b"\n")
             self._names[source] = set(names)
         return self._names[source]
 
-    def other_readings(self) -> Iterator[ValueLookup]:
+    def alternative_interpretations(self) -> Iterator[ValueLookup]:
         """
         Yield the other ways in which a backend could see the values that have been looked up.
 
@@ -218,7 +218,7 @@ class RequestValues:
             return
         repeated = {key: values for key, values in found.items() if len(values.distinct) > 1}
         decoded = {
-            key: Values([*values, *_decode(values.lines).decode(errors="replace").split("\n")])
+            key: Values([*values, *_percent_decode_lines(values.lines).decode(errors="replace").split("\n")])
             for key, values in found.items()
             if key.startswith("cookie:") and b"%" in values.lines
         }
@@ -231,9 +231,9 @@ class RequestValues:
             {key: Values() for key in found if key.encode() in options},
         ):
             if changed:
-                yield partial(self._get_changed, changed)
+                yield partial(self._get_with_overrides, changed)
 
-    def _get_changed(self, changed: dict[str, Values], key: str) -> Sequence[str]:
+    def _get_with_overrides(self, changed: dict[str, Values], key: str) -> Sequence[str]:
         return changed[key] if key in changed else self.get(key)
 
 
@@ -255,10 +255,12 @@ def _cookie_pattern(name: bytes) -> re.Pattern[bytes]:
 
 def _joined_query_values(query: bytes, name: bytes) -> bytes:
     """Return the values of all parameters `name`, decoded as a backend decodes a form."""
-    return _decode(_join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" "))
+    return _percent_decode_lines(
+        _join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" ")
+    )
 
 
-def _decode(lines: bytes) -> bytes:
+def _percent_decode_lines(lines: bytes) -> bytes:
     """Percent-decode lines, without creating new ones."""
     if b"%" not in lines:
         return lines

@@ -31,19 +31,19 @@ def client_timeout(block: bytes) -> float:
     if b"-timeout" not in block.lower():
         return inf
     found = [
-        _parse_min_number(value[:-1]) * _GRPC_UNITS[value[-1:]]
+        _smallest_number_in_list(value[:-1]) * _GRPC_UNITS[value[-1:]]
         for value in header_values(block, _GRPC)
         if value[-1:] in _GRPC_UNITS
     ]
     for name, unit in _UNITS.items():
         for value in header_values(block, name):
-            number = _parse_min_number(value)
+            number = _smallest_number_in_list(value)
             if number or not name.startswith(_ENVOY):  # For Envoy, 0 disables the timeout.
                 found.append(number * unit)
     return min(found, default=inf)
 
 
-def _parse_min_number(value: bytes) -> float:
+def _smallest_number_in_list(value: bytes) -> float:
     """Return the least number in a comma-separated list, or infinity if it is not one."""
     try:
         return max(0.0, min([float(each.decode("latin-1")) for each in value.split(b",", 8)]))

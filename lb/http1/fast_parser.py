@@ -34,7 +34,7 @@ from lb.http1.parser import (
     RESPONSE_FIELDS_MAX,
     SPECIAL_REQUEST_HEADERS,
     SPECIAL_RESPONSE_HEADERS,
-    connection_auth_scheme,
+    connection_bound_auth_scheme,
     parse_keep_alive,
     parse_request_head,
     parse_response_head,
@@ -111,7 +111,7 @@ _CHAR_CLASSES: Final = _build_char_classes()
 _FILTERED_NAME_MAX: Final = 64  # Longer names bypass the filter and are always looked up.
 
 
-def _build_name_filter(names: Iterable[bytes], prefixes: Iterable[bytes] = ()) -> bytes:
+def _build_header_name_bitmap(names: Iterable[bytes], prefixes: Iterable[bytes] = ()) -> bytes:
     name_filter = bytearray(32 * _FILTERED_NAME_MAX)
     for name in names:
         name_filter[32 * len(name) + (name[0] & 31)] |= 1 << ((name + b":")[2] & 7)
@@ -123,10 +123,10 @@ def _build_name_filter(names: Iterable[bytes], prefixes: Iterable[bytes] = ()) -
 
 # Filters for names that may have a rule. The index is the name's length and first letter, and the
 # third letter selects the bit.
-_REQUEST_FILTER: Final = _build_name_filter(
+_REQUEST_FILTER: Final = _build_header_name_bitmap(
     (*SPECIAL_REQUEST_HEADERS, *IDENTITY_HEADERS, *CONDITIONAL_HEADERS), IDENTITY_PREFIXES
 )
-_RESPONSE_FILTER: Final = _build_name_filter(SPECIAL_RESPONSE_HEADERS)
+_RESPONSE_FILTER: Final = _build_header_name_bitmap(SPECIAL_RESPONSE_HEADERS)
 
 
 # Memoised categories, keyed by the header name as it was spelled.
@@ -156,11 +156,11 @@ def _header_category(name: bytes, is_request: bool) -> int:
 
 def parse_request(octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int) -> RequestHead:
     """Parse a head like `parse_request_head`, trying the fast path first."""
-    head = try_fast_request(octets, previous, line_max, fields_max)
+    head = fast_parse_request_if_compiled(octets, previous, line_max, fields_max)
     return parse_request_head(octets, previous, line_max, fields_max) if head is None else head
 
 
-def try_fast_request(
+def fast_parse_request_if_compiled(
     octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead | None:
     """Call `parse_request_fast` in a compiled build. Otherwise return None."""
@@ -212,11 +212,11 @@ def _is_same_header_block(block: bytes, octets: bytes, at: i64) -> bool:
 
 def parse_response(octets: bytes, previous: ResponseHead | None) -> ResponseHead:
     """Parse a head like `parse_response_head`, trying the fast path first."""
-    head = try_fast_response(octets, previous)
+    head = fast_parse_response_if_compiled(octets, previous)
     return parse_response_head(octets, previous) if head is None else head
 
 
-def try_fast_response(octets: bytes, previous: ResponseHead | None) -> ResponseHead | None:
+def fast_parse_response_if_compiled(octets: bytes, previous: ResponseHead | None) -> ResponseHead | None:
     """Call `parse_response_fast` in a compiled build. Otherwise return None."""
     return parse_response_fast(octets, previous) if COMPILED else None
 
@@ -284,7 +284,7 @@ def _parse_header_lines(
             category = _header_category(octets[line + 2 : colon], is_request)
             if category == _CONDITION and isinstance(fields, RequestFields):
                 fields.conditions += octets[line:end]
-            elif category != _OTHER and not _record_header(fields, category, octets, colon + 2, end):
+            elif category != _OTHER and not _store_header_value(fields, category, octets, colon + 2, end):
                 return forwarded, 0, 0
         if category <= _FORWARDED_MAX:
             names |= name_hash_bit(octets[line + 2], colon - line - 2)
@@ -296,7 +296,7 @@ def _parse_header_lines(
     return forwarded + octets[run:line], names, line + 2 if octets[line + 3] == _LF else 0
 
 
-def _record_header(
+def _store_header_value(
     fields: RequestFields | ResponseFields, category: int, octets: bytes, start: i64, end: i64
 ) -> bool:
     """Record a header value in `fields`. Return whether it is plain and preceded by a space."""
@@ -318,7 +318,7 @@ def _record_request_header(fields: RequestFields, category: int, octets: bytes, 
     if category == _CONNECTION:
         fields.close = fields.close or value == b"close"
         return value == b"close" or _is_keep_alive(value)
-    return category == _AUTHORIZATION and not connection_auth_scheme(value.strip(b" \t"))
+    return category == _AUTHORIZATION and not connection_bound_auth_scheme(value.strip(b" \t"))
 
 
 def _record_response_header(

@@ -101,7 +101,7 @@ def _via_line(received: bytes, own_name: bytes, minor: int) -> bytes:
     return line + (b"2.0 " if minor > 1 else b"1.1 ") + own_name
 
 
-def upstream_host(policy: str, client_host: bytes | None, authority: str) -> bytes:
+def upstream_host_header(policy: str, client_host: bytes | None, authority: str) -> bytes:
     """Return the Host for the backend: the client's, the backend's address, or a fixed name."""
     if policy == "preserve" and client_host:
         return client_host

@@ -71,7 +71,7 @@ class BodyReader(Protocol):
         ...
 
 
-class LengthBody:
+class ContentLengthReader:
     """A body of known length."""
 
     __slots__ = ("remaining",)
@@ -96,7 +96,7 @@ class LengthBody:
         return len(data) >= self.remaining
 
 
-class CloseDelimitedBody:
+class UntilCloseReader:
     """A response body that ends with the connection (RFC 9112 6.3, last case)."""
 
     __slots__ = ()
@@ -110,7 +110,7 @@ class CloseDelimitedBody:
         return False
 
 
-class ChunkedBody:
+class ChunkedDecoder:
     """
     A decoder for the chunked transfer coding (RFC 9112 7.1).
 
@@ -172,7 +172,7 @@ class ChunkedBody:
                 self._parse_trailer(line)
 
     def would_complete(self, data: bytes) -> bool:
-        clone = ChunkedBody()
+        clone = ChunkedDecoder()
         clone._partial, clone._remaining, clone._state = self._partial, self._remaining, self._state
         clone._trailer_count, clone.trailers = self._trailer_count, self.trailers
         return clone.feed(data)[1] is not None
@@ -237,9 +237,9 @@ _TRAILERS: Final = "trailers"
 def request_body_reader(fields: RequestFields) -> BodyReader | None:
     """Return a reader for a request's body, or None if it has no body (RFC 9112 6.3)."""
     if fields.chunked:
-        return ChunkedBody()
+        return ChunkedDecoder()
     if fields.length > 0:
-        return LengthBody(fields.length)
+        return ContentLengthReader(fields.length)
     return None
 
 
@@ -248,11 +248,11 @@ def response_body_reader(method: bytes, status: int, fields: ResponseFields) -> 
     if method == b"HEAD" or status in (204, 304):
         return None
     if fields.chunked:
-        return ChunkedBody()
+        return ChunkedDecoder()
     if fields.length < 0:
-        return CloseDelimitedBody()
+        return UntilCloseReader()
     if fields.length > 0:
-        return LengthBody(fields.length)
+        return ContentLengthReader(fields.length)
     return None
 
 

@@ -61,11 +61,11 @@ _CONNECTION_AUTH = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
 _TIMEOUT = re.compile(rb"timeout=([0-9]{1,6})")
 
 
-class _NullProtocol:
+class _NoParserCallbacks:
     """A protocol object without callbacks, so that httptools only validates."""
 
 
-_NULL_PROTOCOL = _NullProtocol()
+_NULL_PROTOCOL = _NoParserCallbacks()
 
 # Headers that are not removed when Connection lists them, because they frame or route the message.
 # The last three are not headers: two connection options and the empty list item.
@@ -140,14 +140,16 @@ def parse_response_head(raw: bytes, previous: ResponseHead | None) -> ResponseHe
     return ResponseHead(raw, minor, status, raw[9:line_end], fields)
 
 
-def modify_request(
+def copy_request_with_changes(
     head: RequestHead, *, target: bytes, forwarded: bytes, host: bytes | None, length: int, chunked: bool
 ) -> RequestHead:
     """Return a copy of `head` with the given target, headers and framing."""
     fields = head.fields.copy()
     fields.forwarded, fields.host = forwarded, host
     fields.length, fields.chunked = length, chunked
-    fields.auth_scheme = b"".join(map(connection_auth_scheme, header_values(forwarded, b"authorization")))
+    fields.auth_scheme = b"".join(
+        map(connection_bound_auth_scheme, header_values(forwarded, b"authorization"))
+    )
     return RequestHead(head.raw, head.method, target, head.minor, fields)
 
 
@@ -212,25 +214,25 @@ def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
     nominated: set[bytes] = set()
     for line in lines:
         name, colon, value = line.partition(b":")
-        rule = _request_rule_memo.get(name) or _find_request_rule(name)
+        rule = _request_rule_memo.get(name) or _find_request_header_handler(name)
         if rule is None or not colon:
             raise ClientError(400, "malformed header field")
-        if rule is _forward_marker or rule is _parse_authorization:
+        if rule is _forward_unchanged_sentinel or rule is _parse_authorization:
             forwarded.append(line)
-        if rule is not _forward_marker:
+        if rule is not _forward_unchanged_sentinel:
             rule(fields, value.strip(b" \t"), nominated)
     if fields.chunked and fields.length >= 0:
         raise ClientError(
             400, "Content-Length and Transfer-Encoding must not both be present"
         )  # RFC 9112 6.1
-    options = _apply_hop_by_hop(fields, nominated)
+    options = _parse_hop_by_hop_headers(fields, nominated)
     fields.forwarded = _join_forwarded_lines(forwarded, options)
     if fields.identity:
-        fields.identity = _join_forwarded_lines(_identity_lines(lines), options)
+        fields.identity = _join_forwarded_lines(_identity_header_lines(lines), options)
     return fields
 
 
-def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[bytes]:
+def _parse_hop_by_hop_headers(fields: RequestFields, connection: set[bytes]) -> set[bytes]:
     """Apply all Connection, Upgrade and TE headers of a request; return Connection's options."""
     options = _parse_connection_options(connection)
     if options is None:
@@ -255,12 +257,12 @@ def parse_response_fields(block: bytes) -> ResponseFields:
     nominated: set[bytes] = set()
     for line in lines:
         name, colon, value = line.partition(b":")
-        rule = _response_rule_memo.get(name) or _find_response_rule(name)
+        rule = _response_rule_memo.get(name) or _find_response_header_handler(name)
         if rule is None or not colon:
             raise BackendError("malformed header field")
-        if rule is not _forward_marker:
+        if rule is not _forward_unchanged_sentinel:
             rule(fields, value.strip(b" \t"), nominated)
-        if rule is _forward_marker or rule in _PARSED_AND_FORWARDED:
+        if rule is _forward_unchanged_sentinel or rule in _PARSED_AND_FORWARDED:
             forwarded.append(line)
     if fields.chunked and fields.length >= 0:
         raise BackendError("Content-Length and Transfer-Encoding must not both be present")
@@ -286,14 +288,18 @@ def _parse_connection_options(values: set[bytes]) -> set[bytes] | None:
     return {option.strip(b" \t") for option in options}
 
 
-def _identity_lines(lines: list[bytes]) -> list[bytes]:
+def _identity_header_lines(lines: list[bytes]) -> list[bytes]:
     return [
         b"",
-        *(line for line in lines if _find_request_rule(line.partition(b":")[0]) is _flag_identity_header),
+        *(
+            line
+            for line in lines
+            if _find_request_header_handler(line.partition(b":")[0]) is _flag_identity_header
+        ),
     ]
 
 
-def connection_auth_scheme(authorization: bytes) -> bytes:
+def connection_bound_auth_scheme(authorization: bytes) -> bytes:
     """Return the scheme of an Authorization value if it is connection-based, otherwise b""."""
     match = _CONNECTION_AUTH.match(authorization)
     return b"" if match is None else match[0]
@@ -381,7 +387,9 @@ def _parse_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _parse_authorization(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.auth_scheme = fields.auth_scheme or connection_auth_scheme(value)  # The line is also forwarded.
+    fields.auth_scheme = fields.auth_scheme or connection_bound_auth_scheme(
+        value
+    )  # The line is also forwarded.
 
 
 def _parse_max_forwards(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
@@ -433,7 +441,7 @@ def _flag_accel_redirect(fields: ResponseFields, value: bytes, _: set[bytes]) ->
     fields.accel_redirect = fields.accel_redirect or bool(value)  # The line is also forwarded.
 
 
-def _forward_marker(fields: Any, value: bytes, _: set[bytes]) -> None:
+def _forward_unchanged_sentinel(fields: Any, value: bytes, _: set[bytes]) -> None:
     raise AssertionError("internal error: a placeholder header handler was called")
 
 
@@ -485,7 +493,7 @@ _request_rule_memo: Final[dict[bytes, _RequestRule]] = {}
 _response_rule_memo: Final[dict[bytes, _ResponseRule]] = {}
 
 
-def _find_request_rule(name: bytes) -> _RequestRule | None:
+def _find_request_header_handler(name: bytes) -> _RequestRule | None:
     """Look up and memoise the rule for a request header. Return None if the name is invalid."""
     if _NAME.fullmatch(name) is None:
         return None
@@ -499,21 +507,23 @@ def _find_request_rule(name: bytes) -> _RequestRule | None:
         if dropped or is_lookalike
         else _flag_identity_header
         if is_identity_header(lower)
-        else _forward_marker
+        else _forward_unchanged_sentinel
     )
-    return _cache_rule(_request_rule_memo, name, _REQUEST_RULES.get(lower, other))
+    return _cache_header_handler(_request_rule_memo, name, _REQUEST_RULES.get(lower, other))
 
 
-def _find_response_rule(name: bytes) -> _ResponseRule | None:
+def _find_response_header_handler(name: bytes) -> _ResponseRule | None:
     """Look up and memoise the rule for a response header. Return None if the name is invalid."""
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
-    rule = _RESPONSE_RULES.get(lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_marker)
-    return _cache_rule(_response_rule_memo, name, rule)
+    rule = _RESPONSE_RULES.get(
+        lower, _drop_header if lower in DROPPED_FROM_RESPONSE else _forward_unchanged_sentinel
+    )
+    return _cache_header_handler(_response_rule_memo, name, rule)
 
 
-def _cache_rule(rules: dict[bytes, R], name: bytes, rule: R) -> R:
+def _cache_header_handler(rules: dict[bytes, R], name: bytes, rule: R) -> R:
     if len(rules) >= NAMES_CACHED_MAX:
         rules.clear()
     if len(name) <= NAME_CACHED_BYTES_MAX:

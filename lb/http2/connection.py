@@ -131,9 +131,14 @@ class Connection(Sender):
     @property
     def buffered_bytes(self) -> int:
         """The bytes of memory in queued bodies, unwritten frames and incomplete input."""
-        return self._queue_memory + self.backlog_bytes + len(self._partial) + self._decoder.buffered_bytes
+        return (
+            self._queue_memory
+            + self.unwritten_frame_bytes
+            + len(self._partial)
+            + self._decoder.buffered_bytes
+        )
 
-    def discard(self) -> None:
+    def close_and_drop_buffers(self) -> None:
         """
         Close, and free all that `buffered_bytes` counts. No further frame is sent or received.
         """
@@ -143,7 +148,7 @@ class Connection(Sender):
             stream.trailers = None
             stream.queued = stream.memory = 0
         self._ready.clear()
-        self._decoder.discard()
+        self._decoder.drop_partial_block()
         self._out, self._partial = [], b""
         self.queued = self._queue_memory = self._out_size = self._block_stream = 0
 
@@ -219,9 +224,9 @@ class Connection(Sender):
         elif kind <= WINDOW_UPDATE:
             self._on_control_frame(kind, flags, stream_id, payload)
         else:
-            self._count_overhead_frame()  # Unknown frame types are ignored (RFC 9113 5.5).
+            self._count_no_progress_frame()  # Unknown frame types are ignored (RFC 9113 5.5).
 
-    def _count_overhead_frame(self) -> None:
+    def _count_no_progress_frame(self) -> None:
         """
         Count a frame that makes no progress. More than `OVERHEAD_FRAMES_MAX` are a connection
         error.
@@ -240,7 +245,7 @@ class Connection(Sender):
             )
         stream = self.streams.get(stream_id)
         if stream is None or stream.remote_closed:
-            self._on_unexpected_data(stream_id, stream, empty=not payload)
+            self._on_data_for_closed_stream(stream_id, stream, empty=not payload)
             self.update_connection_window()
             return
         stream.recv_window -= len(payload)
@@ -265,7 +270,7 @@ class Connection(Sender):
                 stream.unread += len(payload)
                 self.unread += len(payload)
             elif not stream.remote_closed:
-                self._count_overhead_frame()
+                self._count_no_progress_frame()
                 self._update_stream_window(
                     stream, at_least=stream.target_window // 4
                 )  # Padding also uses up the window.
@@ -283,7 +288,7 @@ class Connection(Sender):
         else:
             self._events.append(DataReceived(stream.id, payload, stream.remote_closed))
 
-    def _on_unexpected_data(self, stream_id: int, stream: Stream | None, *, empty: bool) -> None:
+    def _on_data_for_closed_stream(self, stream_id: int, stream: Stream | None, *, empty: bool) -> None:
         """Handle DATA on a stream that is idle, half-closed (remote) or closed."""
         if stream is not None:
             self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
@@ -292,10 +297,10 @@ class Connection(Sender):
                 ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
             )
         elif not self._closed_streams.get(stream_id, True):
-            self._count_overhead_frame()
+            self._count_no_progress_frame()
             self._write_frame(RST_STREAM, 0, stream_id, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
         elif empty:
-            self._count_overhead_frame()
+            self._count_no_progress_frame()
 
     def _is_idle_stream(self, stream_id: int) -> bool:
         return not stream_id or stream_id > (self._last_peer_id if self._server else self._next_id - 2)
@@ -323,7 +328,7 @@ class Connection(Sender):
         else:
             self._block_stream, self._block_flags = stream_id, flags
             self._block_frames, self._block_size = 1, len(payload)
-            self._decode_fragment(payload)
+            self._decode_header_fragment(payload)
 
     def _on_continuation(self, flags: int, payload: bytes) -> None:
         if not self._block_stream:
@@ -339,9 +344,9 @@ class Connection(Sender):
             stream_id, self._block_stream = self._block_stream, 0
             self._on_header_block(stream_id, payload, ends=self._block_flags & END_STREAM != 0)
         else:
-            self._decode_fragment(payload)
+            self._decode_header_fragment(payload)
 
-    def _decode_fragment(self, payload: bytes) -> None:
+    def _decode_header_fragment(self, payload: bytes) -> None:
         try:
             self._decoder.feed(payload)
         except HpackError as error:
@@ -384,7 +389,7 @@ class Connection(Sender):
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
         if not self._closed_streams.get(stream_id, True):
             raise H2ConnectionError(ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream")
-        self._count_overhead_frame()
+        self._count_no_progress_frame()
 
     def _open_stream(self, stream_id: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
         """Open a stream for a client's request, or reset it if it is refused or malformed."""
@@ -413,8 +418,8 @@ class Connection(Sender):
 
     def _reject_new_stream(self, stream_id: int, code: int) -> None:
         """Reset a new stream without reporting it to the owner."""
-        self._count_overhead_frame()
-        self._record_closed(stream_id, aborted=True)
+        self._count_no_progress_frame()
+        self._remember_closed_stream(stream_id, aborted=True)
         self._write_frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
     def _on_trailers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
@@ -463,7 +468,7 @@ class Connection(Sender):
             raise H2ConnectionError(
                 ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
             )
-        self._count_overhead_frame()  # Sending DATA earns credit for these: see `_send_data_frame`.
+        self._count_no_progress_frame()  # Sending DATA earns credit for these: see `_send_data_frame`.
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
@@ -475,7 +480,7 @@ class Connection(Sender):
                 ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 SETTINGS frame has an invalid length"
             )
         if flags & ACK:
-            self._count_overhead_frame()
+            self._count_no_progress_frame()
             self._events.append(SettingsAcknowledged())
             return
         if len(payload) > 6 * SETTINGS_MAX:
@@ -485,7 +490,7 @@ class Connection(Sender):
         pairs = list(struct.iter_unpack("!HI", payload))
         for key, value in pairs:
             if key == Setting.HEADER_TABLE_SIZE:  # Every value counts, even if overridden later.
-                self._encoder.resize(value)
+                self._encoder.set_max_table_size(value)
         settings: dict[int, int] = dict(pairs)
         for key, value in settings.items():
             self._apply_setting(key, value)
@@ -540,7 +545,7 @@ class Connection(Sender):
         elif kind == RST_STREAM:
             self._on_rst_stream(stream_id, int.from_bytes(payload, "big"))
         else:
-            self._count_overhead_frame()
+            self._count_no_progress_frame()
             if int.from_bytes(payload[:4], "big") & WINDOW_MAX == stream_id:
                 self._on_invalid_priority(stream_id, ErrorCode.PROTOCOL_ERROR)
 
@@ -561,12 +566,12 @@ class Connection(Sender):
                 ErrorCode.PROTOCOL_ERROR, "received a frame for an HTTP/2 stream that was never opened"
             )
         else:
-            self._count_overhead_frame()
+            self._count_no_progress_frame()
 
     def _on_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
             raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
-        self._count_overhead_frame()
+        self._count_no_progress_frame()
         last, code = struct.unpack_from("!II", payload)
         self._draining = True
         self._events.append(GoAwayReceived(last & WINDOW_MAX, code))
@@ -576,11 +581,11 @@ class Connection(Sender):
                     # Some servers still respond on such a stream, so ignore its late frames.
                     self._close_stream(stream, ErrorCode.REFUSED_STREAM, aborted=True)
         if not self.streams:
-            self._on_idle()
+            self._on_last_stream_closed()
 
     def _fail_stream(self, stream: Stream, code: int, reason: str) -> None:
         """Handle a stream error (RFC 9113 5.4.2) by sending RST_STREAM."""
-        self._count_overhead_frame()
+        self._count_no_progress_frame()
         self._abort_stream(stream, code, reason)
 
     def _fail_connection(self, code: int, reason: str) -> None:

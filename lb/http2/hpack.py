@@ -151,7 +151,7 @@ class Decoder:
         fields = 0 if state.fields is None else state.size + _FIELD_MEMORY * len(state.fields)
         return fields + len(state.rest) + len(state.name or b"")
 
-    def discard(self) -> None:
+    def drop_partial_block(self) -> None:
         """Free an incomplete block. No further block can be decoded after that."""
         self._partial = None
 
@@ -186,9 +186,9 @@ class Decoder:
         try:
             while at < len(data):
                 if state.expects == _FIELD:
-                    at = self._begin_field(state, data, at)
+                    at = self._read_field_prefix(state, data, at)
                 else:
-                    at = self._continue_field(state, data, at)
+                    at = self._read_name_or_value(state, data, at)
         except IndexError:
             pass  # The next fragment completes what begins at `at`.
         state.rest, state.skip = data[at:], max(0, at - len(data))
@@ -201,7 +201,7 @@ class Decoder:
             raise HpackError("truncated HTTP/2 header field")
         return None if state.fields is None else tuple(state.fields)
 
-    def _begin_field(self, state: _PartialBlock, data: bytes, at: int) -> int:
+    def _read_field_prefix(self, state: _PartialBlock, data: bytes, at: int) -> int:
         """Read up to the first string of a field. IndexError leaves all state unchanged."""
         octet = data[at]
         if 0x20 <= octet < 0x40:
@@ -224,7 +224,7 @@ class Decoder:
             raise HpackError("the HTTP/2 header block has too many fields")
         return at
 
-    def _continue_field(self, state: _PartialBlock, data: bytes, at: int) -> int:
+    def _read_name_or_value(self, state: _PartialBlock, data: bytes, at: int) -> int:
         """Read or skip a name or a value. IndexError leaves all state unchanged."""
         size, start = data[at] & 0x7F, at + 1
         if size == 0x7F:
@@ -248,7 +248,7 @@ class Decoder:
         else:
             field = (name, text) if name else INVALID_FIELD
             if state.indexed:
-                self._add_entry(field, len(name) + len(text) + FIELD_BYTES)
+                self._add_to_dynamic_table(field, len(name) + len(text) + FIELD_BYTES)
             self._collect_field(state, field)
         return start + size
 
@@ -317,10 +317,10 @@ class Decoder:
         value, at = _decode_string(block, at)
         field = (name, value) if name else INVALID_FIELD
         if octet >= 0x40:
-            self._add_entry(field, len(name) + len(value) + FIELD_BYTES)
+            self._add_to_dynamic_table(field, len(name) + len(value) + FIELD_BYTES)
         return field, at
 
-    def _add_entry(self, field: Field, size: int) -> None:
+    def _add_to_dynamic_table(self, field: Field, size: int) -> None:
         self._evict(self._table_max - size)
         if size <= self._table_max:
             self._table.append(field)
@@ -407,7 +407,7 @@ class Encoder:
         self._last: object = None
         self._last_block = b""
 
-    def resize(self, size: int) -> None:
+    def set_max_table_size(self, size: int) -> None:
         """Apply the peer's SETTINGS_HEADER_TABLE_SIZE."""
         size = min(size, TABLE_BYTES_MAX)
         if size != self._table_max:

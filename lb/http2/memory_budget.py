@@ -32,7 +32,7 @@ READER_S: Final = 10.0
 NEWCOMER_S: Final = 0.1  # Seconds added to each stall time, so that size decides among newcomers.
 
 
-class MemoryAccount(ABC):
+class ConnectionMemoryAccount(ABC):
     """The part of a `MemoryBudget` that one connection uses."""
 
     __slots__ = ("_credit", "_moved", "_moved_at", "_reads_until", "_reviewed_at", "charge", "held")
@@ -64,7 +64,7 @@ class MemoryAccount(ABC):
         """Note that the connection begins to hold memory, so it has not stalled yet."""
         self._moved_at = now
 
-    def update_charge(self, now: float) -> None:
+    def update_stalled_bytes(self, now: float) -> None:
         """Update the credit and the charge."""
         moved = self.bytes_transferred() - self._moved
         if moved < PROGRESS_BYTES_MIN:
@@ -92,7 +92,9 @@ class MemoryBudget:
         self.limit = limit
         self.stalled_limit = stalled_limit
         self.held = 0
-        self._accounts: dict[MemoryAccount, None] = {}  # The accounts that hold any memory, oldest first.
+        self._accounts: dict[
+            ConnectionMemoryAccount, None
+        ] = {}  # The accounts that hold any memory, oldest first.
         self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
 
     @property
@@ -106,12 +108,14 @@ class MemoryBudget:
         share = self.stalled_limit // 4 // max(1, len(self._accounts))
         return max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
 
-    def report_usage(self, account: MemoryAccount, size: int, now: float) -> list[MemoryAccount]:
+    def report_usage_and_enforce(
+        self, account: ConnectionMemoryAccount, size: int, now: float
+    ) -> list[ConnectionMemoryAccount]:
         """Record that an account holds `size` bytes; return the accounts that were shed."""
         self._record_usage(account, size, now)
         return self.enforce_limits(now) if self.held > self._review_at else []
 
-    def enforce_limits(self, now: float) -> list[MemoryAccount]:
+    def enforce_limits(self, now: float) -> list[ConnectionMemoryAccount]:
         """
         Measure all accounts and shed those that exceed the limits; return these.
 
@@ -119,9 +123,9 @@ class MemoryBudget:
         """
         for account in tuple(self._accounts):
             self._record_usage(account, account.measure_memory(), now)
-            account.update_charge(now)
+            account.update_stalled_bytes(now)
         charged = sum([each.charge for each in self._accounts])
-        shed: list[MemoryAccount] = []
+        shed: list[ConnectionMemoryAccount] = []
         # A margin below each limit keeps the next few bytes from causing another review.
         stalled_goal, goal = self.stalled_limit * 7 // 8, self.limit * 15 // 16
         if charged > stalled_goal or self.held > goal:
@@ -141,7 +145,7 @@ class MemoryBudget:
         self._review_at = min(self.held + self.stalled_limit - charged, self.limit)
         return shed
 
-    def _record_usage(self, account: MemoryAccount, size: int, now: float) -> None:
+    def _record_usage(self, account: ConnectionMemoryAccount, size: int, now: float) -> None:
         if size <= UNCOUNTED_BYTES_MAX:
             size = 0
             self._accounts.pop(account, None)

@@ -85,7 +85,7 @@ class Sender:
         self._draining = False  # GOAWAY was sent or received: close after the last stream.
         self._closed = False
         self._acks = 0  # unwritten acknowledgements
-        self._overhead_frames = 0  # frames that made no progress; see `Connection._count_overhead_frame`
+        self._overhead_frames = 0  # frames that made no progress; see `Connection._count_no_progress_frame`
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
         self._ready: dict[int, Stream] = {}  # streams with queued data and an open send window
@@ -164,7 +164,7 @@ class Sender:
             stream.queue.append(bytes(data))  # Copy, so a view does not pin its whole buffer.
             stream.queued += size
             self.queued += size
-            self._account_memory(stream, size + OBJECT_BYTES)
+            self._adjust_queue_memory(stream, size + OBJECT_BYTES)
             if stream.send_window > 0:
                 self._ready[stream_id] = stream
         elif end_stream and not stream.queued:
@@ -176,7 +176,7 @@ class Sender:
         stream.end_queued = True
         if stream.queued:
             stream.trailers = list(fields)
-            self._account_memory(stream, headers_memory_size(stream.trailers))
+            self._adjust_queue_memory(stream, headers_memory_size(stream.trailers))
         else:
             self._send_headers(stream, fields, ends=True)
 
@@ -195,12 +195,12 @@ class Sender:
         return self.queued + self._out_size
 
     @property
-    def backlog_bytes(self) -> int:
+    def unwritten_frame_bytes(self) -> int:
         """The bytes of memory taken by frames that wait for `data_to_send`."""
         return self._out_size + OBJECT_BYTES * len(self._out)
 
     @property
-    def can_send_now(self) -> bool:
+    def can_send_new_body(self) -> bool:
         """Whether the peer's windows would let a new body be sent immediately."""
         return self.send_window > 0 and not self._ready and self._initial_window >= FRAME_BYTES_MAX
 
@@ -211,16 +211,16 @@ class Sender:
             return False
         return min(stream.send_window, self.send_window) >= size
 
-    def compact_queues(self) -> None:
+    def free_sent_queue_bytes(self) -> None:
         """Free the sent part of large queued pieces, at the price of copying the rest."""
         for stream in self.streams.values():
             sent = stream.offset
             if sent >= FRAME_BYTES_MAX and stream.queue and sent * 4 >= len(stream.queue[0]):
                 stream.queue[0] = stream.queue[0][sent:]
                 stream.offset = 0
-                self._account_memory(stream, -sent)
+                self._adjust_queue_memory(stream, -sent)
 
-    def _account_memory(self, stream: Stream, size: int) -> None:
+    def _adjust_queue_memory(self, stream: Stream, size: int) -> None:
         stream.memory += size
         self._queue_memory += size
 
@@ -271,7 +271,7 @@ class Sender:
             if end == len(first):
                 queue.popleft()
                 stream.offset = 0
-                self._account_memory(stream, -end - OBJECT_BYTES)
+                self._adjust_queue_memory(stream, -end - OBJECT_BYTES)
         piece = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         stream.queued -= size
         self.queued -= size
@@ -316,20 +316,20 @@ class Sender:
         if stream.charged:
             self._budget.remaining += stream.charged
             self._charged -= stream.charged
-        self._record_closed(stream_id, aborted=aborted)
+        self._remember_closed_stream(stream_id, aborted=aborted)
         self._events.append(StreamClosed(stream_id, code, reason))
         if not self.streams:
-            self._on_idle()
+            self._on_last_stream_closed()
         if stream.unread:
             self.update_connection_window()
 
-    def _record_closed(self, stream_id: int, *, aborted: bool) -> None:
+    def _remember_closed_stream(self, stream_id: int, *, aborted: bool) -> None:
         closed = self._closed_streams
         closed[stream_id] = aborted
         if len(closed) > CLOSED_STREAMS_MAX:
             del closed[next(iter(closed))]
 
-    def _on_idle(self) -> None:
+    def _on_last_stream_closed(self) -> None:
         """After the last stream closes, shrink a client's window and finish a pending shutdown."""
         if self._server and self._charged:
             self.target_window = INITIAL_WINDOW
@@ -338,7 +338,7 @@ class Sender:
             self._closed = True
             self._events.append(ConnectionClosed(ErrorCode.NO_ERROR))
 
-    def send_shutdown_notice(self) -> None:
+    def send_advisory_goaway(self) -> None:
         """Send the first GOAWAY of a graceful shutdown, which refuses no stream (RFC 9113 6.8)."""
         self._write_goaway(WINDOW_MAX, ErrorCode.NO_ERROR)
 
@@ -348,7 +348,7 @@ class Sender:
         self._write_goaway(self._last_accepted_id, code)
         self._draining = True
         if not self.streams:
-            self._on_idle()
+            self._on_last_stream_closed()
 
     def terminate_connection(self, code: int = ErrorCode.NO_ERROR, first_unprocessed: int = 0) -> None:
         """
@@ -454,7 +454,7 @@ class Sender:
             self._budget.remaining += self._charged - charged
             self._charged = charged
 
-    def close_and_refund(self) -> None:
+    def close_and_release_window_budget(self) -> None:
         """Close, and return all window growth to the worker's budget."""
         self._closed = True
         self._budget.remaining += self._charged

@@ -110,7 +110,7 @@ def validate_request_headers(fields: Headers) -> int:
         else:
             regular = True
             if name in _SPECIAL:
-                length = _check_special_header(name, value, length)
+                length = _parse_length_or_reject_header(name, value, length)
     method = pseudo.get(b":method")
     if method == b"CONNECT":
         if b":scheme" in pseudo or b":path" in pseudo or b":authority" not in pseudo:
@@ -130,11 +130,11 @@ def validate_response_headers(fields: Headers) -> tuple[bytes, int]:
         if name[:1] == b":":
             raise ValueError("misplaced pseudo-header")
         if name in _SPECIAL:
-            length = _check_special_header(name, value, length)
+            length = _parse_length_or_reject_header(name, value, length)
     return status, 0 if status in _WITHOUT_BODY else length
 
 
-def _check_special_header(name: bytes, value: bytes, length: int) -> int:
+def _parse_length_or_reject_header(name: bytes, value: bytes, length: int) -> int:
     if name == b"content-length":
         return _parse_length(value)
     if name != b"te" or value.lower() != b"trailers":

@@ -85,7 +85,7 @@ def request_from_h2(
     try:
         head = fast_parser.parse_request(raw, previous, line_max, fields_max)
     except ClientError:  # Any other error is raised again by the second attempt.
-        head = fast_parser.parse_request(_with_grpc_host(raw), previous, line_max, fields_max)
+        head = fast_parser.parse_request(_repair_invalid_grpc_host(raw), previous, line_max, fields_max)
     head.minor = HTTP2
     return head
 
@@ -98,7 +98,7 @@ def _host_line(pseudo: dict[bytes, bytes]) -> list[bytes]:
     return [] if host is None else [b"host: " + host]
 
 
-def _with_grpc_host(raw: bytes) -> bytes:
+def _repair_invalid_grpc_host(raw: bytes) -> bytes:
     """
     Replace a gRPC call's missing or invalid host. Any other request head is returned unchanged.
 
@@ -138,7 +138,7 @@ def request_to_h2(block: bytes) -> Fields:
     ]
 
 
-def underscore_headers(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fields:
+def forwardable_underscore_headers(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fields:
     """
     Return the request's fields that have `_` in their names, as gRPC metadata often does.
 
@@ -158,10 +158,12 @@ def underscore_headers(head: RequestHead, others: Fields, claimed: Iterable[str]
 
 
 def with_underscore_headers(head: RequestHead, claimed: Iterable[str]) -> RequestHead:
-    """Return a request that also forwards the fields that `underscore_headers` allows."""
+    """Return a request that also forwards the fields that `forwardable_underscore_headers` allows."""
     options = b",".join(header_values(head.fields.block, b"connection")).decode("latin-1")
     hop_by_hop = [name.strip().lower() for name in options.split(",")]  # hop-by-hop fields
-    found = underscore_headers(head, lines_to_fields(head.fields.forwarded), [*claimed, *hop_by_hop])
+    found = forwardable_underscore_headers(
+        head, lines_to_fields(head.fields.forwarded), [*claimed, *hop_by_hop]
+    )
     if not found:
         return head
     fields = head.fields.copy()

@@ -98,7 +98,7 @@ def make_channel_sockets() -> tuple[socket.socket, socket.socket]:
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
-def make_stream_sockets() -> tuple[socket.socket, socket.socket]:
+def make_frame_stream_socketpair() -> tuple[socket.socket, socket.socket]:
     """Create a stream's socket pair: the controller's end and the worker's end."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
 
@@ -323,7 +323,7 @@ class FrameParser:
 
 class FrameStream(asyncio.Protocol):
     """
-    One end of the stream between the controller and a worker. Create it with `open_stream`.
+    One end of the stream between the controller and a worker. Create it with `open_frame_stream`.
 
     `send` never blocks, and `buffered_bytes` gives the backlog. `on_end` is called once, regardless
     of which side closed.
@@ -371,13 +371,13 @@ class FrameStream(asyncio.Protocol):
             self._on_end(self)
 
 
-async def open_stream(
+async def open_frame_stream(
     sock: socket.socket,
     on_frame: Callable[[FrameStream, Frame], None],
     on_end: Callable[[FrameStream], None] | None = None,
 ) -> FrameStream:
     """
-    Wrap one socket from `make_stream_sockets` in a FrameStream, which takes ownership of it.
+    Wrap one socket from `make_frame_stream_socketpair` in a FrameStream, which takes ownership of it.
 
     Frames may arrive before this function returns, so both callbacks receive the stream.
     """

@@ -79,7 +79,7 @@ class SupervisorLink:
         self._timer = self._loop.call_at(self._due, self._on_heartbeat_timer)
 
 
-def require_assertions() -> None:
+def refuse_if_asserts_disabled() -> None:
     """Raise UsageError under `python -O`, because Accord relies on its assertions."""
     if not __debug__:
         raise UsageError(
@@ -120,7 +120,7 @@ def main(work: Callable[[], Coroutine[Any, Any, int]]) -> int:
     # The supervisor blocked these signals so that they could not kill the child before this point.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)
     try:
-        require_assertions()
+        refuse_if_asserts_disabled()
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(work())
     except OperatorError as error:

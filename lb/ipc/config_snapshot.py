@@ -35,7 +35,7 @@ import orjson
 from lb.balance.outlier import Ejected, Ejection, ejections_from_dict, ejections_to_dict
 from lb.errors import InternalError
 from lb.ipc.endpoints import (
-    BackendRow,
+    BackendSettingsRow,
     Resolved,
     Weights,
     allowed_endpoints,
@@ -43,7 +43,12 @@ from lb.ipc.endpoints import (
     backend_rows,
     needs_resolving,
 )
-from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, build_worker_config, sources_by_digest
+from lb.ipc.worker_config import (
+    NO_CERTIFICATES,
+    LoadedCertificates,
+    build_worker_config,
+    plugins_and_pages_by_digest,
+)
 from lb.model import HTTPS, Endpoint, Health, State, WorkerConfig
 
 if TYPE_CHECKING:
@@ -110,7 +115,7 @@ class SnapshotInputs:
     health: HealthStatuses = field(default_factory=dict)
     resolved: Resolved = field(default_factory=dict)
     weights: Weights = field(default_factory=dict)
-    certificates: Certificates = NO_CERTIFICATES
+    certificates: LoadedCertificates = NO_CERTIFICATES
     ejections: Ejected = field(default_factory=dict)
     forced: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     instances: int = 1  # Live instances in the cluster.
@@ -129,7 +134,7 @@ class _EncodedUpstream:
     forced: Mapping[str, str] | None  # "up" or "down" by backend key; overrides the state.
     names: tuple[str, ...]  # The addresses that need resolving.
     resolutions: tuple[object, ...]  # Their resolved addresses and weights.
-    rows: Sequence[BackendRow]
+    rows: Sequence[BackendSettingsRow]
     bodies: dict[str, bytes]
     admins: Container[str]
     discovered_tls: bool
@@ -181,7 +186,7 @@ class SnapshotBuilder:
     def _plugin_parts(self, config: schema.Config) -> dict[str, bytes]:
         last, parts = self._plugins
         if last is not config:
-            parts = {PLUGIN + key: source for key, source in sources_by_digest(config).items()}
+            parts = {PLUGIN + key: source for key, source in plugins_and_pages_by_digest(config).items()}
             self._plugins = (config, parts)
         return parts
 
@@ -261,7 +266,7 @@ def _dns_results(names: Iterable[str], sources: SnapshotInputs) -> tuple[object,
     return tuple((sources.resolved.get(each), sources.weights.get(each)) for each in names)
 
 
-def _apply_forced_state(row: BackendRow, to: str | None) -> BackendRow:
+def _apply_forced_state(row: BackendSettingsRow, to: str | None) -> BackendSettingsRow:
     if to is None:
         return row
     state = State.ACTIVE if to == "up" else State.DISABLED
@@ -270,7 +275,7 @@ def _apply_forced_state(row: BackendRow, to: str | None) -> BackendRow:
 
 def _encode_upstream(
     name: str,
-    rows: Sequence[BackendRow],
+    rows: Sequence[BackendSettingsRow],
     addresses: Sequence[tuple[str, ...]],
     weights: Weights,
     last: _EncodedUpstream | None,
@@ -281,7 +286,7 @@ def _encode_upstream(
     A part whose rows are unchanged is reused from `last`, as the same object.
     """
     uneven = any(weights.get(row.address) for row in rows) if weights else False
-    scale = SCALE_MAX if uneven else weight_scale({len(each) for each in addresses})
+    scale = SCALE_MAX if uneven else endpoint_weight_multiplier({len(each) for each in addresses})
     parts = {}
     for index, start in enumerate(range(0, len(rows) or 1, PART_BACKENDS_MAX)):
         end = start + PART_BACKENDS_MAX
@@ -307,7 +312,7 @@ def _encode_upstream(
     return parts
 
 
-def weight_scale(counts: Collection[int]) -> int:
+def endpoint_weight_multiplier(counts: Collection[int]) -> int:
     """Return the weight multiplier that lets each backend's weight divide among its endpoints."""
     scale = math.lcm(*(count for count in counts if count))
     return min(scale, SCALE_MAX)
@@ -376,23 +381,23 @@ def digest(body: bytes) -> str:
 
 def decode_config(body: bytes) -> WorkerConfig:
     """Read the `config` part."""
-    config: WorkerConfig = _make_decoder(WorkerConfig)(orjson.loads(body))
+    config: WorkerConfig = _make_json_to_model_converter(WorkerConfig)(orjson.loads(body))
     return config
 
 
 @cache
-def _make_decoder(kind: Any) -> Callable[[Any], Any]:
+def _make_json_to_model_converter(kind: Any) -> Callable[[Any], Any]:
     """Return a function that converts parsed JSON to `kind`, a type used in `lb.model`."""
     kinds = get_args(kind)
     if isinstance(kind, UnionType):  # Always `X | None`.
-        read = _make_decoder(kinds[0])
+        read = _make_json_to_model_converter(kinds[0])
         return _identity if read is _identity else lambda data: data and read(data)
     if get_origin(kind) is tuple:
-        read = _make_decoder(kinds[0])
+        read = _make_json_to_model_converter(kinds[0])
         return tuple if read is _identity else lambda data: tuple(map(read, data))
     if not (isinstance(kind, type) and is_dataclass(kind)):
         return _identity
-    readers = {name: _make_decoder(each) for name, each in get_type_hints(kind).items()}
+    readers = {name: _make_json_to_model_converter(each) for name, each in get_type_hints(kind).items()}
     converters = [(name, read) for name, read in readers.items() if read is not _identity]
 
     def make(data: dict[str, Any]) -> Any:
@@ -512,7 +517,7 @@ class SnapshotAssembler:
         self.digests[name] = digest(body)
         self._changed.add(name)
 
-    def drop(self, name: str) -> None:
+    def remove_part(self, name: str) -> None:
         """Remove a part from the next edition."""
         if self._parts.pop(name, None) is not None:
             del self.digests[name]
@@ -544,7 +549,7 @@ class SnapshotAssembler:
     def load(self, snapshot: ConfigSnapshot) -> SnapshotDelta:
         """Load and commit a whole edition, as at worker startup. Only changed parts are decoded."""
         for name in self._parts.keys() - snapshot.parts.keys():
-            self.drop(name)
+            self.remove_part(name)
         for name, body in snapshot.parts.items():
             if self.digests.get(name) != digest(body):
                 self.put(name, body)

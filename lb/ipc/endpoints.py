@@ -33,7 +33,7 @@ _SERVICE = re.compile(r"(?<![^.])(?:_[^.]*\.)+")  # The `_service._proto.` label
 _CONSUL_SERVICE = re.compile(r"_([^.]+)\._[^.]+\.(?:service\.)?((?:[^.]+\.)*consul)")
 
 
-class BackendRow(NamedTuple):
+class BackendSettingsRow(NamedTuple):
     """The current settings of one backend, from the registry or the config file."""
 
     key: str
@@ -79,7 +79,7 @@ def endpoints_of(address: str, resolved: Resolved, discovered_tls: bool = False)
     return endpoints
 
 
-def allowed_endpoints(row: BackendRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
+def allowed_endpoints(row: BackendSettingsRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
     """Return the endpoints of a backend that Accord is allowed to connect to."""
     endpoints = endpoints_of(row.address, resolved, row.discovered_tls)
     if row.from_file:
@@ -144,14 +144,16 @@ def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool) -> l
 
 def make_backend_row(
     key: str, backend: BackendEntry, declared: FileBackend | None, discovered_tls: bool = False
-) -> BackendRow:
+) -> BackendSettingsRow:
     """Build the row of a registry backend. `declared` is its last-applied config, if any."""
     from_file = declared is not None and declared.address == backend.address
     policy = from_file, backend.networks, discovered_tls
-    return BackendRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
+    return BackendSettingsRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 
-def backend_rows(name: str, upstream: schema.Upstream, entry: UpstreamEntry | None) -> list[BackendRow]:
+def backend_rows(
+    name: str, upstream: schema.Upstream, entry: UpstreamEntry | None
+) -> list[BackendSettingsRow]:
     """Return an upstream's backends from the registry, or from the file if `entry` is None."""
     tls = upstream.tls.discovered
     if entry is not None:
@@ -160,7 +162,7 @@ def backend_rows(name: str, upstream: schema.Upstream, entry: UpstreamEntry | No
             make_backend_row(key, backend, declared.get(key), tls) for key, backend in entry.backends.items()
         ]
     return [
-        BackendRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup, discovered_tls=tls)
+        BackendSettingsRow(b.key, b.address, b.weight, State.ACTIVE.value, b.backup, discovered_tls=tls)
         for b in upstream.backends or ()
     ]
 

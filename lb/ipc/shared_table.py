@@ -66,7 +66,7 @@ def create_table_memory(slots: int = SLOTS_MAX) -> int:
     return fd
 
 
-class SharedTables:
+class SharedTableMemory:
     """A worker's mapping of the shared memory, which provides tables by name."""
 
     def __init__(self, memory: int | mmap.mmap) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from lb import model
-from lb.http.static_paths import resolve_file_name
+from lb.http.static_paths import non_hidden_file_name
 from lb.model import WorkerConfig
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ _SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
 
 
 @dataclass(frozen=True, slots=True)
-class Certificates:
+class LoadedCertificates:
     """
     The loaded certificate files of a config. Files that were unreadable at startup are absent.
 
@@ -56,14 +56,14 @@ class Certificates:
         return self.bundles.get(name, UNREADABLE) if name else ""
 
 
-NO_CERTIFICATES = Certificates()
+NO_CERTIFICATES = LoadedCertificates()
 
 
 def build_worker_config(
     config: schema.Config,
     node: str,
     via: str,
-    certificates: Certificates = NO_CERTIFICATES,
+    certificates: LoadedCertificates = NO_CERTIFICATES,
     instances: int = 1,
     splits: Mapping[str, Split] | None = None,
     isolated: bool = False,
@@ -80,7 +80,7 @@ def build_worker_config(
         ),
         upstreams=tuple(_build_upstream(name, each, certificates) for name, each in config.upstream.items()),
         access_log=_to_model(config.access_log),
-        plugins=_build_plugin_uses("plugins", config.plugins.use),
+        plugins=_build_plugin_entries("plugins", config.plugins.use),
         code=tuple(_build_plugin_code(name, each) for name, each in config.plugins.code.items()),
         instances=instances,
         acme_hosts=tuple(acme_cert_paths(config)),
@@ -98,7 +98,7 @@ def acme_cert_paths(config: schema.Config) -> dict[str, tuple[str, str]]:
     return dict(chain.from_iterable(zip(each.acme, each.file_pairs(), strict=True) for each in pairs))
 
 
-def sources_by_digest(config: schema.Config) -> dict[str, bytes]:
+def plugins_and_pages_by_digest(config: schema.Config) -> dict[str, bytes]:
     """Return error pages and plugin sources by digest, except those of installed packages."""
     code = config.plugins.code.values()
     found = {each["digest"]: each["source"].encode() for each in code if "source" in each}
@@ -107,7 +107,9 @@ def sources_by_digest(config: schema.Config) -> dict[str, bytes]:
     return found
 
 
-def _build_plugin_uses(config_path: str, uses: Iterable[schema.PluginEntry]) -> tuple[model.PluginUse, ...]:
+def _build_plugin_entries(
+    config_path: str, uses: Iterable[schema.PluginEntry]
+) -> tuple[model.PluginUse, ...]:
     """
     Convert plugin uses. `config_path` and the plugin name identify a use; repeats get `#2`, `#3`...
     """
@@ -142,19 +144,21 @@ def _to_model(section: Any, **values: Any) -> Any:
     return kind(**values)
 
 
-def _build_listener(name: str, listener: schema.Listener, certificates: Certificates) -> model.Listener:
+def _build_listener(name: str, listener: schema.Listener, certificates: LoadedCertificates) -> model.Listener:
     result: model.Listener = _to_model(
         listener,
         name=name,
         addresses=tuple(listener.address),
         tls=_build_listener_tls(listener, certificates),
-        plugins=_build_plugin_uses(f"listener.{name}", listener.plugins),
+        plugins=_build_plugin_entries(f"listener.{name}", listener.plugins),
         error_pages=tuple((int(code), page["digest"]) for code, page in listener.pages.items()),
     )
     return result
 
 
-def _build_listener_tls(listener: schema.Listener, certificates: Certificates) -> model.ListenerTls | None:
+def _build_listener_tls(
+    listener: schema.Listener, certificates: LoadedCertificates
+) -> model.ListenerTls | None:
     if not listener.tls:
         return None
     pairs, outdated = certificates.pairs, certificates.out_of_date
@@ -179,7 +183,7 @@ def _build_static_files(route: schema.Route, config: schema.Config) -> model.Fil
     node = config.node
     return model.Files(
         route.files,
-        (resolve_file_name(route.fallback.encode(), "") or "") if route.fallback else "",
+        (non_hidden_file_name(route.fallback.encode(), "") or "") if route.fallback else "",
         route.cache_control or "",
         tuple(route.types.items()),
         route.external_symlinks,
@@ -216,7 +220,7 @@ def _build_route(name: str, route: schema.Route, path: str | None, config: schem
         upstream=target if isinstance(target, str) else None,
         split=tuple(target.items()) if isinstance(target, dict) else (),
         upgrade=tuple(token.lower() for token in route.upgrade),
-        plugins=_build_plugin_uses(f"route.{name}", route.plugins),
+        plugins=_build_plugin_entries(f"route.{name}", route.plugins),
         files=None if route.internal else files,
         internal_files=files if route.internal else None,
     )
@@ -248,7 +252,7 @@ def outlier_settings(upstream: schema.Upstream) -> model.Outlier:
     return rule
 
 
-def _build_upstream(name: str, upstream: schema.Upstream, certificates: Certificates) -> model.Upstream:
+def _build_upstream(name: str, upstream: schema.Upstream, certificates: LoadedCertificates) -> model.Upstream:
     tls, buffer = upstream.tls, upstream.buffer
     pair = certificates.pairs.get((tls.cert, tls.key))
     result: model.Upstream = _to_model(

@@ -17,7 +17,7 @@ from typing import Final, Generic, TypeVar
 EntryT = TypeVar("EntryT", bound=Hashable)
 
 
-class FairQueue(Generic[EntryT]):
+class PerNetworkQueue(Generic[EntryT]):
     """Entries grouped by network, in arrival order within each network."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class FairQueue(Generic[EntryT]):
         return bool(self._entries)
 
     @property
-    def max_count(self) -> int:
+    def largest_network_size(self) -> int:
         """The largest number of entries that any network has, or 0 if there are none."""
         return self._max_count
 
@@ -81,9 +81,9 @@ class AdmissionQueue(Generic[EntryT]):
 
     def __init__(self, capacity: int) -> None:
         self.capacity: Final = capacity
-        self._queues: tuple[FairQueue[EntryT], FairQueue[EntryT]] = (
-            FairQueue(),
-            FairQueue(),
+        self._queues: tuple[PerNetworkQueue[EntryT], PerNetworkQueue[EntryT]] = (
+            PerNetworkQueue(),
+            PerNetworkQueue(),
         )  # Unknown, then known.
         self._entries: dict[EntryT, tuple[str, bool]] = {}
         self._busy: set[EntryT] = set()

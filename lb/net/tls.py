@@ -45,7 +45,7 @@ CLIENT_CERT_ALERTS: Final = {
 _ALERT_HINTS: Final = {**CLIENT_CERT_ALERTS, "internal_error": _SET_SNI, "unrecognized_name": _SET_SNI}
 
 
-def received_alert(error: BaseException | None) -> str:
+def alert_name_from_error(error: BaseException | None) -> str:
     """
     Return the name (RFC 8446 6.2) of the peer's alert that caused an error, or "" if none did.
 

@@ -338,7 +338,7 @@ class Request(RequestState):
 
     def replace_body(self, body: bytes) -> None:
         """Send `body` to the backend. The client's body is read and discarded."""
-        self.new_body = _require_bytes(body)
+        self.new_body = _validate_body_bytes(body)
         self.touched = True
 
 
@@ -461,12 +461,12 @@ def reply(
     if body is None and status < 400:
         body = ""
     if not isinstance(body, str):
-        body = _require_bytes(body)
+        body = _validate_body_bytes(body)
     word = outcome or ("ok" if status < 400 else "denied")
     return Reply(status, word, headers=tuple(fields), body=body)
 
 
-def _require_bytes(body: object) -> bytes | None:
+def _validate_body_bytes(body: object) -> bytes | None:
     """Validate a plugin's body now, so that a wrong type fails inside the plugin's own hook."""
     if not isinstance(body, bytes | bytearray | memoryview | None):
         raise TypeError(f"a body must be bytes, not {type(body).__name__}")

@@ -52,7 +52,7 @@ def source_digest(source: bytes) -> str:
     return blake2b(source, digest_size=8).hexdigest()
 
 
-def load_source(stem: str, source: bytes, file: str) -> ModuleType:
+def exec_source_as_module(stem: str, source: bytes, file: str) -> ModuleType:
     """
     Execute a plugin's source as a new module, or return the module if this version is loaded.
 
@@ -78,7 +78,9 @@ def load_source(stem: str, source: bytes, file: str) -> ModuleType:
         ) from None
     except PLUGIN_FAILURES as error:
         raise PluginError(
-            f"cannot be imported: {format_error(error)}", file=file, line=traceback_line(error, file)
+            f"cannot be imported: {format_error(error)}",
+            file=file,
+            line=innermost_line_number_in_file(error, file),
         ) from None
     finally:
         if not loaded:
@@ -86,7 +88,7 @@ def load_source(stem: str, source: bytes, file: str) -> ModuleType:
     return module
 
 
-def unload_modules(keep: set[str]) -> bool:
+def unload_unused_plugin_modules(keep: set[str]) -> bool:
     """
     Unregister the plugin modules that are not in `keep`. Return whether there were any.
 
@@ -129,7 +131,7 @@ def validate_plugin_class(cls: type[Plugin[Any]], file: str) -> None:
     if cls.Config is not None and not dataclasses.is_dataclass(cls.Config):
         raise PluginError(f"{cls.__name__}.Config is not a dataclass", "write @dataclass", file)
     for hook, names in HOOKS.items():
-        _check_hook(cls, hook, names, file)
+        _check_hook_signature(cls, hook, names, file)
     for hook in ("on_finish", "start", "stop"):
         if is_async_hook(getattr(cls, hook, None)):
             raise PluginError(
@@ -148,7 +150,7 @@ def validate_plugin_class(cls: type[Plugin[Any]], file: str) -> None:
         )
 
 
-def _check_hook(cls: type[Plugin[Any]], hook: str, names: tuple[str, ...], file: str) -> None:
+def _check_hook_signature(cls: type[Plugin[Any]], hook: str, names: tuple[str, ...], file: str) -> None:
     """Raise PluginError if a hook is not callable with the parameters `names`."""
     if not hasattr(cls, hook):
         return
@@ -196,7 +198,7 @@ def load_plugin_class(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
 def load_module(code: Mapping[str, str]) -> ModuleType:
     """Load the module of a `code` entry, which has either source text or an entry point."""
     if "entry" not in code:
-        return load_source(code["stem"], code["source"].encode(), code["file"])
+        return exec_source_as_module(code["stem"], code["source"].encode(), code["file"])
     try:
         return importlib.import_module(code["entry"].partition(":")[0])
     except PLUGIN_FAILURES as error:
@@ -221,7 +223,7 @@ def dry_run_plugin(cls: type[Plugin[Any]], values: dict[str, Any], file: str) ->
         plugin.start()
         plugin.stop()
 
-    call_guarded(run, f"plugin {cls.name}", file)
+    call_raising_plugin_error(run, f"plugin {cls.name}", file)
     return handler.messages
 
 
@@ -274,7 +276,7 @@ class _NullTable:
         pass
 
 
-def find_extensions(module: ModuleType, kind: str) -> dict[str, Any]:
+def find_balancers_or_health_checks(module: ModuleType, kind: str) -> dict[str, Any]:
     """Return a module's registered balancers or health checks (chosen by `kind`), by name."""
     found = {}
     for value in vars(module).values():
@@ -290,13 +292,13 @@ def format_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {message}" if message else type(error).__name__
 
 
-def traceback_line(error: BaseException, file: str) -> int:
+def innermost_line_number_in_file(error: BaseException, file: str) -> int:
     """Return the innermost traceback line in `file`, or 0 if the traceback has none."""
     frames = traceback.extract_tb(error.__traceback__)
     return next((each.lineno or 0 for each in reversed(frames) if each.filename == file), 0)
 
 
-async def await_guarded(work: Awaitable[Any]) -> Any:
+async def await_catching_system_exit(work: Awaitable[Any]) -> Any:
     """Await plugin code. Turn an exit into RuntimeError, so that it cannot stop the event loop."""
     try:
         return await work
@@ -314,31 +316,33 @@ def field_types(cls: type) -> dict[str, Any]:
 
 def build_config(cls: type[Plugin[Any]], values: dict[str, Any]) -> Any:
     """Build a plugin's `Config` from validated plain values. Return None if it has no `Config`."""
-    return None if cls.Config is None else _convert_value(cls.Config, values)
+    return None if cls.Config is None else _dicts_to_dataclasses(cls.Config, values)
 
 
-def _convert_value(annotation: Any, value: Any) -> Any:
+def _dicts_to_dataclasses(annotation: Any, value: Any) -> Any:
     """Recursively convert dictionaries into the dataclasses that the type `annotation` declares."""
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
-        return _convert_value(inner[0], value)
+        return _dicts_to_dataclasses(inner[0], value)
     if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
         hints = field_types(annotation)
-        return annotation(**{key: _convert_value(hints[key], each) for key, each in value.items()})
+        return annotation(**{key: _dicts_to_dataclasses(hints[key], each) for key, each in value.items()})
     if origin in (typing.Union, UnionType) and value is not None:
-        return _convert_value(next(each for each in inner if each is not type(None)), value)
+        return _dicts_to_dataclasses(next(each for each in inner if each is not type(None)), value)
     if origin is list:
-        return [_convert_value(inner[0], each) for each in value]
+        return [_dicts_to_dataclasses(inner[0], each) for each in value]
     if origin is dict:
-        return {key: _convert_value(inner[1], each) for key, each in value.items()}
+        return {key: _dicts_to_dataclasses(inner[1], each) for key, each in value.items()}
     return value
 
 
-def call_guarded(call: Callable[[], None], what: str, file: str) -> None:
+def call_raising_plugin_error(call: Callable[[], None], what: str, file: str) -> None:
     """Call plugin code, and convert any failure into a PluginError."""
     try:
         call()
     except PLUGIN_FAILURES as error:
         raise PluginError(
-            f"{what} failed: {format_error(error)}", file=file, line=traceback_line(error, file)
+            f"{what} failed: {format_error(error)}",
+            file=file,
+            line=innermost_line_number_in_file(error, file),
         ) from None

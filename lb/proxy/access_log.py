@@ -16,7 +16,7 @@ from typing import Final
 from lb.model import AccessLog
 from lb.proxy.recent_requests import RecentRequests
 from lb.support.log_throttle import LogThrottle
-from lb.telemetry.access_log_format import JsonFormat, Redaction, make_format
+from lb.telemetry.access_log_format import JsonFormat, Redaction, make_log_formatter
 from lb.telemetry.line_writer import LineWriter
 from lb.telemetry.metrics import MetricsWriter
 from lb.telemetry.record import Record
@@ -32,7 +32,7 @@ class AccessLogWriter:
     """
     The access log of one worker.
 
-    On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `is_full()`.
+    On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `has_full_batch()`.
     Call `tick` from the worker's timer at least every 200 ms. `records` and `append` are never
     rebound, so callers may cache them. `configure` may change `enabled` and `wants_head`.
     """
@@ -65,13 +65,13 @@ class AccessLogWriter:
             self._writer = None
         self._apply_settings(settings, node)
 
-    def is_full(self) -> bool:
+    def has_full_batch(self) -> bool:
         """Whether enough records are pending to flush before the next tick."""
         return len(self.records) >= FLUSH_LINES
 
     def tick(self, now: float) -> None:
         """Flush if a flush is due, and report lost lines. `now` is monotonic time in seconds."""
-        if now - self._flushed_at >= FLUSH_INTERVAL_S or self.is_full():
+        if now - self._flushed_at >= FLUSH_INTERVAL_S or self.has_full_batch():
             self._flushed_at = now
             self.flush()
             if self._writer is not None:
@@ -94,10 +94,10 @@ class AccessLogWriter:
                 record.octets = b""  # Do not retain headers: they are large and may hold secrets.
             self.recent.add_batch(lines if isinstance(self._format, JsonFormat) else records)
 
-    def requests_json(self, request_id: str) -> bytes:
+    def recent_requests_json(self, request_id: str) -> bytes:
         """Return a JSON list of the recent requests with this ID, or of failures if it is ""."""
         self.flush()
-        return self.recent.requests_json(request_id.encode(), self._json_format)
+        return self.recent.by_id_or_failed_json(request_id.encode(), self._json_format)
 
     def top_clients_json(self, now: float, connected: Iterable[str]) -> bytes:
         """Return the top clients as JSON. See `RecentRequests.top_clients_json`."""
@@ -126,7 +126,7 @@ class AccessLogWriter:
 
     def _apply_settings(self, settings: AccessLog, node: str) -> None:
         self._settings = settings, node
-        self._format = make_format(settings, node, self._worker)
+        self._format = make_log_formatter(settings, node, self._worker)
         self._json_format = JsonFormat(Redaction(settings.redact), node, self._worker)
         self.enabled = settings.output != "off"
         self.wants_head = self.enabled and self._format.needs_headers
@@ -153,5 +153,5 @@ class AccessLogWriter:
                     writer.problem or "writing failed temporarily",
                     "lb_access_log_dropped_total",
                 )
-        elif self._log_throttle.is_due(now) and self._log_throttle.reset():
+        elif self._log_throttle.would_allow(now) and self._log_throttle.reset():
             _log.warning("access log %s is writable again", writer.target)

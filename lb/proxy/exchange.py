@@ -28,7 +28,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.attribution import LOWEST_STATUS, Fault, classify_outcome
-from lb.balance.missed_deadlines import is_deadline_missed
+from lb.balance.missed_deadlines import failed_at_client_deadline
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
     ERROR_KINDS,
@@ -40,7 +40,7 @@ from lb.balance.retry import (
     decide_retry,
 )
 from lb.errors import InternalError
-from lb.http.client_info import ClientInfo, generalise_certificate_vary
+from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
 from lb.http.local_reply import NO_BACKEND, Reply, has_body, reply_body, would_stop_event_source
@@ -52,7 +52,7 @@ from lb.http1.forwarding import (
     IDEMPOTENT,
     build_request_headers,
     filter_request_trailers,
-    upstream_host,
+    upstream_host_header,
 )
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import grpc_to_http_status, with_body_length, with_headers
@@ -64,7 +64,7 @@ from lb.proxy.access_log import FLUSH_LINES
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.backends.pinned import PinnedConnections
-from lb.proxy.bodies.buffer import BufferedResponse, maybe_buffer_request
+from lb.proxy.bodies.buffer import ResponseBufferFilter, maybe_buffer_request
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
@@ -81,7 +81,7 @@ if TYPE_CHECKING:
 
     from lb.model import Upstream
     from lb.proxy.backends.endpoint import LiveEndpoint
-    from lb.proxy.backends.pool import PendingConnect
+    from lb.proxy.backends.pool import ConnectionWaiter
     from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
     from lb.proxy.plugins.hooks import PluginHooks
 
@@ -201,7 +201,7 @@ class Exchange(FilterExchange):
         # State of the current attempt.
         self._endpoint: LiveEndpoint | None = None
         self._queue_entry: QueuedRequest | None = None
-        self._connecting: PendingConnect | None = None
+        self._connecting: ConnectionWaiter | None = None
         self._backend: BackendStream | None = None
         self._request_sent = False
         self.reused = False
@@ -275,9 +275,9 @@ class Exchange(FilterExchange):
             self.worker.deadlines.watch(self)
         limits = upstream.policy.buffer
         if limits is not None and limits.response:
-            self.set_filters(*self.filters, BufferedResponse(self, self._client, limits))
+            self.set_filters(*self.filters, ResponseBufferFilter(self, self._client, limits))
         if self._body is None:
-            self._pick_endpoint(now or self.started)
+            self._start_first_attempt(now or self.started)
         else:
             self._start_with_body(self._body, now or self.started)
 
@@ -304,7 +304,7 @@ class Exchange(FilterExchange):
         if not body.collecting:
             if self.request_filter is None and not fields.chunked:  # Otherwise early data could end it.
                 self._client.deliver_early_body()
-            self._pick_endpoint(now)
+            self._start_first_attempt(now)
         elif body.is_done_buffering(self.started):
             self._send_collected_body(body)
         else:
@@ -337,7 +337,7 @@ class Exchange(FilterExchange):
                 self._send_collected_body(body)
         elif self._backend is not None:
             body.forward(payload, self._backend)
-        elif body.is_too_large:
+        elif body.exceeds_replay_limit:
             self._client.pause_reading()  # Pause reading until a backend is connected.
         if end_stream and self.is_tunnel:
             self._open_tunnel()
@@ -358,7 +358,7 @@ class Exchange(FilterExchange):
         body.count_spliced(size, end_stream=end_stream)
         backend.send_body(unsent, body)
 
-    def on_client_pause(self) -> None:
+    def on_request_body_idle(self) -> None:
         body = self._body
         if body is None or not body.collecting:
             if not self.bytes_in:
@@ -372,7 +372,7 @@ class Exchange(FilterExchange):
         body.collecting = False
         length = body.size if body.complete else self._outgoing_head.fields.length
         self._outgoing_head = with_body_length(self._outgoing_head, length)
-        self._pick_endpoint(monotonic())
+        self._start_first_attempt(monotonic())
 
     def _send_continue(self) -> None:
         """Send 100 Continue, at most once and only before the final response."""
@@ -384,7 +384,7 @@ class Exchange(FilterExchange):
         self._continue_sent = True
         self._client.on_continue_sent()
         if self._backend is not None and not self.request_complete:
-            self._backend.suspend_timeout()
+            self._backend.suspend_response_timeout()
 
     def _reject_large_body(self, limit: int) -> None:
         self._client.count_limit_hit("body_max")
@@ -416,7 +416,7 @@ class Exchange(FilterExchange):
         if body is None or backend is None or body.flush_to(backend):
             self._client.resume_reading()
 
-    def on_buffer_progress(self) -> None:
+    def on_buffer_disk_io_done(self) -> None:
         body = self._body
         if body is None or not body.collecting:
             if self._backend is not None:
@@ -428,7 +428,7 @@ class Exchange(FilterExchange):
 
     # 3. CONNECTING: select an endpoint and get a connection to it.
 
-    def _pick_endpoint(self, now: float) -> None:
+    def _start_first_attempt(self, now: float) -> None:
         """Select the endpoint for the first attempt."""
         upstream, endpoint, pinned = self._upstream, self._preferred, self._client.pinned
         if pinned is not None:
@@ -439,13 +439,13 @@ class Exchange(FilterExchange):
                 endpoint = pinned_endpoint
         if upstream.trials and endpoint is None and not self.excluded:
             safe = self.request_complete and self.is_retryable
-            endpoint = upstream.pick_trial(now, safe=safe)
+            endpoint = upstream.pick_ejected_for_trial(now, safe=safe)
         if endpoint is None:
             endpoint = upstream.pick(self.excluded, self._key, now)
         if endpoint is None:
             self._enqueue(upstream, now)
         else:
-            upstream.start_attempt(endpoint)
+            upstream.count_attempt_start(endpoint)
             self._start_attempt(endpoint, now)
 
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
@@ -501,7 +501,9 @@ class Exchange(FilterExchange):
             header = self._client.proxy_header(pool.send_proxy, self.client_info.address)
         if pool.sni_from_host:
             original_host = self._outgoing_head.fields.host
-            name = sni_from_host(upstream_host(self._upstream.host_header, original_host, endpoint.authority))
+            name = sni_from_host(
+                upstream_host_header(self._upstream.host_header, original_host, endpoint.authority)
+            )
         return PoolKey(header, name)
 
     def _find_idle_connection(
@@ -534,7 +536,7 @@ class Exchange(FilterExchange):
         self._state = _SENT
         self._request_sent = True
         head, body = self._outgoing_head, self._body
-        host = upstream_host(upstream.host_header, head.fields.host, endpoint.authority)
+        host = upstream_host_header(upstream.host_header, head.fields.host, endpoint.authority)
         via = self.worker.via
         if not upstream.default_headers:
             head, via = self._apply_header_policy(upstream.policy, head, via)
@@ -571,7 +573,7 @@ class Exchange(FilterExchange):
                 # `pause_response` lets a cache fetch continue, but 1xx responses must not pile up.
                 self.pause_backend()
                 for stage in self.filters:
-                    stage.on_fetch_paused()
+                    stage.on_interim_backpressure()
         if is_continue:
             self._on_continue_sent()
 
@@ -585,7 +587,7 @@ class Exchange(FilterExchange):
             return
         self.first_byte_s = now - self._attempt_started
         if self._body is not None:
-            self._body.discard()
+            self._body.discard_replay_data()
         if head.fields.accel_redirect:
             self._intercept_accel_redirect(head)
         if self.filters:
@@ -600,7 +602,7 @@ class Exchange(FilterExchange):
         redirects = self._route.accel_redirects
         if redirects.enabled or not self.client_info.trusted:
             # A file needs no buffering, which would only copy it to another file.
-            stages = [each for each in self.filters if not isinstance(each, BufferedResponse)]
+            stages = [each for each in self.filters if not isinstance(each, ResponseBufferFilter)]
             at = stages.index(self.hooks) if self.hooks is not None and self.hooks in stages else len(stages)
             self.set_filters(*stages[:at], AccelFilter(self, redirects, head), *stages[at:])
 
@@ -608,7 +610,7 @@ class Exchange(FilterExchange):
         self._state = _RESPONDING
         self.status = head.status
         if self._route.requests_client_cert:
-            head = generalise_certificate_vary(head)
+            head = replace_cert_vary_with_star(head)
         self.bytes_out += self._client.send_head(self.head, head, body, payload)
         self.body_out = len(payload)
         if self._client.write_paused:
@@ -666,7 +668,7 @@ class Exchange(FilterExchange):
         fault = _NEUTRAL if self.client_half_closed else _SUCCESS
         if endpoint is not None:
             if endpoint.failure_streak or self.effective_status >= LOWEST_STATUS:
-                fault = self._classify_response(endpoint, now)
+                fault = self._classify_and_record_response(endpoint, now)
             if now < self._upstream.missed_deadlines.watching_until and self.effective_status < 400:
                 self._record_deadline_met(endpoint, now)
             reusable = reusable and self._is_safe_to_reuse(endpoint, now)
@@ -676,18 +678,22 @@ class Exchange(FilterExchange):
         else:
             self.send_end(now)
 
-    def _classify_response(self, endpoint: LiveEndpoint, now: float) -> Fault:
+    def _classify_and_record_response(self, endpoint: LiveEndpoint, now: float) -> Fault:
         """Classify the response status, and report it to outlier detection."""
         fault = classify_outcome(self.effective_status)
-        if self.effective_status >= 500 and self._is_client_deadline(endpoint, self.effective_status, now):
+        if self.effective_status >= 500 and self._is_excused_by_client_deadline(
+            endpoint, self.effective_status, now
+        ):
             fault = _NEUTRAL
         self._upstream.record_outcome(endpoint, fault, STATUS, now)
         return fault
 
-    def _is_client_deadline(self, endpoint: LiveEndpoint, outcome: Failure | int, now: float) -> bool:
+    def _is_excused_by_client_deadline(
+        self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
+    ) -> bool:
         """Whether an attempt failed only because of the deadline that its client had set."""
         timeout = client_timeout(self.head.fields.forwarded)
-        if not is_deadline_missed(outcome, now - self._attempt_started, timeout):
+        if not failed_at_client_deadline(outcome, now - self._attempt_started, timeout):
             return False
         path = self.target.partition(b"?")[0]
         return self._upstream.missed_deadlines.record_miss_is_excused(
@@ -718,10 +724,10 @@ class Exchange(FilterExchange):
         self.bytes_out += self._client.send_end()
         self._finish("ok", now)
 
-    def enable_tcp_keepalive(self) -> None:
-        self._client.enable_tcp_keepalive()
+    def ensure_dead_peer_detection(self) -> None:
+        self._client.ensure_dead_peer_detection()
         if self._backend is not None:
-            self._backend.enable_tcp_keepalive()
+            self._backend.ensure_dead_peer_detection()
 
     # Protocol upgrade: after a requested 101 response, bytes are tunnelled in both directions.
 
@@ -730,7 +736,7 @@ class Exchange(FilterExchange):
         self._state = _RESPONDING
         self.status = self.effective_status = head.status
         self.first_byte_s = now - self._attempt_started
-        self._backend.enable_tcp_keepalive()
+        self._backend.ensure_dead_peer_detection()
         self.deadline = NEVER  # The tunnel has its own idle timeout.
         self.set_filters(Tunnel(self, self._backend, now))
         if self.request_complete:  # Otherwise the request body must finish first (RFC 9110 7.8).
@@ -773,21 +779,21 @@ class Exchange(FilterExchange):
             self._release_backend("client_closed", now, reusable=False, fault=_NEUTRAL)
             self._finish("client_closed", now, abort=True)
             return
-        if self._is_client_deadline(endpoint, failure, now):
+        if self._is_excused_by_client_deadline(endpoint, failure, now):
             failure = Failure.DEADLINE
-        fault = self._classify_failure(endpoint, failure, now)
+        fault = self._classify_and_record_failure(endpoint, failure, now)
         self._backend = None
         self._end_attempt(endpoint, failure.value, now, fault)
         outcome = "backend_reset" if failure is Failure.STALE else failure.value
         if self._state is _RESPONDING:
             self._finish(outcome, now, abort=True)
-        elif not self._retry(failure, endpoint, now):
+        elif not self._try_schedule_retry(failure, endpoint, now):
             self.respond(Reply(FAILURE_STATUSES.get(failure, 502), outcome, detail))
 
-    def _classify_failure(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> Fault:
+    def _classify_and_record_failure(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> Fault:
         """Decide who is at fault for a failure, and count it unless the backend is excused."""
         if failure is Failure.STATUS:  # A retriable status is counted as a response.
-            return self._classify_response(endpoint, now)
+            return self._classify_and_record_response(endpoint, now)
         backend, streaming_rpc = self._backend, may_be_streaming_rpc(self.head.fields.forwarded)
         if failure is Failure.TLS:
             unexpected = endpoint.pool.sni_from_host  # The client chose the SNI name, which may be bogus.
@@ -795,7 +801,7 @@ class Exchange(FilterExchange):
             unexpected = not streaming_rpc and not self._upstream.serves_non_grpc
         stalled = not streaming_rpc and backend is not None and backend.wait_time(now) < -ABANDONED_S
         kind = ERROR_KINDS.get(failure, "")
-        after_goaway = backend is not None and backend.has_got_goaway
+        after_goaway = backend is not None and backend.got_goaway_after_response
         fault = classify_outcome(
             failure, stalled=stalled, unsupported=unexpected, crossed_goaway=after_goaway
         )
@@ -804,7 +810,7 @@ class Exchange(FilterExchange):
             self._upstream.record_outcome(endpoint, fault, kind, now)
         return fault
 
-    def _retry(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
+    def _try_schedule_retry(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
         """Start or schedule a retry. Return False if the request cannot be retried."""
         upstream = self._upstream
         decision = self._decide_retry(failure, [each[2] for each in self.tries], now)
@@ -816,7 +822,7 @@ class Exchange(FilterExchange):
         tried = [*self._tried, endpoint]
         other = upstream.pick(tried, self._key, now)
         if other is None and failure is Failure.REFUSED:
-            other = upstream.pick_ejected(tried)
+            other = upstream.pick_ejected_as_fallback(tried)
         if other is None and decision is RetryDecision.ELSEWHERE:
             return False
         if failure is not Failure.STALE:
@@ -824,7 +830,7 @@ class Exchange(FilterExchange):
         self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
         self._request_sent = False
         if other is not None or failure is Failure.STALE:
-            upstream.start_attempt(other or endpoint)
+            upstream.count_attempt_start(other or endpoint)
             self._start_attempt(other or endpoint, now, fresh=failure is Failure.STALE)
         else:
             self._state = _CONNECTING
@@ -864,7 +870,7 @@ class Exchange(FilterExchange):
         if endpoint is None:
             self._enqueue(upstream, now)
         else:
-            upstream.start_attempt(endpoint)
+            upstream.count_attempt_start(endpoint)
             self._start_attempt(endpoint, now)
 
     def _retry_on_status(self, head: ResponseHead, now: float) -> bool:
@@ -888,7 +894,7 @@ class Exchange(FilterExchange):
         if (
             not self.request_complete
             or self.client_half_closed  # Do not retry for a client that has left.
-            or is_deadline_missed(self.effective_status, now - self._attempt_started, timeout)
+            or failed_at_client_deadline(self.effective_status, now - self._attempt_started, timeout)
             or self._decide_retry(Failure.STATUS, outcomes, now) is RetryDecision.NO
         ):
             return False
@@ -915,10 +921,10 @@ class Exchange(FilterExchange):
     # Early termination.
 
     def on_client_half_close(self) -> None:
-        if self.filters and self.filters[0].needs_response():
+        if self.filters and self.filters[0].needs_response_without_client():
             return  # Many backends would cancel the request. The client connection calls this again.
         if self._backend is not None and not self.client_half_closed:
-            self._count_abandoned(monotonic())
+            self._count_if_abandoned(monotonic())
             self.client_half_closed = True
             self._backend.half_close()
 
@@ -929,13 +935,13 @@ class Exchange(FilterExchange):
             self.status = 499
         now = monotonic()
         if not self.client_half_closed:
-            self._count_abandoned(now)
-        if self.filters and outcome == "client_closed" and self.filters[0].outlive_client():
+            self._count_if_abandoned(now)
+        if self.filters and outcome == "client_closed" and self.filters[0].try_continue_without_client():
             return
         self._release_backend(outcome, now, reusable=False, fault=_NEUTRAL)
         self._finish(outcome, now)
 
-    def _count_abandoned(self, now: float) -> None:
+    def _count_if_abandoned(self, now: float) -> None:
         """Count an "abandoned" error if the client left after a long wait for the backend."""
         if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
@@ -984,7 +990,7 @@ class Exchange(FilterExchange):
         self.send_websocket_close()
         fault = _NEUTRAL
         if timed_out and self._endpoint is not None:
-            fault = self._classify_failure(self._endpoint, Failure.TIMEOUT, now)
+            fault = self._classify_and_record_failure(self._endpoint, Failure.TIMEOUT, now)
         self._release_backend(reply.outcome, now, reusable=False, fault=fault)
         if begun:
             self._finish(reply.outcome, now, abort=not self.is_tunnel)
@@ -1061,7 +1067,7 @@ class Exchange(FilterExchange):
             raise InternalError("internal error: the request was finished twice")
         hooks = self.hooks
         if hooks is not None:
-            hooks.cancel_pending()
+            hooks.cancel_pending_hook()
         self._state = _DONE
         if self._queue_entry is not None:
             self._leave_queue()
@@ -1147,7 +1153,7 @@ class Exchange(FilterExchange):
 
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
-        return upstream_host(
+        return upstream_host_header(
             "keep" if upstream is None else upstream.host_header, self._outgoing_head.fields.host, ""
         )
 
@@ -1204,7 +1210,7 @@ class Exchange(FilterExchange):
             self.client_info = self.client_info.with_original_host(original_host)
 
     def fork(self, head: RequestHead) -> FilterExchange:
-        client = self._background_client()
+        client = self._make_background_client()
         fork = BackgroundExchange(
             self.worker, self._route, self.upstream, client, self.client_info, head, monotonic()
         )
@@ -1212,17 +1218,17 @@ class Exchange(FilterExchange):
         fork._key, fork._preferred, fork.excluded = self._key, self._preferred, self.excluded
         return fork
 
-    def start_fork(self) -> None:
+    def start_background_request(self) -> None:
         if self._state is not _DONE:
             self.start(self._key, self._preferred, self.excluded, monotonic())
 
     def detach_client(self) -> None:
-        self._client = self._background_client()
+        self._client = self._make_background_client()
         for stage in self.filters[1:]:
             stage.close()
         self.set_filters(self.filters[0])
 
-    def _background_client(self) -> BackgroundClient:
+    def _make_background_client(self) -> BackgroundClient:
         client, upstream = self._client, self.upstream
         version = "off" if upstream is None else upstream.policy.proxy_protocol
         headers = (
@@ -1244,7 +1250,7 @@ class Exchange(FilterExchange):
     def discard_response(self, now: float) -> None:
         fault = _NEUTRAL
         if self._endpoint is not None:  # None for a local origin, or after a complete response.
-            fault = self._classify_response(self._endpoint, now)
+            fault = self._classify_and_record_response(self._endpoint, now)
         self._release_backend("ok", now, reusable=False, fault=fault)
 
 

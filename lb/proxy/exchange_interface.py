@@ -98,7 +98,7 @@ class ClientExchange(ExchangeBase):
         """Whether the request is in the upstream's queue, waiting for a free endpoint."""
 
     @abstractmethod
-    def on_client_pause(self) -> None:
+    def on_request_body_idle(self) -> None:
         """Handle a brief pause by the client, which may be waiting for 100 Continue."""
 
     @abstractmethod

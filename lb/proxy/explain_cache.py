@@ -10,20 +10,20 @@ from lb.http1.parser import parse_request_head
 from lb.proxy.clients.null_client import BackgroundClient
 from lb.proxy.exchange import BackgroundExchange
 from lb.proxy.live_config import LiveConfig
-from lb.proxy.plugins.hooks import replay_request_changes
+from lb.proxy.plugins.hooks import apply_dry_run_changes
 from lb.proxy.worker_state import WorkerState
 from lb.support.json_types import JsonDict
 
 
 def explain_cache(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDict:
     """
-    Return what the cache would do with a request. See `CacheView.explain`.
+    Return what the cache would do with a request. See `RouteCacheView.explain`.
 
     `query` holds the names of the `listener`, `route` and `upstream`, the `client` address, the
     request's `head` with LF between its lines, and the `changes` from a dry run of the plugins.
     """
     try:
-        result = _look_up(worker, config, query)
+        result = _simulate_cache_lookup(worker, config, query)
     except ClientError as error:
         result = _unknown_result(f"the request is invalid: {error.message}")
     except ValueError as error:
@@ -31,7 +31,7 @@ def explain_cache(worker: WorkerState, config: LiveConfig, query: JsonDict) -> J
     return {"upstream": query["upstream"], **result}
 
 
-def _look_up(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDict:
+def _simulate_cache_lookup(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDict:
     name: str = query["upstream"]
     found, upstream = config.find_route(query["listener"], query["route"]), config.upstreams.get(name)
     if found is None or upstream is None:
@@ -56,7 +56,7 @@ def _look_up(worker: WorkerState, config: LiveConfig, query: JsonDict) -> JsonDi
     exchange.claimed = ()
     if context.chain is not None:
         changes = query["changes"] or {"headers": {}, "target": "", "host": ""}
-        exchange.claimed = replay_request_changes(
+        exchange.claimed = apply_dry_run_changes(
             exchange, context.chain, changes["headers"], changes["target"], changes["host"]
         )
     return view.explain(exchange, now)

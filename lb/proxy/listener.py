@@ -56,8 +56,8 @@ class Listeners:
         self._paused_gauge = meters.gauge("lb_worker_accept_paused", worker=str(worker))
         server.on_limit_reached, server.on_client_closed = (self._on_limit_reached, self._schedule_accept)
         self._backlog_since: dict[str, float] = {}  # listeners with clients in the backlog
-        server.worker.deadlines.every_tick(self._evict_idle)
-        server.worker.deadlines.every_tick(self._accept_throttled)
+        server.worker.deadlines.every_tick(self._evict_idle_for_backlog)
+        server.worker.deadlines.every_tick(self._process_throttled_queues)
 
     @property
     def connection_count(self) -> int:
@@ -76,7 +76,7 @@ class Listeners:
         else:
             self._servers[address, slot] = ((), sock)
             self._throttled_since[address, slot] = monotonic()
-            self._accept_throttled(monotonic())
+            self._process_throttled_queues(monotonic())
 
     async def _start_servers(self, address: str, sock: socket.socket) -> Servers:
         """
@@ -135,14 +135,14 @@ class Listeners:
             await self.close(address, slot, permanent=False, has_successor=has_successor)
         # If no worker takes over, waiting for idle connections would only prolong the outage.
         idle = seconds if has_successor else min(seconds, IDLE_GRACE_S)
-        await self._wait_for_clients(seconds, idle)
+        await self._drain_client_connections(seconds, idle)
         await self.abort_all_clients("node.drain_timeout expired")
 
     def start_closing_clients(self, seconds: float) -> None:
         """Keep accepting, but close client connections gracefully over the next `seconds`."""
         self._server.shutting_down = True
         if seconds:
-            self._spawn(self._wait_for_clients(seconds, seconds, inf))
+            self._spawn(self._drain_client_connections(seconds, seconds, inf))
 
     async def abort_all_clients(self, reason: str) -> None:
         """
@@ -156,11 +156,11 @@ class Listeners:
         for exchange in pending:
             exchange.end_early(Reply(503, "shutdown", reason))
         if pending:
-            await self._wait_for_clients(FINAL_FLUSH_S, FINAL_FLUSH_S)
+            await self._drain_client_connections(FINAL_FLUSH_S, FINAL_FLUSH_S)
         for client in tuple(self._server.clients):
             client.kill("shutdown")
 
-    async def _wait_for_clients(self, seconds: float, idle: float, tunnels: float = 0.0) -> None:
+    async def _drain_client_connections(self, seconds: float, idle: float, tunnels: float = 0.0) -> None:
         """
         Wait up to `seconds` for clients to leave (see `ConnectionDrainer`). `tunnels=0` means
         `seconds`.
@@ -182,10 +182,10 @@ class Listeners:
             self._loop.call_soon(self._throttle_listener, listener)
 
     def _throttle_listener(self, listener: str) -> None:
-        self._stop_servers({listener})
-        self._accept_throttled(monotonic())
+        self._switch_to_throttled_accept({listener})
+        self._process_throttled_queues(monotonic())
 
-    def _stop_servers(self, listeners: Container[str] | None = None) -> None:
+    def _switch_to_throttled_accept(self, listeners: Container[str] | None = None) -> None:
         """Close the event loop servers of `listeners`, or of all listeners if it is None."""
         for queue, (servers, sock) in self._servers.items():
             if servers and (listeners is None or self._server.listener_name(queue[0]) in listeners):
@@ -201,17 +201,19 @@ class Listeners:
 
     def _run_accept_pass(self) -> None:
         self._accept_scheduled = False
-        self._accept_throttled(monotonic())
+        self._process_throttled_queues(monotonic())
 
-    def _accept_throttled(self, now: float) -> None:
+    def _process_throttled_queues(self, now: float) -> None:
         """
         Accept on throttled queues as capacity allows, and reject clients that waited too long.
         """
         if self._server.fd_budget.capacity <= 0:
             # Without descriptors, a loop server would accept and close clients.
-            self._stop_servers()
+            self._switch_to_throttled_accept()
         # Servers on the listener's other addresses would use up the capacity computed below.
-        self._stop_servers({self._server.listener_name(address) for address, _ in self._throttled_since})
+        self._switch_to_throttled_accept(
+            {self._server.listener_name(address) for address, _ in self._throttled_since}
+        )
         paused = 0
         for queue, since in tuple(self._throttled_since.items()):
             _, sock = self._servers[queue]
@@ -226,7 +228,7 @@ class Listeners:
                     self._stop_throttling(queue, sock)
                     self._spawn(self._restart_servers(queue, sock))
                 else:
-                    self._accept_manually(queue, sock)
+                    self._watch_for_manual_accept(queue, sock)
                 continue
             paused += 1
             if queue in self._manual_queues:
@@ -236,7 +238,7 @@ class Listeners:
                 self._accept_batch(queue[0], sock, REJECT_BATCH)
         self._view[self._paused_gauge] = paused
 
-    def _evict_idle(self, now: float) -> None:
+    def _evict_idle_for_backlog(self, now: float) -> None:
         """Evict idle connections from listeners whose backlog has waited too long."""
         before, self._backlog_since = self._backlog_since, {}
         server = self._server
@@ -255,7 +257,7 @@ class Listeners:
     def _has_headroom(self, address: str) -> bool:
         return self._server.has_headroom(address, self._pending[self._server.listener_name(address)])
 
-    def _accept_manually(self, queue: AcceptQueue, sock: socket.socket) -> None:
+    def _watch_for_manual_accept(self, queue: AcceptQueue, sock: socket.socket) -> None:
         """
         Accept manually whenever the socket is readable.
 

@@ -21,7 +21,7 @@ from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.cache.cache import CacheView, WorkerCache
+from lb.proxy.cache.cache import RouteCacheView, WorkerCache
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
 from lb.proxy.plugins.chain import PluginChain
@@ -63,7 +63,7 @@ class ResolvedRoute:
         self.trusts_proxies = trusts_proxies  # whether the listener has `trusted_proxies`
         self.context = context
         self.upstream = upstream
-        self.hash_key = hash_key_of(upstream.policy) if upstream is not None else ""
+        self.hash_key = hash_key_setting(upstream.policy) if upstream is not None else ""
         self.ready_path = (ready_path or "").encode()
 
 
@@ -135,12 +135,14 @@ class LiveConfig:
             view = self.cache_view(route, upstream, chain)
             cache = None if view is None else view.try_serve
             context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
-            context.accel_redirects = self._static_roots.redirects_for(listener, route)
+            context.accel_redirects = self._static_roots.accel_redirect_targets_for(listener, route)
             context.requests_client_cert = known.tls is not None and known.tls.client_auth != "none"
             self._route_contexts[key] = context
         return context
 
-    def cache_view(self, route: Route | None, upstream: str, chain: PluginChain | None) -> CacheView | None:
+    def cache_view(
+        self, route: Route | None, upstream: str, chain: PluginChain | None
+    ) -> RouteCacheView | None:
         """Return a route's view of the cache, or None if its responses are not cached."""
         if route is None or not upstream:
             return None
@@ -235,7 +237,7 @@ class LiveConfig:
         self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
             client.set_listener(self.listener_of(client.address) or client.listener)
-        self._configure_log(config)
+        self._configure_access_log(config)
 
     def _install_listeners(self, listeners: Sequence[Listener], upstreams: set[str]) -> None:
         """
@@ -282,7 +284,7 @@ class LiveConfig:
 
     def _find_constant_routes(self) -> Iterator[tuple[str, ResolvedRoute]]:
         for listener in self._listeners.values():
-            match = self.router.constant_match(listener.name)
+            match = self.router.match_for_all_requests(listener.name)
             if match is None or match.kind is not MatchKind.FORWARD:
                 continue
             route, name = match.route, match.upstream
@@ -295,7 +297,7 @@ class LiveConfig:
                     ResolvedRoute(context, upstream, listener.ready_path, trusts_proxies=trusts_proxies),
                 )
 
-    def cache_route(
+    def memoise_route_match(
         self,
         route_key: RouteKey,
         listener: Listener,
@@ -316,7 +318,7 @@ class LiveConfig:
             context, upstream, listener.ready_path, trusts_proxies=trusts_proxies
         )
 
-    def _configure_log(self, config: WorkerConfig) -> None:
+    def _configure_access_log(self, config: WorkerConfig) -> None:
         settings, log, worker = config.access_log, self._log, self._worker
         if log is None:
             log = self._log = AccessLogWriter(settings, config.node, worker.worker, worker.meters)
@@ -342,9 +344,9 @@ class LiveConfig:
         """Return the current Unix time, in seconds."""
         return self._worker.wall_offset + self._worker.loop.time()
 
-    def requests_json(self, id_: str) -> bytes:
-        """Return recent requests with this ID as JSON. See `AccessLogWriter.requests_json`."""
-        return b"[]" if self._log is None else self._log.requests_json(id_)
+    def recent_requests_json(self, id_: str) -> bytes:
+        """Return recent requests with this ID as JSON. See `AccessLogWriter.recent_requests_json`."""
+        return b"[]" if self._log is None else self._log.recent_requests_json(id_)
 
     def top_clients_json(self) -> bytes:
         """Return the top clients as JSON. See `RecentRequests.top_clients_json`."""
@@ -384,7 +386,7 @@ class LiveConfig:
         force_drained: set[LiveEndpoint] = set()
         soft_drained: set[LiveEndpoint] = set()
         unavailable: set[LiveEndpoint] = set()
-        for upstream in self._upstreams_due():
+        for upstream in self._upstreams_for_this_tick():
             forced, soft = upstream.on_tick(now)
             force_drained.update(forced)
             soft_drained.update(soft)
@@ -396,12 +398,12 @@ class LiveConfig:
             self._end_draining_requests(force_drained, soft_drained, unavailable)
         if not 0 < now - self._series_marked_at < SERIES_GC_INTERVAL_S:
             self._series_marked_at = now
-            self._worker.meters.set_live_owners(self._labels_in_use(), now)
+            self._worker.meters.set_existing_config_objects(self._metric_labels_in_use(), now)
             self._sweeping = True
         if self._sweeping:
             self._sweeping = self._worker.meters.free_expired_series(now)
 
-    def _upstreams_due(self) -> Sequence[LiveUpstream]:
+    def _upstreams_for_this_tick(self) -> Sequence[LiveUpstream]:
         """
         Return the upstreams to visit in this tick. Each is visited at least once per second.
 
@@ -441,9 +443,9 @@ class LiveConfig:
             if fetch.uses_endpoint(force_drained):
                 fetch.on_force_drain()
 
-    def _labels_in_use(self) -> set[OwnerKey]:
+    def _metric_labels_in_use(self) -> set[OwnerKey]:
         """
-        Return the metric label values that are still in use. See `MetricsWriter.set_live_owners`.
+        Return the metric label values that are still in use. See `MetricsWriter.set_existing_config_objects`.
         """
         upstreams = (*self.upstreams.values(), *self.removed_upstreams)
         names: set[OwnerKey] = {
@@ -461,6 +463,6 @@ class LiveConfig:
         return names
 
 
-def hash_key_of(policy: Upstream) -> str:
+def hash_key_setting(policy: Upstream) -> str:
     """Return an upstream's `hash_key`, or "" if it does not use hash load balancing."""
     return policy.hash_key if policy.balance == "hash" else ""

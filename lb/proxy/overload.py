@@ -79,11 +79,11 @@ class FdBudget:
         if 2 * connections > limit or free < FDS_PER_CLIENT * HEADROOM_MIN:
             free = limit - self.reserved - _count_open_fds(limit)
         self.capacity = 0 if probe_errno else free // FDS_PER_CLIENT
-        self._log_shortage(now, free)
+        self._log_exhaustion_change(now, free)
 
-    def _log_shortage(self, now: float, free: int) -> None:
+    def _log_exhaustion_change(self, now: float, free: int) -> None:
         exhausted = self.capacity <= 0
-        if exhausted == self._exhausted or not self._log_throttle.is_due(now):
+        if exhausted == self._exhausted or not self._log_throttle.would_allow(now):
             return
         self._exhausted = exhausted
         if not exhausted:

@@ -47,7 +47,7 @@ class RecentRequests:
         while self._count - len(self._batches[0]) >= RECENT_MAX:
             self._count -= len(self._batches.popleft())
 
-    def requests_json(self, request_id: bytes, formatter: JsonFormat) -> bytes:
+    def by_id_or_failed_json(self, request_id: bytes, formatter: JsonFormat) -> bytes:
         """Return a JSON list of the requests with this ID, or of failed requests if it is b""."""
         if not request_id:
             return _to_json_array(self.failed, formatter)

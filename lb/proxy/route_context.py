@@ -8,8 +8,8 @@ from typing import Final
 from lb.model import UPGRADE, Route
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.plugins.chain import PluginChain
-from lb.proxy.static.accel_redirect import AccelRedirects
-from lb.telemetry.local_counters import LocalCounters, SlotCache
+from lb.proxy.static.accel_redirect import AccelRedirectTargets
+from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
 from lb.telemetry.metric_names import METHODS, method_label
 from lb.telemetry.metrics import MetricsWriter
 
@@ -20,7 +20,7 @@ StaticHook = Callable[[FilterExchange, bytes], bool]  # Takes the request and it
 CacheHook = Callable[[FilterExchange, float], bool]  # Takes the request and the monotonic time.
 
 
-class _StatusCounters(SlotCache[tuple[bytes, int]]):
+class _StatusCounters(CounterSlotsByLabel[tuple[bytes, int]]):
     """Counter slots by method and status. Unknown methods share a slot, to bound cardinality."""
 
     __slots__ = ()
@@ -30,7 +30,7 @@ class _StatusCounters(SlotCache[tuple[bytes, int]]):
         return super().__missing__(key) if method in METHODS or not method else self[b"", status]
 
 
-class RouteContext(LocalCounters[tuple[bytes, int]]):
+class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
     """
     Metrics and request limits for one combination of listener, route and upstream.
 
@@ -69,8 +69,8 @@ class RouteContext(LocalCounters[tuple[bytes, int]]):
     ) -> None:
         self.files = files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
         self.has_files_or_cache = files is not None or cache is not None
-        self.cache = cache  # Serves the request from the cache if it can: `CacheView.try_serve`.
-        self.accel_redirects = AccelRedirects()  # Replaced if the route sets `x_accel_redirect`.
+        self.cache = cache  # Serves the request from the cache if it can: `RouteCacheView.try_serve`.
+        self.accel_redirects = AccelRedirectTargets()  # Replaced if the route sets `x_accel_redirect`.
         self.requests_client_cert = False  # Set if the listener has `client_auth`.
         self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""

@@ -15,7 +15,7 @@ from lb.http.message import RequestFields, RequestHead, cookie_value, header_val
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstream
 from lb.http.target import split_absolute_target
-from lb.http.value_patterns import RequestValues
+from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
 from lb.model import Listener
@@ -24,13 +24,13 @@ from lb.plugin import Table
 from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_MESSAGE, is_blocked
 from lb.proxy.clients.client import Client
-from lb.proxy.clients.connection_limits import ConnectionLimits
+from lb.proxy.clients.connection_limits import ConnectionCounters
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
-from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_of
+from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_setting
 from lb.proxy.overload import FdBudget, LoadShedder
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
@@ -76,7 +76,7 @@ class ProxyServer(Http2Server):
         self.on_limit_reached: Callable[[str], None] = lambda listener: None  # Set by `Listeners`.
         self.on_client_closed: Callable[[], None] = lambda: None  # Set by `Listeners`.
         self._workers = workers
-        self._limits: dict[str, ConnectionLimits] = {}
+        self._limits: dict[str, ConnectionCounters] = {}
         self._shed_gauge = meters.gauge("lb_worker_shed_ratio", worker=str(worker))
         deadlines = self.worker.deadlines
         for part in (self.worker, self.config, self.proxy_detector):
@@ -97,7 +97,7 @@ class ProxyServer(Http2Server):
         """Update load shedding, descriptor accounting and connection metrics."""
         view = self.worker.view
         self.shedder.update(now)
-        self._trim_memory()
+        self._malloc_trim_after_disconnects()
         view[self._shed_gauge] = int(self.shedder.shed_ratio * 1e6)
         upstreams = self.config.upstreams.values()
         self.fd_budget.update(now, len(self.clients) + sum(each.connection_count for each in upstreams))
@@ -109,7 +109,7 @@ class ProxyServer(Http2Server):
             if not (limits.open or limits.rejected or self.config.has_listener(name)):
                 del self._limits[name]  # Its metric slots will soon be reassigned.
 
-    def _trim_memory(self) -> None:
+    def _malloc_trim_after_disconnects(self) -> None:
         """Return freed memory to the kernel once half the clients have left (20 us per client)."""
         count = len(self.clients)
         peak = self._peak_clients = max(self._peak_clients, count)
@@ -124,7 +124,7 @@ class ProxyServer(Http2Server):
         listener = self._listener_of(address)
         client = ClientConnection(self, listener, address)
         client.draining = self.shutting_down or self.config.is_address_removed(address)
-        counts = client.connection_limits = self._limits_of(listener.name)
+        counts = client.connection_limits = self._connection_counters_of(listener.name)
         limits = listener.limits
         self.fd_budget.capacity -= 1
         limit = self._worker_share(limits.connections)
@@ -132,7 +132,7 @@ class ProxyServer(Http2Server):
         if counts.open + batch >= limit or not self.fd_budget.has_headroom:
             self.on_limit_reached(listener.name)
         if counts.open >= limit:
-            counts.count_rejected("connections")
+            counts.count_over_limit_connection("connections")
             setting = f"listener.{listener.name}.limits.connections"
             client.rejection = Reply(503, "resource_limited", f"too many open connections: reached {setting}")
         else:
@@ -174,7 +174,7 @@ class ProxyServer(Http2Server):
         """Return how many more connections `address` can accept. The result may be negative."""
         listener = self._listener_of(address)
         limit = self._worker_share(listener.limits.connections)
-        return min(limit - self._limits_of(listener.name).open, self.fd_budget.capacity)
+        return min(limit - self._connection_counters_of(listener.name).open, self.fd_budget.capacity)
 
     def tls_of(self, listener: Listener) -> ServerTls | None:
         return self.config.tls.get(listener.name)
@@ -199,7 +199,7 @@ class ProxyServer(Http2Server):
             else:
                 client.connection_limits.open -= 1
             if client.network:
-                client.connection_limits.remove_client(client.network)
+                client.connection_limits.remove_network_connection(client.network)
             self.fd_budget.capacity += 1
             self.on_client_closed()
 
@@ -210,10 +210,10 @@ class ProxyServer(Http2Server):
     def _listener_of(self, address: str) -> Listener:
         return self.config.listener_of(address) or Listener("", (address,))
 
-    def _limits_of(self, listener: str) -> ConnectionLimits:
+    def _connection_counters_of(self, listener: str) -> ConnectionCounters:
         limits = self._limits.get(listener)
         if limits is None:
-            limits = self._limits[listener] = ConnectionLimits(self.worker.meters, listener)
+            limits = self._limits[listener] = ConnectionCounters(self.worker.meters, listener)
         return limits
 
     def _worker_share(self, limit: int) -> int:
@@ -257,7 +257,7 @@ class ProxyServer(Http2Server):
         if path[:1] != b"/" and path != b"*":
             authority, path = split_absolute_target(path)
             whole_server = method == b"OPTIONS" and head.target.endswith(b"//" + authority)
-            head = head.with_authority(authority, b"*" if whole_server else path)
+            head = head.with_host_and_target(authority, b"*" if whole_server else path)
         elif path == b"*":  # RFC 9112 3.2.4
             if method != b"OPTIONS":
                 raise ClientError(400, "malformed request target")
@@ -266,7 +266,7 @@ class ProxyServer(Http2Server):
         info = self._client_info(client, fields)
         normalised = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
         normalised = normalised or normalise_path(path.split(b"?", 1)[0].decode("ascii"))
-        values, host = RequestValues(fields.block, path), normalise_host(fields.host)
+        values, host = HeaderCookieQueryLookup(fields.block, path), normalise_host(fields.host)
         match = self.config.router.route_request(
             listener.name, host, normalised, method.decode("ascii"), values
         )
@@ -275,7 +275,7 @@ class ProxyServer(Http2Server):
             key = b""
             if route.split_by != "request":
                 # If the request lacks the cookie or header, split by client address instead.
-                key = self._hash_key(route.split_by, info, path, fields) or _address_key(info)
+                key = self._hash_key(route.split_by, info, path, fields) or _client_address_hash_key(info)
             name = pick_split_upstream(route, key or self.worker.rng.randbytes(4))
         upstream = self.config.upstreams.get(name) if name else None
         context = self.config.route_context(listener.name, route, name or "")
@@ -283,12 +283,12 @@ class ProxyServer(Http2Server):
         if listener.ready_path and path.decode() == listener.ready_path:
             upstream, reply, chain = None, self._readiness_reply(), None
         elif upstream is not None:
-            source = hash_key_of(upstream.policy)
+            source = hash_key_setting(upstream.policy)
             key = self._hash_key(source, info, path, fields) if source else b""
         elif route is None or route.files is None:
             reply = _local_reply_for(match)
         if reply is None and not values.was_queried:
-            self.config.cache_route(route_key, listener, route, context, upstream)
+            self.config.memoise_route_match(route_key, listener, route, context, upstream)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
         _start_exchange(exchange, chain, key, reply)
 
@@ -310,7 +310,7 @@ class ProxyServer(Http2Server):
             return (cookie_value(fields.block, name.encode()) or b"").strip(b'"')
         if kind == "path":
             return target.split(b"?", 1)[0]
-        return _address_key(info)
+        return _client_address_hash_key(info)
 
     # Local replies.
 
@@ -377,7 +377,7 @@ class ProxyServer(Http2Server):
         return Reply(503, "ok", body="no backend\n" if self.ready else "stopping\n")
 
 
-def _address_key(info: ClientInfo) -> bytes:
+def _client_address_hash_key(info: ClientInfo) -> bytes:
     """Return the client's address as a hash key, or b"" for a Unix socket client."""
     return b"" if info.address == UNIX else info.address.encode()
 

@@ -23,12 +23,12 @@ from lb.ipc import channel, child
 from lb.ipc.channel import Frame, FrameStream, Message
 from lb.ipc.child import SupervisorLink
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotDelta, unpack
-from lb.ipc.shared_table import SharedTables
+from lb.ipc.shared_table import SharedTableMemory
 from lb.proxy.cache.purges import PurgeScope
 from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
-from lb.proxy.sockets.tls_contexts import suppress_sni_errors
+from lb.proxy.sockets.tls_contexts import suppress_sni_decode_tracebacks
 from lb.support.gc_control import gc_paused
 from lb.support.linux import set_trim_threshold
 from lb.telemetry import daemon_log
@@ -71,12 +71,16 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._stop_now = asyncio.Event()
         self._supervisor = SupervisorLink(
-            fd, self._on_message, self._on_supervisor_exit, self._take_probed_flag, self._export_loop_lag
+            fd,
+            self._on_message,
+            self._on_supervisor_exit,
+            self._take_readiness_probed_flag,
+            self._export_loop_lag,
         )
         while self._shutdown_drain_s is None:
             message, fds = await self._inbox.get()
             await self._run_command(message, fds)
-            await self._reconcile_queues()
+            await self._reconcile_accept_queues()
         if self._stream is not None:
             self._stream.close()
         if self._server is not None:
@@ -120,14 +124,14 @@ class Worker:
             "welcome": self._initialise,
             "sockets": self._receive_sockets,
             "return": self._return_borrowed_sockets,
-            "forget": self._remove_addresses,
+            "forget": self._stop_listening_on_addresses,
             "link": self._connect_controller,
             "settings": self._apply_settings,
             "unready": self._fail_readiness,
             "drain": self._request_drain,
             "stop": self._request_immediate_stop,
             "reopen": self._reopen_logs,
-            "edition": self._load_snapshot,
+            "edition": self._load_upgrade_snapshot,
             "tend": self._do_nothing,
         }[message["kind"]](message, fds)
 
@@ -135,7 +139,7 @@ class Worker:
         self._default_drain_s = message["drain"]
         daemon_log.apply_settings(message["log"])
 
-    async def _load_snapshot(self, _: Message, fds: list[int]) -> None:
+    async def _load_upgrade_snapshot(self, _: Message, fds: list[int]) -> None:
         """
         Apply a snapshot from the previous version, during an upgrade, until a controller is up.
         """
@@ -162,9 +166,9 @@ class Worker:
             self._server.config.reopen_logs()
 
     async def _do_nothing(self, _: Message, __: list[int]) -> None:
-        """Handle "tend", which only wakes the main loop so that it runs `_reconcile_queues`."""
+        """Handle "tend", which only wakes the main loop so that it runs `_reconcile_accept_queues`."""
 
-    def _take_probed_flag(self) -> bool:
+    def _take_readiness_probed_flag(self) -> bool:
         if self._server is None:
             return False
         probed, self._server.ready_probed = self._server.ready_probed, False
@@ -182,7 +186,12 @@ class Worker:
         await self._apply_settings(message, [])
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
-            self._loop, self._slot, message["workers"], meters, random.Random(), SharedTables(tables).table
+            self._loop,
+            self._slot,
+            message["workers"],
+            meters,
+            random.Random(),
+            SharedTableMemory(tables).table,
         )
         server.ready = not message["stopping"]
         self._server = server
@@ -212,9 +221,9 @@ class Worker:
 
     async def _return_borrowed_sockets(self, message: Message, _: list[int]) -> None:
         borrowed = {queue for queue in self._all_accept_queues() if queue[1] == message["slot"]}
-        self._close_queues(borrowed, permanent=False)
+        self._mark_accept_queues_closing(borrowed, permanent=False)
 
-    async def _remove_addresses(self, message: Message, _: list[int]) -> None:
+    async def _stop_listening_on_addresses(self, message: Message, _: list[int]) -> None:
         inherited, slots = message["given"], message["slots"]
         removed = {queue for queue in self._all_accept_queues() if queue[0] in message["addresses"]}
         if slots is not None:
@@ -222,17 +231,17 @@ class Worker:
         # Sockets from the service manager (socket activation) outlive this process and may be used
         # again, so they must not be shut down permanently.
         activated = {queue for queue in removed if queue[0] in inherited}
-        self._close_queues(removed - activated, permanent=True)
-        self._close_queues(activated, permanent=False)
+        self._mark_accept_queues_closing(removed - activated, permanent=True)
+        self._mark_accept_queues_closing(activated, permanent=False)
 
-    def _close_queues(self, queues: set[AcceptQueue], *, permanent: bool) -> None:
+    def _mark_accept_queues_closing(self, queues: set[AcceptQueue], *, permanent: bool) -> None:
         for queue in queues:
             if queue in self._pending_sockets:
                 self._pending_sockets.pop(queue).close()
             else:
                 self._closing_queues[queue] = permanent
 
-    async def _reconcile_queues(self) -> None:
+    async def _reconcile_accept_queues(self) -> None:
         """Close removed queues, open those in the snapshot, and report the worker's status."""
         while self._closing_queues:
             queue, permanent = self._closing_queues.popitem()
@@ -242,9 +251,9 @@ class Worker:
         for queue in [queue for queue in self._pending_sockets if queue[0] in self._addresses]:
             await self._listeners.open(*queue, self._pending_sockets.pop(queue))
             self._open_queues.add(queue)
-        self._report_status()
+        self._report_serving_and_snapshot()
 
-    def _report_status(self) -> None:
+    def _report_serving_and_snapshot(self) -> None:
         """Report "serving" and the active snapshot number, once all its addresses are open."""
         if self._server is None or any(
             (address, self._slot) not in self._open_queues for address in self._addresses
@@ -263,13 +272,13 @@ class Worker:
         if self._stream is not None:
             self._stream.close()
         self._frames.clear()  # Drop the old controller's frames; the new one resends the rest.
-        self._stream = await channel.open_stream(
+        self._stream = await channel.open_frame_stream(
             socket.socket(fileno=fds[0]), self._on_frame, self._on_controller_lost
         )
         assembly = self._assembly
         self._stream.send("hello", number=assembly.number, parts=assembly.digests)
         self._active_snapshot = 0
-        self._report_status()
+        self._report_serving_and_snapshot()
         if self._server is not None:
             self._server.config.ejections.attach(self._stream.send)
 
@@ -310,7 +319,7 @@ class Worker:
             case "part":
                 self._assembly.put(frame.fields["name"], frame.body)
             case "gone":
-                self._assembly.drop(frame.fields["name"])
+                self._assembly.remove_part(frame.fields["name"])
             case "commit":
                 self._install_snapshot(self._assembly.commit(frame.fields["number"]))
             case "cut":
@@ -320,7 +329,7 @@ class Worker:
                 assert self._server is not None, "internal error: the worker is not initialized"
                 assert self._stream is not None, "internal error: the worker has no controller link"
                 config, id_ = self._server.config, frame.fields.get("id")
-                body = config.top_clients_json() if id_ is None else config.requests_json(id_)
+                body = config.top_clients_json() if id_ is None else config.recent_requests_json(id_)
                 self._stream.send("told", body, number=frame.fields["number"])
             case "cache":
                 assert self._server is not None, "internal error: the worker is not initialized"
@@ -357,17 +366,17 @@ class Worker:
         if change.blocks is not None:
             self._server.config.set_blocklist(change.blocks)
         if change.purges is not None:
-            self._server.config.purges.apply_history(change.purges)
+            self._server.config.purges.apply_new_purges(change.purges)
         if any(queue[0] in self._addresses for queue in self._pending_sockets):
             self._inbox.put_nowait(({"kind": "tend"}, []))
-        self._report_status()
+        self._report_serving_and_snapshot()
 
 
 def main() -> int:
     """Run a worker process and return its exit code."""
     args = child.parse_args(fd=int, slot=int)
     daemon_log.start(f"worker {args.slot}")
-    suppress_sni_errors()
+    suppress_sni_decode_tracebacks()
     set_trim_threshold(FREED_BYTES_MAX)
     return child.main(lambda: Worker(args.slot).main(args.fd))
 

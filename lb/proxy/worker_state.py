@@ -14,7 +14,7 @@ from lb.model import Listener
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.sockets.deadlines import DeadlineTimer
-from lb.telemetry.local_counters import SlotCache
+from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metric_names import method_label
 from lb.telemetry.metrics import MetricsWriter
 
@@ -63,7 +63,7 @@ class WorkerState:
         self._id_prefix = b"%018x%02x" % (rng.getrandbits(72), worker & 0xFF)
         self._id_block = b""  # the request ID without its last two digits
         self._id_counter = 0
-        self._failures: SlotCache[tuple[str, ...]] = SlotCache(
+        self._failures: CounterSlotsByLabel[tuple[str, ...]] = CounterSlotsByLabel(
             lambda key: meters.counter(
                 "lb_failures_total",
                 upstream=key[0],

@@ -97,7 +97,7 @@ def decode(data: bytes) -> Message:
 
 def peek_sender_recipient(data: bytes) -> tuple[int, int]:
     """Return only the (sender, recipient) IDs. Raise `BadMessageError` on a truncated header."""
-    reject_if(len(data) < _HEADER.size, "truncated")
+    raise_bad_message_if(len(data) < _HEADER.size, "truncated")
     frm, to = _FROM_TO.unpack_from(data)
     return frm, to
 
@@ -111,25 +111,27 @@ class _MessageReader:
 
     def read_message(self) -> Message:
         kind, flags, *numbers, ctx_bytes, count = self._unpack(_HEADER)
-        reject_if(kind not in _TYPES, "unknown message type")
-        reject_if(flags > _REJECT | _CHUNK, "unknown flags")
-        reject_if(max(numbers) > NUMBER_MAX, "a number out of range")
+        raise_bad_message_if(kind not in _TYPES, "unknown message type")
+        raise_bad_message_if(flags > _REJECT | _CHUNK, "unknown flags")
+        raise_bad_message_if(max(numbers) > NUMBER_MAX, "a number out of range")
         frm, to, term, log_index, log_term, commit, hint_index, hint_term = numbers
-        reject_if(not frm or not to, "missing sender or recipient")
-        reject_if(ctx_bytes > CTX_BYTES_MAX, "the context is too long")
-        reject_if(count > ENTRIES_MAX, "too many entries")
+        raise_bad_message_if(not frm or not to, "missing sender or recipient")
+        raise_bad_message_if(ctx_bytes > CTX_BYTES_MAX, "the context is too long")
+        raise_bad_message_if(count > ENTRIES_MAX, "too many entries")
         type_ = _TYPES[kind]
-        reject_if(
+        raise_bad_message_if(
             bool(count) and type_ not in _TYPES_WITH_ENTRIES, "entries are not allowed in this message type"
         )
         has_chunk = bool(flags & _CHUNK)
         may_have_chunk = type_ in (MessageType.SNAPSHOT, MessageType.VOTE_REPLY)
-        reject_if(has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type")
-        reject_if(type_ is MessageType.SNAPSHOT and not has_chunk, "the snapshot has no data")
+        raise_bad_message_if(
+            has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type"
+        )
+        raise_bad_message_if(type_ is MessageType.SNAPSHOT and not has_chunk, "the snapshot has no data")
         ctx = self._read_bytes(ctx_bytes)
         entries = tuple([self._read_entry() for _ in range(count)])
         chunk = self._read_chunk() if has_chunk else None
-        reject_if(self._offset != len(self._data), "trailing bytes")
+        raise_bad_message_if(self._offset != len(self._data), "trailing bytes")
         return Message(
             type=type_,
             frm=frm,
@@ -148,23 +150,23 @@ class _MessageReader:
 
     def _read_entry(self) -> Entry:
         index, term, kind, size = self._unpack(_ENTRY)
-        reject_if(kind not in _KINDS, "unknown entry type")
-        reject_if(max(index, term) > NUMBER_MAX, "a number out of range")
+        raise_bad_message_if(kind not in _KINDS, "unknown entry type")
+        raise_bad_message_if(max(index, term) > NUMBER_MAX, "a number out of range")
         return Entry(index, term, _KINDS[kind], self._read_bytes(size))
 
     def _read_chunk(self) -> SnapChunk:
         index, term, voters, learners, offset, total, crc, snapshot_crc, size = self._unpack(_CHUNK_HEADER)
-        reject_if(max(index, term, offset, total) > NUMBER_MAX, "a number out of range")
-        reject_if(voters > VOTERS_MAX or learners > LEARNERS_MAX, "too many members")
+        raise_bad_message_if(max(index, term, offset, total) > NUMBER_MAX, "a number out of range")
+        raise_bad_message_if(voters > VOTERS_MAX or learners > LEARNERS_MAX, "too many members")
         conf = ConfState(self._read_members(voters), self._read_members(learners))
-        reject_if(bool(conf.voters & conf.learners), "a member that is both voter and learner")
+        raise_bad_message_if(bool(conf.voters & conf.learners), "a member that is both voter and learner")
         meta = SnapMeta(index, term, conf)
         return SnapChunk(meta, offset, total, self._read_bytes(size), crc, snapshot_crc)
 
     def _read_members(self, count: int) -> frozenset[int]:
         members = [int(self._unpack(_MEMBER)[0]) for _ in range(count)]
         ascending = all(one < other for one, other in zip([0, *members], members, strict=False))
-        reject_if(not ascending or max(members, default=0) > NUMBER_MAX, "members out of order")
+        raise_bad_message_if(not ascending or max(members, default=0) > NUMBER_MAX, "members out of order")
         return frozenset(members)
 
     def _unpack(self, layout: struct.Struct) -> tuple[int, ...]:
@@ -173,11 +175,11 @@ class _MessageReader:
     def _read_bytes(self, size: int) -> bytes:
         start = self._offset
         self._offset += size
-        reject_if(self._offset > len(self._data), "truncated")
+        raise_bad_message_if(self._offset > len(self._data), "truncated")
         return self._data[start : self._offset]
 
 
-def reject_if(invalid: bool, reason: str) -> None:
+def raise_bad_message_if(invalid: bool, reason: str) -> None:
     """Raise `BadMessageError` with `reason` if `invalid` is true."""
     if invalid:
         raise BadMessageError(f"invalid Raft message from a cluster member: {reason}")

@@ -14,9 +14,9 @@ from lb.raft.log import Compacted
 from lb.raft.membership import ConfChange, MemberChange, apply_conf_change
 from lb.raft.messages import (
     NO_MEMBER,
-    CallOutcome,
     Entry,
     EntryKind,
+    FailedCallOutcome,
     LeaderChanging,
     Message,
     MessageType,
@@ -67,7 +67,7 @@ class Leader:
         log = state.log
         for entry in log.entries(state.commit + 1, log.last + 1, 1 << 62):
             self._track_uncommitted(entry)
-        self._sync_peers()
+        self._match_peers_to_membership()
         self.noop_index = log.last + 1
         self._append(EntryKind.NOOP, b"")
 
@@ -89,15 +89,17 @@ class Leader:
             self._heartbeat_at = state.ticks
             self._send_heartbeats()
             for peer, progress in self.peers.items():
-                self._resend_chunk(peer, progress)
+                self._resend_chunk_if_timed_out(peer, progress)
         return True
 
-    def _is_active(self, progress: Progress) -> bool:
+    def _is_peer_recently_active(self, progress: Progress) -> bool:
         return self._state.ticks - progress.last_contact < self._config.election_ticks
 
     def _is_quorum_active(self) -> bool:
         voters = self._state.members.active.voters
-        active = sum(voter == self._state.id or self._is_active(self.peers[voter]) for voter in voters)
+        active = sum(
+            voter == self._state.id or self._is_peer_recently_active(self.peers[voter]) for voter in voters
+        )
         return active >= quorum_size(voters)
 
     def _send_heartbeats(self) -> None:
@@ -162,21 +164,23 @@ class Leader:
                 "try again when that member has caught up",
             )
         voters = after.voters - {state.id}
-        active = sum(voter in self.peers and self._is_active(self.peers[voter]) for voter in voters)
+        active = sum(
+            voter in self.peers and self._is_peer_recently_active(self.peers[voter]) for voter in voters
+        )
         if active + (state.id in after.voters) < quorum_size(after.voters):
             raise ProposalDropped(
                 "the cluster would lose its quorum: too few of the remaining voting members are reachable",
                 "restore the unreachable members first",
             )
         index = self._append(EntryKind.CONF, data)
-        self._sync_peers()
+        self._match_peers_to_membership()
         return index
 
     def _is_caught_up(self, learner: int) -> bool:
         progress = self.peers[learner]
         return (
             progress.is_caught_up(self._config.election_ticks)
-            and self._is_active(progress)
+            and self._is_peer_recently_active(progress)
             and progress.state is ProgressState.REPLICATE
         )
 
@@ -192,7 +196,7 @@ class Leader:
         self._uncommitted[entry.index] = len(entry.data)
         self._uncommitted_bytes += len(entry.data)
 
-    def _sync_peers(self) -> None:
+    def _match_peers_to_membership(self) -> None:
         """Make `peers` match the current configuration, keeping the progress of known members."""
         state = self._state
         config = self._config
@@ -287,7 +291,7 @@ class Leader:
         assert snapshot.meta.index >= self._state.log.first - 1, (
             "internal error: the Raft log has a gap after its snapshot"
         )
-        if self._is_active(progress):
+        if self._is_peer_recently_active(progress):
             progress.become_snapshot(snapshot, self._state.ticks)
             self._send_chunk(peer, progress)
 
@@ -297,14 +301,14 @@ class Leader:
         progress.transfer.sent_at = self._state.ticks
         self._state.send(MessageType.SNAPSHOT, peer, chunk=chunk)
 
-    def _resend_chunk(self, peer: int, progress: Progress) -> None:
+    def _resend_chunk_if_timed_out(self, peer: int, progress: Progress) -> None:
         """Resend an unacknowledged chunk. After `RESENDS_MAX` resends, go back to probing."""
         transfer = progress.transfer
         if transfer is None:
             return
         # Back off exponentially, because the link may only be slow.
         timeout = self._config.election_ticks << transfer.resends
-        if self._state.ticks - transfer.sent_at < timeout or not self._is_active(progress):
+        if self._state.ticks - transfer.sent_at < timeout or not self._is_peer_recently_active(progress):
             return
         if transfer.resends >= RESENDS_MAX:
             progress.become_probe()
@@ -324,7 +328,7 @@ class Leader:
         pinned = [
             progress.transfer.snapshot.meta.index
             for progress in self.peers.values()
-            if progress.transfer is not None and self._is_active(progress)
+            if progress.transfer is not None and self._is_peer_recently_active(progress)
         ]
         if not pinned:
             self._pinned_at = state.ticks
@@ -488,7 +492,7 @@ class Leader:
         """Fail this member's own unconfirmed reads when it steps down."""
         for read in self.reads.pop_all():
             if read.frm == self._state.id:
-                self._calls.fail(read.ctx, CallOutcome.NOT_APPLIED, reason)
+                self._calls.fail(read.ctx, FailedCallOutcome.NOT_APPLIED, reason)
 
     def announce_step_down(self) -> None:
         """

@@ -132,13 +132,13 @@ class Log:
         """Return the entries in [lo, hi) that fit in `max_bytes`, but at least one."""
         offset = lo - self._tail_first
         if offset >= 0:
-            return limit_size(self._tail[offset : hi - self._tail_first], max_bytes)
+            return entries_within_byte_limit(self._tail[offset : hi - self._tail_first], max_bytes)
         if self.pending_snapshot is not None:
             raise Compacted(f"Raft log entry {lo} is no longer available: old entries were compacted")
         durable = self._view.entries(lo, min(hi, self._tail_first), max_bytes)
         if lo + len(durable) < self._tail_first or hi <= self._tail_first:
             return durable
-        return limit_size((*durable, *self._tail[: hi - self._tail_first]), max_bytes)
+        return entries_within_byte_limit((*durable, *self._tail[: hi - self._tail_first]), max_bytes)
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
         """
@@ -247,7 +247,7 @@ class MemoryLog:
             return ()
         self._offset_of(hi - 1)
         start = self._offset_of(lo)
-        return limit_size(self._entries[start : start + hi - lo], max_bytes)
+        return entries_within_byte_limit(self._entries[start : start + hi - lo], max_bytes)
 
     def retained_tail_start(self, index: int, count: int, max_bytes: int) -> int:
         """
@@ -294,7 +294,10 @@ class MemoryLog:
         self._snapshot = snapshot
 
     def compact(self, index: int) -> None:
-        """Discard entries up to `index`, which the snapshot must cover. See `Node.prepare_compaction`."""
+        """
+        Discard entries up to `index`, which the snapshot must cover. See
+        `Node.prepare_safe_compaction_index`.
+        """
         assert index <= self._snapshot.meta.index, (
             "internal error: only entries in a snapshot can be compacted"
         )
@@ -311,7 +314,7 @@ class MemoryLog:
         return index - self._base_index - 1
 
 
-def limit_size(entries: Sequence[Entry], max_bytes: int) -> Sequence[Entry]:
+def entries_within_byte_limit(entries: Sequence[Entry], max_bytes: int) -> Sequence[Entry]:
     """Return the longest prefix that fits in `max_bytes`, but at least one entry."""
     size = 0
     for count, entry in enumerate(entries):

@@ -85,7 +85,7 @@ def apply_conf_change(conf: ConfState, data: bytes) -> ConfState:
     return after
 
 
-class Membership:
+class MembershipHistory:
     """The history of configurations in the log, starting with the one at its base."""
 
     __slots__ = ("_history",)

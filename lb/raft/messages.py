@@ -186,7 +186,7 @@ class ProposalPosition:
     term: int
 
 
-class CallOutcome(Enum):
+class FailedCallOutcome(Enum):
     """Whether a failed call may still have taken effect."""
 
     NOT_APPLIED = "not done, for certain"
@@ -198,7 +198,7 @@ class FailedCall:
     """A proposal or read that this member no longer tracks."""
 
     ctx: bytes
-    outcome: CallOutcome
+    outcome: FailedCallOutcome
     reason: str
 
 

@@ -27,10 +27,10 @@ from lb.raft.membership import BadConfChangeError, ConfChange
 from lb.raft.messages import (
     NO_MEMBER,
     TRANSFER,
-    CallOutcome,
     ConfState,
     Entry,
     EntryKind,
+    FailedCallOutcome,
     HardState,
     Message,
     MessageType,
@@ -128,7 +128,7 @@ class Node:
         return self.state.members.conf_at(index)
 
     @property
-    def is_promotable(self) -> bool:
+    def can_start_election(self) -> bool:
         """Whether this member may start an election."""
         state = self.state
         return state.log.pending_snapshot is None and state.members.can_campaign(self.id, self.commit)
@@ -171,7 +171,7 @@ class Node:
             if not self._leadership.tick():
                 self._leadership.announce_step_down()
                 self.become_follower(self.term, NO_MEMBER)
-        elif self.state.ticks >= self._timer.deadline and self.is_promotable:
+        elif self.state.ticks >= self._timer.deadline and self.can_start_election:
             self._begin_campaign()
         self.check_invariants()
 
@@ -179,7 +179,7 @@ class Node:
         """Handle a message from another member. Late and duplicate messages are safe."""
         reason = self._step(message)
         if reason is not None:
-            self.state.count_drop(reason)
+            self.state.count_dropped_message(reason)
         self._handle_commit_advance()
 
     def report_persisted(self, seq: int) -> None:
@@ -292,7 +292,7 @@ class Node:
 
     def campaign(self) -> None:
         """Start an election now, as if the election timeout had elapsed."""
-        if self._leadership is None and self.is_promotable:
+        if self._leadership is None and self.can_start_election:
             self._begin_campaign()
         else:
             self._count_drop(DropReason.NOT_PROMOTABLE)
@@ -316,7 +316,7 @@ class Node:
         state = self.state
         if self._leadership is not None:
             self._leadership.flush()
-        send_now, persist = state.outbox.take_work(state.hard_state, state.log)
+        send_now, persist = state.outbox.take_messages_and_write(state.hard_state, state.log)
         install = state.log.pending_snapshot if persist and persist.snapshot else None
         apply = self._take_entries_to_apply()
         if install is not None:
@@ -348,7 +348,7 @@ class Node:
         self._applying_index = page[-1].index
         return tuple(page)
 
-    def prepare_compaction(self, index: int) -> int:
+    def prepare_safe_compaction_index(self, index: int) -> int:
         """
         Return the index, at most `index`, up to which the driver may now discard the log.
 
@@ -363,7 +363,7 @@ class Node:
 
     def _count_drop(self, reason: DropReason | None) -> None:
         if reason is not None:
-            self.state.count_drop(reason)
+            self.state.count_dropped_message(reason)
 
     def _step(self, message: Message) -> DropReason | None:
         """
@@ -385,9 +385,9 @@ class Node:
             if not self._is_future_term_pre_vote(message):
                 leader = message.frm if message.type in LEADER_MESSAGES else NO_MEMBER
                 self.become_follower(message.term, leader)
-        return self._step_in_term(message)
+        return self._dispatch_current_term_message(message)
 
-    def _step_in_term(self, message: Message) -> DropReason | None:
+    def _dispatch_current_term_message(self, message: Message) -> DropReason | None:
         """Dispatch a message of the current term, or a pre-vote for a later one, by role."""
         if message.type in VOTE_REQUESTS:
             reason = self._handle_vote_request(message)
@@ -398,9 +398,9 @@ class Node:
         elif message.type in VOTE_REPLIES:
             reason = self._step_vote_reply(message)
         elif message.type in CALL_REPLIES:
-            reason = self._step_call_reply(message)
+            reason = self._handle_forwarded_call_reply(message)
         else:
-            reason = self._step_non_leader_request(message)
+            reason = self._handle_request_as_non_leader(message)
         return reason
 
     def _is_future_term_pre_vote(self, message: Message) -> bool:
@@ -582,7 +582,7 @@ class Node:
             self.become_follower(self.term, NO_MEMBER)
         return reason
 
-    def _step_call_reply(self, message: Message) -> DropReason | None:
+    def _handle_forwarded_call_reply(self, message: Message) -> DropReason | None:
         """Handle the leader's response to a forwarded call."""
         is_read = message.type is MessageType.READ_INDEX_REPLY
         ctx = self._calls.pop_forwarded(message.ctx, is_read)
@@ -590,7 +590,7 @@ class Node:
             return DropReason.UNKNOWN_CALL
         if message.reject:
             # If the network duplicated the proposal, the leader may have accepted another copy.
-            outcome = CallOutcome.NOT_APPLIED if is_read else CallOutcome.UNKNOWN
+            outcome = FailedCallOutcome.NOT_APPLIED if is_read else FailedCallOutcome.UNKNOWN
             self._calls.fail(ctx, outcome, "the leader refused it")
         elif is_read:
             self._calls.confirm_read(ctx, message.log_index)
@@ -598,10 +598,10 @@ class Node:
             self._calls.record_position(ctx, message.log_index, message.log_term)
         return None
 
-    def _step_non_leader_request(self, message: Message) -> DropReason | None:
+    def _handle_request_as_non_leader(self, message: Message) -> DropReason | None:
         """Start an election on TimeoutNow, and reject requests that only a leader can serve."""
         if message.type is MessageType.TIMEOUT_NOW:
-            if not self.is_promotable:
+            if not self.can_start_election:
                 return DropReason.NOT_PROMOTABLE
             self._begin_campaign(skip_pre_vote=True, ctx=TRANSFER)
         elif kind := REPLY_TYPES.get(message.type):

@@ -42,7 +42,7 @@ class _PendingWrite:
 
 
 @dataclass(frozen=True, slots=True)
-class DurableProgress:
+class NewlyDurableState:
     """What became durable: the last entry's (index, term), and whether a snapshot did."""
 
     last: tuple[int, int] | None
@@ -81,7 +81,7 @@ class Outbox:
     # --- Output for the driver ----------------------------------------------------------------
 
     def has_work(self, hard: HardState, log: Log) -> bool:
-        """Whether `take_work` would return anything."""
+        """Whether `take_messages_and_write` would return anything."""
         return bool(self._send_now) or (
             self._can_write and (bool(self._send_after) or self._must_write(hard, log))
         )
@@ -107,7 +107,9 @@ class Outbox:
         """Whether a received snapshot has yet to be handed to the driver."""
         return log.pending_snapshot is not None and not any(write.restores for write in self._writes)
 
-    def take_work(self, hard: HardState, log: Log) -> tuple[tuple[Message, ...], PersistRequest | None]:
+    def take_messages_and_write(
+        self, hard: HardState, log: Log
+    ) -> tuple[tuple[Message, ...], PersistRequest | None]:
         """
         Return the messages to send now, and the next write with the messages that wait for it.
         """
@@ -168,7 +170,7 @@ class Outbox:
         for write in self._writes:
             write.last = None
 
-    def on_persisted(self, seq: int) -> DurableProgress:
+    def on_persisted(self, seq: int) -> NewlyDurableState:
         """Record that all writes up to `seq` are durable, and return what they covered."""
         assert seq <= self._seq, "internal error: an unknown Raft write was acknowledged"
         last = None
@@ -178,4 +180,4 @@ class Outbox:
             self.durable = write.hard
             last = write.last or last
             restored = restored or write.restores
-        return DurableProgress(last, restored)
+        return NewlyDurableState(last, restored)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from lb.raft.messages import CallOutcome, FailedCall, ProposalDropped, ProposalPosition, ReadState
+from lb.raft.messages import FailedCall, FailedCallOutcome, ProposalDropped, ProposalPosition, ReadState
 from lb.support.fast_dataclass import dataclass
 
 if TYPE_CHECKING:
@@ -38,7 +38,9 @@ class _ForwardedCall:
 
     def to_failure(self, reason: str) -> FailedCall:
         """Build the failure. A read has no effect, but a proposal may be in the leader's log."""
-        return FailedCall(self.ctx, CallOutcome.NOT_APPLIED if self.is_read else CallOutcome.UNKNOWN, reason)
+        return FailedCall(
+            self.ctx, FailedCallOutcome.NOT_APPLIED if self.is_read else FailedCallOutcome.UNKNOWN, reason
+        )
 
 
 class PendingCalls:
@@ -120,7 +122,7 @@ class PendingCalls:
         """Record that a read may be served once `index` has been applied."""
         self._reads.append(ReadState(ctx, index))
 
-    def fail(self, ctx: bytes, outcome: CallOutcome, reason: str) -> None:
+    def fail(self, ctx: bytes, outcome: FailedCallOutcome, reason: str) -> None:
         """Record that a call has failed."""
         self._failed.append(FailedCall(ctx, outcome, reason))
 
@@ -135,7 +137,7 @@ class PendingCalls:
         self._forwarded.clear()
         for position in self._pending:
             if position.index > commit:
-                self.fail(position.ctx, CallOutcome.UNKNOWN, reason)
+                self.fail(position.ctx, FailedCallOutcome.UNKNOWN, reason)
         self._pending.clear()
 
     # --- Output for the driver ----------------------------------------------------------------

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any
 
 from lb.raft.log import Log, LogView
-from lb.raft.membership import Membership
+from lb.raft.membership import MembershipHistory
 from lb.raft.messages import NO_MEMBER, ConfState, Entry, HardState, Message, MessageType, Snapshot
 from lb.raft.outbox import Outbox
 
@@ -53,7 +53,7 @@ class RaftState:
         self.vote = hard.vote
         self.commit = max(hard.commit, meta.index)
         self.log = Log(view)
-        self.members = Membership(meta.index, meta.conf if meta.index else conf)
+        self.members = MembershipHistory(meta.index, meta.conf if meta.index else conf)
         self.outbox = Outbox(hard, writes_max)
         self.ticks = 0
         self.drop_counts: Counter[DropReason] = Counter()
@@ -73,9 +73,9 @@ class RaftState:
         """Queue a message. It carries the current term unless `fields` includes `term`."""
         fields.setdefault("term", self.term)
         if not self.outbox.send(Message(kind, self.id, to, **fields)):
-            self.count_drop(DropReason.OUTBOX_FULL)
+            self.count_dropped_message(DropReason.OUTBOX_FULL)
 
-    def count_drop(self, reason: DropReason) -> None:
+    def count_dropped_message(self, reason: DropReason) -> None:
         """Count an ignored message or call."""
         self.drop_counts[reason] += 1
 

@@ -43,17 +43,17 @@ from lb.registry.commands import (
     SyncFile,
     command_from_dict,
     command_to_dict,
-    required_level,
+    required_feature_level,
 )
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry
 from lb.registry.purges import PurgeCache
 from lb.registry.restore import restorable_parts
-from lb.registry.revision_bump import BumpRevision, bumped_revision
+from lb.registry.revision_bump import BumpRevision, revision_above_any_issued
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict
-from lb.registry.splits import SetSplit, SetSplits, Shares, changed_splits
+from lb.registry.splits import SetSplit, SetSplits, Shares, requested_route_shares
 from lb.registry.state import Registry, registry_from_dict, state_hash
 from lb.registry.state_machine import apply
 from lb.registry.timers import LeaderTimers
@@ -140,8 +140,6 @@ __all__ = [
     "apply",
     "apply_member_change",
     "backends_by_key",
-    "bumped_revision",
-    "changed_splits",
     "command_from_dict",
     "command_to_dict",
     "decode_command",
@@ -151,8 +149,10 @@ __all__ = [
     "from_dict",
     "member_change_stamp",
     "registry_from_dict",
-    "required_level",
+    "requested_route_shares",
+    "required_feature_level",
     "restorable_parts",
+    "revision_above_any_issued",
     "state_hash",
     "to_dict",
     "to_full_dict",

@@ -46,7 +46,7 @@ COMMANDS: dict[str, type[Command]] = {}  # All command classes, by `kind`.
 SINCE = "since"
 
 
-def since_level(level: int, default: Any) -> Any:
+def field_requiring_feature_level(level: int, default: Any) -> Any:
     """Declare a field that needs feature level `level` when it has a non-default value."""
     return field(default=default, metadata={SINCE: level})
 
@@ -59,7 +59,7 @@ class Command:
     Attributes:
         needs_level: The feature level that the registry must have before the command is proposed,
             because a member stops at a command that it does not know. For fields that were added
-            later, see `since_level`.
+            later, see `field_requiring_feature_level`.
         upstream: The target upstream, or empty if the command is not about a single upstream.
         at: The proposer's wall-clock time, in seconds.
         force: Bypass the `active_min` and `would-empty` guards.
@@ -84,7 +84,7 @@ class Command:
         COMMANDS[cls.kind] = cls
 
     @property
-    def result_key(self) -> str:
+    def idempotency_cache_key(self) -> str:
         """Where its result is recorded. Each token has its own keys, so none can read another's."""
         return f"{self.by.token}/{self.idempotency_key}"
 
@@ -365,7 +365,7 @@ def command_from_dict(data: JsonDict) -> Command:
     return from_dict(COMMANDS[values.pop("kind")], values)
 
 
-def required_level(command: Command) -> int:
+def required_feature_level(command: Command) -> int:
     """Return the feature level that a member needs to read a command."""
     used = [command.needs_level]
     used += [

@@ -14,7 +14,7 @@ from lb.registry.commands import Command, PatchUpstream, RemoveBackend, command_
 from lb.registry.state import Registry
 
 
-def removed_keys(command: Command) -> tuple[str, ...]:
+def removed_backend_keys(command: Command) -> tuple[str, ...]:
     """Return the keys of the backends that a command removes, if it does nothing else."""
     if isinstance(command, RemoveBackend):
         return (command.key,)
@@ -25,11 +25,11 @@ def removed_keys(command: Command) -> tuple[str, ...]:
 
 def force_if_deregistration(registry: Registry, command: Command) -> Command:
     """Return the command with `force` set if it only removes leased backends, else unchanged."""
-    keys = removed_keys(command)
+    keys = removed_backend_keys(command)
     if not keys:
         return command
     forced = replace(command, force=True)
-    result = registry.answers.get(command.result_key)
+    result = registry.answers.get(command.idempotency_cache_key)
     if result is not None:  # A retry must equal the first attempt, even after the removal.
         return forced if result.digest == command_digest(forced) else command
     upstream = registry.upstreams.get(command.upstream)

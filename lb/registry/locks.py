@@ -142,7 +142,7 @@ def _acquire(registry: Registry, command: AcquireLock) -> tuple[Registry, Reply]
             refusal = Refusal(RefusalCode.TOO_MANY, f"the limit of {LOCKS_MAX} held locks has been reached")
             return _refuse(registry, refusal)
         lock = Lock(requester, registry.revision + 1, command.at)
-        return _commit_locks(registry, {name: lock}, Outcome.CREATED)
+        return _store_changed_locks(registry, {name: lock}, Outcome.CREATED)
     if not command.wait:
         return _refuse(registry, lock_held_refusal(name, lock), {name: lock})
     if len(lock.waiting) >= WAITING_MAX:
@@ -151,7 +151,7 @@ def _acquire(registry: Registry, command: AcquireLock) -> tuple[Registry, Reply]
         )
         return _refuse(registry, refusal, {name: lock})
     lock = replace(lock, waiting=(*lock.waiting, replace(requester, wait=float(command.wait))))
-    return _commit_locks(registry, {name: lock}, Outcome.QUEUED)
+    return _store_changed_locks(registry, {name: lock}, Outcome.QUEUED)
 
 
 def _release(registry: Registry, command: ReleaseLock) -> tuple[Registry, Reply]:
@@ -163,7 +163,7 @@ def _release(registry: Registry, command: ReleaseLock) -> tuple[Registry, Reply]
     if not command.force and (lock is None or lock.token != command.token):
         return _refuse(registry, lock_lost_refusal(name, command.token, lock), {name: lock})
     assert lock is not None
-    return _commit_locks(registry, {name: _grant_to_next(registry, lock, command.at)}, Outcome.CHANGED)
+    return _store_changed_locks(registry, {name: _grant_to_next(registry, lock, command.at)}, Outcome.CHANGED)
 
 
 def _end_requests(registry: Registry, command: EndLocks, term: int) -> tuple[Registry, Reply]:
@@ -181,7 +181,7 @@ def _end_requests(registry: Registry, command: EndLocks, term: int) -> tuple[Reg
         remaining = tuple(each for each in lock.waiting if each.request != request)
         if len(remaining) < len(lock.waiting):
             touched[name] = replace(lock, waiting=remaining)
-    return _commit_locks(registry, touched, Outcome.CHANGED if touched else Outcome.UNCHANGED)
+    return _store_changed_locks(registry, touched, Outcome.CHANGED if touched else Outcome.UNCHANGED)
 
 
 def _grant_to_next(registry: Registry, lock: Lock, at: float) -> Lock | None:
@@ -192,7 +192,7 @@ def _grant_to_next(registry: Registry, lock: Lock, at: float) -> Lock | None:
     return Lock(first, registry.revision + 1, at, tuple(others))
 
 
-def _commit_locks(
+def _store_changed_locks(
     registry: Registry, touched: Mapping[str, Lock | None], outcome: Outcome
 ) -> tuple[Registry, Reply]:
     """Store the changed locks. The revision increases only if a lock changes holder or is freed."""

@@ -23,7 +23,7 @@ class MigrateRegistry(Command):
     to: str = ""
 
 
-def apply_migration(registry: Registry, command: MigrateRegistry) -> tuple[Registry, Reply]:
+def mark_registry_moved(registry: Registry, command: MigrateRegistry) -> tuple[Registry, Reply]:
     """Apply a `MigrateRegistry` command."""
     if not is_valid_text(command.to, LOCATION_LENGTH_MAX):
         refusal = Refusal(RefusalCode.INVALID, "the migration destination is not valid")
@@ -34,7 +34,7 @@ def apply_migration(registry: Registry, command: MigrateRegistry) -> tuple[Regis
     return after, Reply(Outcome.CHANGED, after.revision)
 
 
-def refuse_migrated(registry: Registry) -> Reply:
+def registry_moved_reply(registry: Registry) -> Reply:
     """Build the reply that refuses a write to a registry that has moved."""
     refusal = Refusal(
         RefusalCode.MOVED,

@@ -16,7 +16,7 @@ from typing import Any
 
 from lb.registry.blocks import BLOCKS_MAX, check_block
 from lb.registry.commands import RefusalCode, Restore
-from lb.registry.revision_bump import bumped_revision
+from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.splits import SPLITS_MAX, check_shares
 from lb.registry.state import Registry, registry_from_dict
 from lb.registry.upstream_edit import WRITTEN_FIELDS, RefusalError, UpstreamEdit
@@ -59,7 +59,7 @@ def plan_restore(
         RefusalError: The backup is invalid or exceeds a limit.
     """
     content = _parse_backup(command.content, registry.level)
-    revision = bumped_revision(content, command.at, registry.revision)
+    revision = revision_above_any_issued(content, command.at, registry.revision)
     stamp = ChangeStamp(command.by, revision + 1, command.at)
     base = replace(
         registry,

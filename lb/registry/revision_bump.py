@@ -31,7 +31,7 @@ class BumpRevision(Command):
     told: int = 0
 
 
-def bumped_revision(registry: Registry, at: float, highest_known: int = 0) -> int:
+def revision_above_any_issued(registry: Registry, at: float, highest_known: int = 0) -> int:
     """Return a revision above any issued between this state and wall-clock time `at`."""
     elapsed = max(0.0, at - max(_change_times(registry), default=at))
     return max(registry.revision, highest_known) + REVISION_BUMP + int(elapsed * REVISIONS_PER_S)
@@ -51,11 +51,11 @@ def _change_times(registry: Registry) -> Iterator[float]:
 
 def apply_revision_bump(registry: Registry, command: BumpRevision) -> tuple[Registry, Reply]:
     """Apply a `BumpRevision` command."""
-    revision = bumped_revision(registry, command.at, command.told)
-    return reset_etags(registry, revision), Reply(Outcome.CHANGED, revision)
+    revision = revision_above_any_issued(registry, command.at, command.told)
+    return set_all_etag_revisions(registry, revision), Reply(Outcome.CHANGED, revision)
 
 
-def reset_etags(registry: Registry, revision: int) -> Registry:
+def set_all_etag_revisions(registry: Registry, revision: int) -> Registry:
     """Set `revision` on the registry and everything with an ETag, invalidating older ETags."""
 
     def restamp(upstream: UpstreamEntry) -> UpstreamEntry:

@@ -113,12 +113,12 @@ class ExpireRollout(Command):
 RolloutCommand = ProposeRollout | VoteOnRollout | EndRollout | ExpireRollout
 
 
-def apply_rollout(registry: Registry, command: RolloutCommand, term: int) -> tuple[Registry, Reply]:
+def apply_rollout_command(registry: Registry, command: RolloutCommand, term: int) -> tuple[Registry, Reply]:
     """Apply a rollout command. Raise `RefusalError` if it is invalid or not currently allowed."""
     stamp = ChangeStamp(command.by, registry.revision + 1, command.at)
     match command:
         case ProposeRollout():
-            return _save_revision(registry, _propose(registry, command, stamp), stamp)
+            return _store_rollout_and_edits(registry, _build_voting_rollout(registry, command, stamp), stamp)
         case VoteOnRollout():
             return _record_vote(registry, command, stamp)
         case EndRollout():
@@ -127,7 +127,7 @@ def apply_rollout(registry: Registry, command: RolloutCommand, term: int) -> tup
             return _expire_rollout(registry, command, term, stamp)
 
 
-def _propose(registry: Registry, command: ProposeRollout, stamp: ChangeStamp) -> Rollout:
+def _build_voting_rollout(registry: Registry, command: ProposeRollout, stamp: ChangeStamp) -> Rollout:
     _check_proposal(command)
     voting = registry.voting_rollout
     if voting is not None:
@@ -176,19 +176,21 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
     votes = {**rollout.votes, voter: Vote(command.no, command.digest)}
     rollout = replace(rollout, votes=votes, says=command.says or rollout.says)
     if command.no:
-        return _save_revision(
+        return _store_rollout_and_edits(
             registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.no}"), stamp
         )
     if rollout.pending_voters:
-        return _save_revision(registry, rollout, stamp)
+        return _store_rollout_and_edits(registry, rollout, stamp)
     try:
-        return _commit(registry, rollout, stamp)
+        return _activate_rollout(registry, rollout, stamp)
     except RefusalError as error:
         reason = error.refusal.detail
-        return _save_revision(registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp)
+        return _store_rollout_and_edits(
+            registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
+        )
 
 
-def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
+def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
     """Activate the rollout and apply its backends. Raise `RefusalError` if that is not possible."""
     declared = rollout.says
     assert declared is not None, "internal error: the rollout's proposer has not voted"
@@ -226,7 +228,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[R
             registry,
             _mark_finished(before, RolloutStage.REPLACED, stamp, f"superseded by rollout {rollout.id}"),
         )
-    return _save_revision(registry, rollout, stamp, edits)
+    return _store_rollout_and_edits(registry, rollout, stamp, edits)
 
 
 def _make_rollback_data(edit: UpstreamEdit) -> RollbackData | None:
@@ -246,11 +248,11 @@ def _apply_operator_action(
     rollout = _require_rollout(registry, command.rollout)
     match command.how, rollout.stage:
         case "confirm", RolloutStage.UNCONFIRMED:
-            return _save_revision(registry, replace(rollout, stage=RolloutStage.ACTIVE), stamp)
+            return _store_rollout_and_edits(registry, replace(rollout, stage=RolloutStage.ACTIVE), stamp)
         case "confirm", RolloutStage.ACTIVE:
             return _unchanged_reply(registry)
         case "rollback", RolloutStage.VOTING:
-            return _save_revision(
+            return _store_rollout_and_edits(
                 registry,
                 _mark_finished(rollout, RolloutStage.ABORTED, stamp, "cancelled by an operator"),
                 stamp,
@@ -258,7 +260,9 @@ def _apply_operator_action(
         case "rollback", RolloutStage.UNCONFIRMED | RolloutStage.ACTIVE:
             return _revert(registry, rollout, stamp, "rolled back by an operator")
         case "release", RolloutStage.ACTIVE:
-            return _save_revision(registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp)
+            return _store_rollout_and_edits(
+                registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp
+            )
         case _:
             action = {"rollback": "roll back", "release": "detach"}.get(command.how, command.how)
             state = public_name(rollout.stage)
@@ -282,7 +286,9 @@ def _expire_rollout(
     if rollout.stage is not RolloutStage.VOTING:
         return _unchanged_reply(registry)
     reason = f"{', '.join(rollout.pending_voters)} did not validate the config within {VOTE_TIMEOUT_S:g} s"
-    return _save_revision(registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp)
+    return _store_rollout_and_edits(
+        registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
+    )
 
 
 def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: str) -> tuple[Registry, Reply]:
@@ -307,8 +313,8 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
     registry = _store_rollout(registry, _mark_finished(rollout, RolloutStage.REVERTED, stamp, reason))
     if before is not None:
         restored = replace(before, stage=RolloutStage.ACTIVE, since=stamp, ended=None, why="")
-        return _save_revision(registry, restored, stamp, edits)
-    return _save_revision(registry, None, stamp, edits)
+        return _store_rollout_and_edits(registry, restored, stamp, edits)
+    return _store_rollout_and_edits(registry, None, stamp, edits)
 
 
 def _undo_upstream(registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp) -> UpstreamEdit:
@@ -371,7 +377,7 @@ def _require(condition: bool, rule: str) -> None:
 # State updates
 
 
-def _save_revision(
+def _store_rollout_and_edits(
     registry: Registry, rollout: Rollout | None, stamp: ChangeStamp, edits: Iterable[UpstreamEdit] = ()
 ) -> tuple[Registry, Reply]:
     """Store the updated rollout and its backend changes in one revision."""

@@ -47,14 +47,14 @@ class SetSplits(Command):
     splits: tuple[tuple[str, Shares], ...]
 
 
-def changed_splits(command: SetSplit | SetSplits) -> tuple[tuple[str, Shares], ...]:
+def requested_route_shares(command: SetSplit | SetSplits) -> tuple[tuple[str, Shares], ...]:
     """Return the routes of a command, each with its new shares."""
     return command.splits if isinstance(command, SetSplits) else ((command.route, command.shares),)
 
 
 def set_splits(registry: Registry, command: SetSplit | SetSplits) -> tuple[Registry, Reply]:
     """Apply a `SetSplit` or `SetSplits` command."""
-    changes, before = changed_splits(command), registry.splits
+    changes, before = requested_route_shares(command), registry.splits
     if refusal := _check_changes(before, changes, command.if_match):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     wanted = dict(changes)

@@ -42,11 +42,17 @@ from lb.registry.commands import (
 from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
-from lb.registry.migration import MigrateRegistry, apply_migration, refuse_migrated
+from lb.registry.migration import MigrateRegistry, mark_registry_moved, registry_moved_reply
 from lb.registry.purges import PurgeCache, purge_cache
 from lb.registry.restore import is_own_backup, plan_restore
-from lb.registry.revision_bump import BumpRevision, apply_revision_bump, reset_etags
-from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, apply_rollout
+from lb.registry.revision_bump import BumpRevision, apply_revision_bump, set_all_etag_revisions
+from lb.registry.rollouts import (
+    EndRollout,
+    ExpireRollout,
+    ProposeRollout,
+    VoteOnRollout,
+    apply_rollout_command,
+)
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.splits import SetSplit, SetSplits, set_splits
 from lb.registry.state import Registry
@@ -67,10 +73,10 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
     could succeed after its sender had given up.
     """
     if registry.moved and not isinstance(command, MigrateRegistry):
-        return registry, refuse_migrated(registry)  # Not recorded: it may be retried in the new store.
+        return registry, registry_moved_reply(registry)  # Not recorded: it may be retried in the new store.
     if command.idempotency_key is None:
         return _apply_command(registry, command, term)
-    key = command.result_key
+    key = command.idempotency_cache_key
     result = registry.answers.get(key)
     if result is not None:
         return registry, _replay_idempotent_result(registry, command, result)
@@ -96,7 +102,7 @@ def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Reg
             case EndOverrides():
                 edits = list(_end_overrides(registry, command))
             case _:
-                edits = [_build_edit(registry, command)]
+                edits = [_build_upstream_edit(registry, command)]
         return _commit_edits(registry, command, edits)
     except RefusalError as error:
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal=error.refusal)
@@ -108,13 +114,13 @@ def _apply_with_handler(registry: Registry, command: Command, term: int) -> tupl
         case AcquireLock() | ReleaseLock() | EndLocks():
             return apply_lock_command(registry, command, term)
         case ProposeRollout() | VoteOnRollout() | EndRollout() | ExpireRollout():
-            return apply_rollout(registry, command, term)
+            return apply_rollout_command(registry, command, term)
         case _:
             handler = HANDLERS.get(type(command))
             return handler and handler(registry, command)
 
 
-def _build_edit(registry: Registry, command: Command) -> UpstreamEdit:
+def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
     stamp = ChangeStamp(command.by, registry.revision + 1, command.at)
     upstream = registry.upstreams.get(command.upstream)
     if upstream is None and not isinstance(command, ApplyFile | SyncFile):
@@ -138,7 +144,7 @@ def _build_edit(registry: Registry, command: Command) -> UpstreamEdit:
             _check_if_match(command, edit.before, command.key)
             _renew_lease(edit, command.key)
         case ApplyFile():
-            _apply_file(edit, command, stamp)
+            _merge_config_file_backends(edit, command, stamp)
         case SyncFile():
             update = file_merge.FileUpdate(backends_by_key(command.said), command.version, stamp)
             edit.apply_merge(file_merge.overwrite_applied_config(edit.view, update), stamp)
@@ -158,7 +164,7 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
         )
     _check_if_match(command, edit.before, key)
     address = fields.address or (before.address if before else key)
-    _require_address(key, address)
+    _check_key_matches_address(key, address)
     entry = BackendEntry(
         address=address,
         changed=before.changed if before else stamp,
@@ -175,11 +181,11 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
         # A temporary override of the state continues. The other fields become permanent.
         entry = replace(entry, until=before.until, back=before.back)
         entry = timed_changes.make_permanent(entry, ("weight", "backup"))
-    edit.put(key, _with_lease(edit, entry, fields.ttl or 0.0))
+    edit.put(key, _with_new_or_no_lease(edit, entry, fields.ttl or 0.0))
     edit.backend_key = key
 
 
-def _with_lease(edit: UpstreamEdit, entry: BackendEntry, ttl: float) -> BackendEntry:
+def _with_new_or_no_lease(edit: UpstreamEdit, entry: BackendEntry, ttl: float) -> BackendEntry:
     """
     Return the backend with a new lease, or with no lease if `ttl` is 0.
 
@@ -200,7 +206,7 @@ def _patch_or_remove_backend(
         edit.put(key, None)
         return
     address = fields.address or before.address
-    _require_address(key, address)
+    _check_key_matches_address(key, address)
     merged = {**before.labels, **(fields.labels or {})}
     labels = {name: value for name, value in merged.items() if value is not None}
     if len(labels) > LABELS_MAX:
@@ -218,7 +224,7 @@ def _patch_or_remove_backend(
         entry = timed_changes.make_permanent(entry, to_dict(fields))
     else:
         entry = timed_changes.begin_override(before, entry, fields, at + duration)
-    edit.put(key, entry if fields.ttl is None else _with_lease(edit, entry, fields.ttl))
+    edit.put(key, entry if fields.ttl is None else _with_new_or_no_lease(edit, entry, fields.ttl))
 
 
 def _renew_lease(edit: UpstreamEdit, key: str) -> None:
@@ -229,7 +235,7 @@ def _renew_lease(edit: UpstreamEdit, key: str) -> None:
             f"backend {key} has no lease to renew because it has no ttl",
             'register the backend again with a "ttl"',
         )
-    edit.put(key, _with_lease(edit, before, before.ttl))
+    edit.put(key, _with_new_or_no_lease(edit, before, before.ttl))
     edit.backend_key = key
 
 
@@ -244,7 +250,7 @@ def _require_backend(edit: UpstreamEdit, key: str) -> BackendEntry:
     return entry
 
 
-def _require_address(key: str, address: str) -> None:
+def _check_key_matches_address(key: str, address: str) -> None:
     """Require that a backend's key is either a name with a separate address, or its address."""
     if not is_valid_name(key) and address != key:
         raise RefusalError(
@@ -260,7 +266,7 @@ def _require_address(key: str, address: str) -> None:
         )
 
 
-def _apply_file(edit: UpstreamEdit, command: ApplyFile, stamp: ChangeStamp) -> None:
+def _merge_config_file_backends(edit: UpstreamEdit, command: ApplyFile, stamp: ChangeStamp) -> None:
     if command.said is None:
         return  # The file declares the upstream without listing backends.
     previous = None if command.remembered is None else backends_by_key(command.remembered)
@@ -305,7 +311,9 @@ def _end_overrides(registry: Registry, command: EndOverrides) -> Iterator[Upstre
             entry = edit.before.backends.get(key)
             if entry is not None and entry.until == until:
                 edit.put(key, timed_changes.revert_override(entry))
-                if not any(edit.active_backends()) and edit.reduces_active():  # `any` usually stops early.
+                if (
+                    not any(edit.active_backends()) and edit.reduces_active_backends()
+                ):  # `any` usually stops early.
                     edit.put(key, timed_changes.make_permanent(entry, entry.back))
         yield edit
 
@@ -319,7 +327,7 @@ def _restore(registry: Registry, command: Restore) -> tuple[Registry, Reply]:
     revision = base.revision + 1
     after = replace(after, revision=revision)
     if not is_own_backup(registry, content):
-        after = reset_etags(after, revision)
+        after = set_all_etag_revisions(after, revision)
     return after, replace(reply, outcome=Outcome.CHANGED, revision=revision)
 
 
@@ -409,14 +417,14 @@ def _raise_feature_level(registry: Registry, command: RaiseFeatureLevel) -> tupl
     return replace(registry, level=command.level), Reply(Outcome.CHANGED, registry.revision)
 
 
-def _set_election(registry: Registry, command: SetElection) -> tuple[Registry, Reply]:
+def _set_election_algorithm(registry: Registry, command: SetElection) -> tuple[Registry, Reply]:
     if command.rule == registry.election:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
     after = replace(registry, revision=registry.revision + 1, election=command.rule)
     return after, Reply(Outcome.CHANGED, after.revision)
 
 
-def _move_member(registry: Registry, command: MoveMember) -> tuple[Registry, Reply]:
+def _change_member_address(registry: Registry, command: MoveMember) -> tuple[Registry, Reply]:
     before = registry.members.get(command.member)
     if before is None:
         raise RefusalError(RefusalCode.NOT_FOUND, "the member does not belong to this cluster")
@@ -501,14 +509,14 @@ def _make_recorded_result(command: Command, reply: Reply) -> RecordedResult:
 
 HANDLERS: Final[Mapping[type[Command], Callable[[Registry, Any], tuple[Registry, Reply]]]] = {
     BlockClient: block_client,
-    MoveMember: _move_member,
-    MigrateRegistry: apply_migration,
+    MoveMember: _change_member_address,
+    MigrateRegistry: mark_registry_moved,
     PurgeCache: purge_cache,
     RaiseFeatureLevel: _raise_feature_level,
     RemoveUpstream: _remove_upstream,
     BumpRevision: apply_revision_bump,
     Restore: _restore,
-    SetElection: _set_election,
+    SetElection: _set_election_algorithm,
     SetSplit: set_splits,
     SetSplits: set_splits,
 }

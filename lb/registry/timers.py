@@ -71,7 +71,7 @@ class TimerSet(Generic[ItemT]):
         self.deadlines = {item: now + duration + extra for item, duration, _ in items}
         self._earliest = min(self.deadlines.values(), default=math.inf)
 
-    def extend_all(self, items: TimedItems[ItemT], now: float) -> None:
+    def restart_unless_expiry_proposed(self, items: TimedItems[ItemT], now: float) -> None:
         """Restart all timers, except for items whose expiry has been proposed."""
         self.deadlines |= {item: now + duration for item, duration, _ in items if item not in self.proposed}
 
@@ -141,12 +141,12 @@ class LeaderTimers:
         self._locks.restart_all(_lock_timers(seen), now, extra)
         self._rollouts.restart_all(_rollout_timers(seen), now, extra)
 
-    def extend_all(self, now: float) -> None:
+    def restart_timers_after_stall(self, now: float) -> None:
         """Restart all timers after a stall, during which clients could not renew."""
         self._renewed = {}
-        self._leases.extend_all(_lease_timers(self._registry), now)
-        self._locks.extend_all(_lock_timers(self._registry), now)
-        self._rollouts.extend_all(_rollout_timers(self._registry), now)
+        self._leases.restart_unless_expiry_proposed(_lease_timers(self._registry), now)
+        self._locks.restart_unless_expiry_proposed(_lock_timers(self._registry), now)
+        self._rollouts.restart_unless_expiry_proposed(_rollout_timers(self._registry), now)
 
     def is_leader_in(self, term: int, leader_term: int) -> bool:
         """Whether this member still leads in `term`, the term of a renewal. See `update_term`."""
@@ -196,7 +196,7 @@ class LeaderTimers:
 
     # --- Expiry commands ----------------------------------------------------------------------
 
-    def poll_expiry_due(self, registry: Registry, now: float) -> bool:
+    def sync_and_check_expiry_due(self, registry: Registry, now: float) -> bool:
         """Periodically synchronise with the registry, and return whether an expiry may be due."""
         clocks = (self._leases, self._locks, self._rollouts)
         if now >= self._next_scan or any(clock.has_due_timer(now) for clock in clocks):
@@ -209,13 +209,13 @@ class LeaderTimers:
 
         The commands are valid only in the current term and must never be forwarded.
         """
-        if self.poll_expiry_due(registry, now):
+        if self.sync_and_check_expiry_due(registry, now):
             for propose in (self.lease_expiry_command, self.lock_expiry_command, self.rollout_expiry_command):
                 if command := propose(now, member, at):
                     yield command
 
     def lease_expiry_command(self, now: float, member: str, at: float) -> ExpireLeases | None:
-        """Return the command that expires the leases found by `is_due`, or None."""
+        """Return the command that expires the leases found by `would_allow`, or None."""
         due = sorted(self._leases.expired_items(now))
         if not due:
             return None

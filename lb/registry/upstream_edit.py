@@ -106,7 +106,7 @@ class UpstreamEdit:
         grown = sum((entry is not None) - (key in before) for key, entry in self._touched.items())
         return len(before) + grown
 
-    def reduces_active(self) -> bool:
+    def reduces_active_backends(self) -> bool:
         """Whether fewer backends would receive traffic than before."""
         change = 0
         for key, entry in self._touched.items():
@@ -192,7 +192,7 @@ def check_active_min(edit: UpstreamEdit, active_min: float) -> None:
     down to one backend would count as 100% active. A draft that does not reduce the number of
     active backends always passes, because it makes nothing worse.
     """
-    if not edit.reduces_active():
+    if not edit.reduces_active_backends():
         return
     hint = "add or enable other backends first, or retry with --force (?force=true in the admin API)"
     if not any(edit.active_backends()):

@@ -64,7 +64,7 @@ def check_command(command: Command) -> Refusal | None:
     match command:
         case PutBackend() | PatchBackend():
             extra_problem = (
-                _check_put(command) if isinstance(command, PutBackend) else _check_duration(command)
+                _check_put(command) if isinstance(command, PutBackend) else _check_temporary_patch(command)
             )
             return _first_refusal(
                 _check_backend_key(command.key), _check_fields(command.fields), extra_problem
@@ -238,7 +238,7 @@ def _check_fields(fields: BackendFields) -> Refusal | None:
     )
 
 
-def _check_duration(command: PatchBackend) -> Refusal | None:
+def _check_temporary_patch(command: PatchBackend) -> Refusal | None:
     duration, fields = command.lasts, command.fields
     if duration is None:
         return None

@@ -1,7 +1,7 @@
 """
 Atomic replacement of small files: after a crash, a file has its old or its new contents.
 
-Each step of `Disk.replace` is a separate method, so that tests can simulate a crash before it. A
+Each step of `AtomicFileIo.replace` is a separate method, so that tests can simulate a crash before it. A
 "sealed" file is JSON wrapped with a format version and a checksum.
 """
 
@@ -25,7 +25,7 @@ class NotDurableError(Exception):
     """A file was replaced, but not durably: a power failure may bring back the old one."""
 
 
-class Disk:
+class AtomicFileIo:
     """The file operations that the control plane performs in its data_dir."""
 
     def read(self, path: Path) -> bytes | None:
@@ -92,7 +92,7 @@ class Disk:
             os.close(fd)
 
 
-class _UntrustedDirDisk(Disk):
+class _UntrustedDirFileIo(AtomicFileIo):
     """Writes outside the data_dir, where a predictable name could be another file or a symlink."""
 
     def __init__(self, mode: int) -> None:
@@ -111,7 +111,7 @@ def write_atomically(path: str | Path, data: bytes, mode: int = FILE_MODE) -> No
     """Replace a file that the operator named, in any directory. Raise OperatorError on failure."""
     try:
         with contextlib.suppress(NotDurableError):  # A write-only directory cannot be synced.
-            _UntrustedDirDisk(mode).replace(Path(path), data)
+            _UntrustedDirFileIo(mode).replace(Path(path), data)
     except OSError as error:
         raise OperatorError(f"cannot write {path}: {error.strerror}") from None
 

@@ -17,8 +17,8 @@ from types import TracebackType
 
 from lb.errors import StartError, error_reason
 from lb.storage.atomic_file import (
+    AtomicFileIo,
     CorruptFileError,
-    Disk,
     NotDurableError,
     decode_checksummed,
     encode_checksummed,
@@ -106,7 +106,7 @@ def load_or_store_name(data_dir: str | Path, configured: str) -> tuple[str, str 
     The first start stores `configured` in the data_dir. After that the stored name takes
     precedence, because the data in the directory belongs to that name.
     """
-    disk = Disk()
+    disk = AtomicFileIo()
     path = Path(data_dir) / NODE_FILE
     try:
         stored = _read_stored_name(path, disk)
@@ -124,7 +124,7 @@ def load_or_store_name(data_dir: str | Path, configured: str) -> tuple[str, str 
     )
 
 
-def _read_stored_name(path: Path, disk: Disk) -> str | None:
+def _read_stored_name(path: Path, disk: AtomicFileIo) -> str | None:
     data = disk.read(path)
     if data is None:
         return None

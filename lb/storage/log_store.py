@@ -47,7 +47,7 @@ from lb.storage.snapshot_file import encode_snapshot_header, parse_snapshot_name
 from lb.storage.wal import (
     FRAME_HEADER_BYTES,
     SECTOR,
-    ChainLink,
+    FrameSeqAndChecksum,
     LogIdentity,
     Record,
     SegmentHeader,
@@ -106,10 +106,10 @@ class LogStore:
         self._reserve = False
         self._segments: list[_SegmentFile] = []  # The last one is being written.
         self._file: File | None = None
-        self._header = SegmentHeader(identity, 0, 0, 1, ChainLink(0, 0))
+        self._header = SegmentHeader(identity, 0, 0, 1, FrameSeqAndChecksum(0, 0))
         self._salt = 0
         self._offset = 0
-        self._link = ChainLink(0, 0)
+        self._link = FrameSeqAndChecksum(0, 0)
         self._hard = self._durable_hard = HardState(0, 0, 0)
         self._mark = self._durable_mark = SnapMeta(0, 0, ConfState(frozenset(), frozenset()))
         self._intact_index = 0  # Index of the latest snapshot whose file is known to be intact.
@@ -164,7 +164,7 @@ class LogStore:
             found = read_log(files, path)
             storage.identity = found.recovered.identity
             storage._remove_temp_files()
-            storage._resume_writing(found)
+            storage._repair_and_reopen_tail(found)
             storage.preallocate()
         return storage, found.recovered
 
@@ -225,7 +225,7 @@ class LogStore:
         """
         Write a snapshot file durably. This may run concurrently with `write`.
 
-        The snapshot takes effect only once `write` or `mark_snapshot` records it in the log.
+        The snapshot takes effect only once `write` or `record_snapshot_in_log` records it in the log.
 
         Raises:
             DiskFullError: There is no space. The log and existing snapshots are unchanged.
@@ -241,13 +241,13 @@ class LogStore:
             self._files.rename(unfinished, file)
             self._sync_directory()
 
-    def release_reserve_for(self, snapshot: Snapshot) -> bool:
+    def free_reserved_space_for_snapshot(self, snapshot: Snapshot) -> bool:
         """Release the reserve if it fits the snapshot and two segments. Return True if released."""
         with self._latch_disk_errors():
             fits = len(snapshot.data) + 2 * self._sizes.segment <= self._sizes.reserve
-            return fits and self._release_reserve()
+            return fits and self._delete_reserve_file()
 
-    def mark_snapshot(self, meta: SnapMeta) -> None:
+    def record_snapshot_in_log(self, meta: SnapMeta) -> None:
         """Record in the log that a locally taken snapshot covers all entries up to its index."""
         self._raise_if_failed()
         if meta.index > self._mark.index:  # Otherwise the leader has sent a newer one.
@@ -262,7 +262,7 @@ class LogStore:
     def save_snapshot(self, snapshot: Snapshot) -> None:
         """Write a locally taken snapshot and mark it in the log."""
         self.put_snapshot(snapshot)
-        self.mark_snapshot(snapshot.meta)
+        self.record_snapshot_in_log(snapshot.meta)
 
     def compact(self, index: int) -> None:
         """Delete the segments that have no entry after `index` and are covered by a snapshot."""
@@ -297,7 +297,7 @@ class LogStore:
                 if error.errno not in NO_SPACE_ERRNOS:
                     raise
                 self.full = True
-                if self._spare is None and self._release_reserve():
+                if self._spare is None and self._delete_reserve_file():
                     with contextlib.suppress(OSError):
                         self._allocate_spare_segment(self._sizes.segment)
 
@@ -389,7 +389,7 @@ class LogStore:
         try:
             self._allocate_spare_segment(size)
         except OSError as error:
-            if error.errno not in NO_SPACE_ERRNOS or not self._release_reserve():
+            if error.errno not in NO_SPACE_ERRNOS or not self._delete_reserve_file():
                 raise
             self.full = True
             self._allocate_spare_segment(size)
@@ -426,7 +426,7 @@ class LogStore:
         self._files.rename(path + TEMP_SUFFIX, path)
         self._reserve = True
 
-    def _release_reserve(self) -> bool:
+    def _delete_reserve_file(self) -> bool:
         """Delete the reserve file. Return False if there is none."""
         if not self._reserve:
             return False
@@ -502,7 +502,7 @@ class LogStore:
                 self._files.unlink(f"{self.path}/{name}")
         self._reserve = self._files.exists(f"{self.path}/{RESERVE_FILE}")
 
-    def _resume_writing(self, found: LogContents) -> None:
+    def _repair_and_reopen_tail(self, found: LogContents) -> None:
         """Truncate a torn tail, sync the recovered data, and position the writer at its end."""
         newest, recovered = found.segments[-1], found.recovered
         self._header, self._salt = newest.header, newest.header.salt
@@ -517,7 +517,7 @@ class LogStore:
         self._file = self._files.open(newest.name)
         self._file.preallocate(newest.header.size)
         if newest.torn is not None:
-            self._save_torn_tail(newest.name, newest.torn.offset, newest.torn.stop)
+            self._back_up_torn_tail(newest.name, newest.torn.offset, newest.torn.stop)
             self._file.pwrite(bytes(newest.header.size - newest.torn.offset), newest.torn.offset)
         # After a process crash, the data that was read may exist only in the page cache.
         self._sync(self._file)
@@ -527,7 +527,7 @@ class LogStore:
             with self._latch_disk_errors():
                 self._append_frame([SnapshotMark(self._mark, restart=False), self._hard])
 
-    def _save_torn_tail(self, name: str, start: int, stop: int) -> None:
+    def _back_up_torn_tail(self, name: str, start: int, stop: int) -> None:
         """Save a copy of the truncated bytes for diagnosis. A failure does not prevent startup."""
         path = name + BROKEN_SUFFIX
         with contextlib.suppress(OSError):

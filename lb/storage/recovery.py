@@ -94,7 +94,7 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
         for segment in segments
         if segment.torn
     ]
-    snapshot = _choose_snapshot(files, path, segments[0].header.identity, mark, replay, notes)
+    snapshot = _read_newest_intact_snapshot(files, path, segments[0].header.identity, mark, replay, notes)
     recovered = _build_recovered_state(segments[0].header.identity, hard, mark, snapshot, replay, notes)
     return LogContents(path, segments, recovered, mark)
 
@@ -115,13 +115,13 @@ def _check_no_sync_failure(files: FileSystem, path: str, names: list[str]) -> No
         raise CorruptLog(file, 0, read_file(files, file).decode(errors="replace").strip())
 
 
-def segment_files(names: list[str]) -> list[str]:
+def filter_segment_names(names: list[str]) -> list[str]:
     """Return the segment files among the names in a log directory, preserving their order."""
     return [name for name in names if name.startswith(SEGMENT_PREFIX) and "." not in name]
 
 
 def _read_segments(files: FileSystem, path: str, names: list[str]) -> list[Segment]:
-    known = segment_files(names)
+    known = filter_segment_names(names)
     segments: list[Segment] = []
     for name in known:
         file = f"{path}/{name}"
@@ -131,7 +131,7 @@ def _read_segments(files: FileSystem, path: str, names: list[str]) -> list[Segme
     return segments
 
 
-def _choose_snapshot(
+def _read_newest_intact_snapshot(
     files: FileSystem, path: str, identity: LogIdentity, mark: SnapMeta, replay: WalReplay, notes: list[str]
 ) -> Snapshot | None:
     """Read the marked snapshot or, if it is corrupt, an older one that the log continues from."""

@@ -84,9 +84,11 @@ class StorageThread:
         self._write_started_at = math.inf  # Monotonic start time of the write in progress.
         self.waiting_for_space = False  # The disk is full and the reserve is used up.
         self._logged_problem = ""  # The disk problem that was last logged.
-        self._writer = threading.Thread(target=self._run_guarded, args=(self._write_loop,), name="storage")
+        self._writer = threading.Thread(
+            target=self._run_and_report_failure, args=(self._write_loop,), name="storage"
+        )
         self._snapshotter = threading.Thread(
-            target=self._run_guarded, args=(self._snapshot_loop,), name="snapshots"
+            target=self._run_and_report_failure, args=(self._snapshot_loop,), name="snapshots"
         )
 
     def start(self) -> None:
@@ -159,14 +161,16 @@ class StorageThread:
         def mark() -> None:
             has_space = self._storage.ensure_space_for((), snapshot.meta)
             if has_space:
-                self._storage.mark_snapshot(snapshot.meta)
+                self._storage.record_snapshot_in_log(snapshot.meta)
             self._call_soon(lambda: done(has_space))
 
         def work() -> None:
             self._enqueue(mark if self._write_snapshot_file(snapshot) else last_resort)
 
         def last_resort() -> None:  # Runs in the writer thread, which owns the reserve.
-            if self._storage.release_reserve_for(snapshot) and self._write_snapshot_file(snapshot):
+            if self._storage.free_reserved_space_for_snapshot(snapshot) and self._write_snapshot_file(
+                snapshot
+            ):
                 mark()
             else:
                 self._call_soon(lambda: done(False))
@@ -204,7 +208,7 @@ class StorageThread:
 
     # --- Background threads -------------------------------------------------------------------
 
-    def _run_guarded(self, run: Callable[[], None]) -> None:
+    def _run_and_report_failure(self, run: Callable[[], None]) -> None:
         try:
             run()
         except StorageFailedError as error:

@@ -90,7 +90,7 @@ Record = HardState | Entry | SnapshotMark
 
 
 @dataclass(frozen=True, slots=True)
-class ChainLink:
+class FrameSeqAndChecksum:
     """A frame's sequence number and checksum, to which the next frame is chained."""
 
     seq: int
@@ -105,7 +105,7 @@ class SegmentHeader:
     number: int  # consecutive, starting at 1
     size: int
     first_index: int  # the first entry it may hold, unless a later leader overwrote earlier ones
-    previous: ChainLink  # the last frame of the previous segment
+    previous: FrameSeqAndChecksum  # the last frame of the previous segment
 
     def encode(self) -> bytes:
         header = _SEGMENT.pack(
@@ -159,10 +159,10 @@ class Segment:
     torn: TornWrite | None = None
 
     @property
-    def link(self) -> ChainLink:
+    def link(self) -> FrameSeqAndChecksum:
         """The link to which the next frame is chained."""
         if self.frames:
-            return ChainLink(self.frames[-1].seq, self.frames[-1].crc)
+            return FrameSeqAndChecksum(self.frames[-1].seq, self.frames[-1].crc)
         return self.header.previous
 
     @property
@@ -207,7 +207,9 @@ def encode_records(records: Iterable[Record]) -> bytes:
     return b"".join(parts)
 
 
-def encode_frame(salt: int, previous: ChainLink, records: Sequence[Record]) -> tuple[bytes, ChainLink]:
+def encode_frame(
+    salt: int, previous: FrameSeqAndChecksum, records: Sequence[Record]
+) -> tuple[bytes, FrameSeqAndChecksum]:
     """Encode the frame that follows `previous`. Return its bytes and the link for the next one."""
     body = encode_records(records)
     first = next((record.index for record in records if isinstance(record, Entry)), 0)
@@ -227,7 +229,7 @@ def encode_frame(salt: int, previous: ChainLink, records: Sequence[Record]) -> t
         0,
     )
     crc = checksum(header, salt)
-    return header + _CRC.pack(crc) + body, ChainLink(previous.seq + 1, crc)
+    return header + _CRC.pack(crc) + body, FrameSeqAndChecksum(previous.seq + 1, crc)
 
 
 def _count_zero_sectors(data: bytes) -> int:
@@ -293,7 +295,9 @@ def _read_header(name: str, data: bytes) -> SegmentHeader:
             8,
             f"the Raft log file has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}",
         )
-    header = SegmentHeader(LogIdentity(cluster, member), number, size, first, ChainLink(seq - 1, crc))
+    header = SegmentHeader(
+        LogIdentity(cluster, member), number, size, first, FrameSeqAndChecksum(seq - 1, crc)
+    )
     if seq == 0 or header.encode() != sector:
         raise CorruptLog(name, 0, "the Raft log file is corrupt: header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:

@@ -28,8 +28,8 @@ from lb.ipc.child import (
     SUPERVISOR_SIGNALS,
     ensure_std_streams,
     raise_fd_limit,
+    refuse_if_asserts_disabled,
     report_error,
-    require_assertions,
 )
 from lb.supervisor.children import RUNNING_PIDS, Child, find_hung_children
 from lb.supervisor.controller import ControllerManager
@@ -37,7 +37,7 @@ from lb.supervisor.fork_server import ForkServer
 from lb.supervisor.reaper import reap_orphans
 from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase
-from lb.supervisor.systemd import ServiceManager, activated_sockets, is_under_process_manager
+from lb.supervisor.systemd import SystemdNotifier, is_under_process_manager, take_systemd_sockets
 from lb.supervisor.upgrade_new import Takeover
 from lb.supervisor.upgrade_old import Upgrader
 from lb.supervisor.workers import WorkerManager
@@ -62,7 +62,7 @@ class Supervisor:
         self._workers = WorkerManager(instance, self)
         self._control = ControllerManager(instance, self._workers, self)
         self._shutdown = Shutdown(instance, self._workers, self)
-        self._service = ServiceManager(os.environ, loop)
+        self._service = SystemdNotifier(os.environ, loop)
         self._upgrader = Upgrader(instance, self._control, self._shutdown, self._service)
         self._not_ready = {"the controller", "all workers"}
         self._takeover: Takeover | None = None
@@ -166,7 +166,7 @@ class Supervisor:
     def on_last_child_exit(self) -> None:
         """Exit after the last child, or leave that decision to a completed upgrade."""
         if self._upgrader.is_done:
-            self._upgrader.on_drained()
+            self._upgrader.exit_unless_staying_alive()
         else:
             self._instance.set_exit_status(0)
 
@@ -190,7 +190,7 @@ class Supervisor:
             if not self._not_ready:
                 self._instance.fork_server.close()
                 self._service.notify_ready(self._workers.format_status())
-                for address in self._instance.sockets.unused_activated_addresses():
+                for address in self._instance.sockets.unused_systemd_socket_addresses():
                     log.warning(
                         "socket %s from the service manager matches no address in the config", address
                     )
@@ -209,9 +209,9 @@ class Supervisor:
         if self._takeover is not None:
             self._takeover.fail(reason)
 
-    def forward_change(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
+    def forward_to_new_supervisor(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
         """Forward a state change to the new supervisor during an upgrade."""
-        self._upgrader.forward_change(kind, fds, **fields)
+        self._upgrader.forward_to_new_supervisor(kind, fds, **fields)
 
     def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
@@ -231,7 +231,7 @@ class Supervisor:
         if message["asked"]:
             instance.probed_at = now
 
-    def reject_other_build(self, child: Child, message: Message) -> bool:
+    def kill_if_build_differs(self, child: Child, message: Message) -> bool:
         """
         Kill a child from a different build, which may be incompatible, and return True if so.
 
@@ -268,10 +268,10 @@ def run(config_path: str, fd: int | None = None, *, stay_alive: bool = False) ->
 
     async def main() -> int:
         supervisor = Supervisor(config_path, fd, fork_server, stay_alive=stay_alive)
-        return await supervisor.main(activated_sockets(os.environ))
+        return await supervisor.main(take_systemd_sockets(os.environ))
 
     try:
-        require_assertions()
+        refuse_if_asserts_disabled()
         ensure_std_streams()
         raise_fd_limit()
         fork_server = ForkServer()

@@ -235,7 +235,7 @@ def log_child_exit(child: Child, wait: float, backoff: Backoff) -> None:
     )
 
 
-def first_spawn_error(error: OSError) -> StartError:
+def startup_error_from_spawn_failure(error: OSError) -> StartError:
     """Return the startup error for a failure to start the first child process."""
     hint = "free memory, or raise the process limit (TasksMax or ulimit -u)"
     if isinstance(error, PermissionError):  # Python is in a home directory, usually root's.

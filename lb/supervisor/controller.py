@@ -16,9 +16,9 @@ from lb.supervisor.children import (
     Backoff,
     Child,
     ChildStage,
-    first_spawn_error,
     log_child_exit,
     retry_spawn_later,
+    startup_error_from_spawn_failure,
 )
 from lb.supervisor.handover import socket_batches
 from lb.supervisor.state import ChildEvents, InstanceState, Phase, WorkerSlot
@@ -52,7 +52,7 @@ class ControllerEvents(ChildEvents, Protocol):
     def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
 
-    def forward_change(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
+    def forward_to_new_supervisor(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
         """Forward a state change to the new supervisor during an upgrade."""
 
 
@@ -90,7 +90,7 @@ class ControllerManager:
             )
         except OSError as error:
             if instance.phase is Phase.STARTING:
-                raise first_spawn_error(error) from error
+                raise startup_error_from_spawn_failure(error) from error
             retry_spawn_later(instance.loop, self.start, error)
 
     def _on_exit(self, child: Child) -> None:
@@ -101,7 +101,7 @@ class ControllerManager:
         awaited = self._on_released is not None
         if self._reload_running:
             self._end_reload(f"the controller {self._last_exit}")
-        self._notify_released()
+        self._run_standby_callback()
         if instance.phase is Phase.EXITING:
             self._supervisor.on_controller_exit()
         elif awaited:
@@ -169,7 +169,7 @@ class ControllerManager:
         if self._instance.controller is not None:
             self._instance.controller.channel.send("stop")
 
-    def _notify_released(self) -> None:
+    def _run_standby_callback(self) -> None:
         if self._on_released is not None:
             on_released, self._on_released = self._on_released, None
             on_released()
@@ -185,7 +185,7 @@ class ControllerManager:
         elif controller.stage is ChildStage.CONNECTED:
             self._send_initial_state(controller)
 
-    def notify_ownership(self) -> None:
+    def notify_takeover_complete(self) -> None:
         """Tell the controller that this supervisor now owns the instance."""
         if self._instance.controller is not None:
             self._instance.controller.channel.send("yours")
@@ -266,7 +266,7 @@ class ControllerManager:
             "settings": self._on_settings,
             "bind": self._on_bind,
             "forget": self._on_close_listeners,
-            "edition": self._on_snapshot,
+            "edition": self._on_config_snapshot,
             "restart": self._on_restart_worker,
             "stop": self._on_stop,
             "upgrade": self._on_upgrade,
@@ -276,10 +276,10 @@ class ControllerManager:
         }[message["kind"]](child, message, fds)
 
     def _on_hello(self, child: Child, message: Message, _: list[int]) -> None:
-        if self._supervisor.reject_other_build(child, message):
+        if self._supervisor.kill_if_build_differs(child, message):
             return
         child.stage = ChildStage.CONNECTED
-        self._notify_released()  # A controller sends "hello" again when it enters standby.
+        self._run_standby_callback()  # A controller sends "hello" again when it enters standby.
         if not self._instance.controller_standby and child.stage is ChildStage.CONNECTED:
             self._send_initial_state(child)
         self._supervisor.report_workers()
@@ -302,7 +302,7 @@ class ControllerManager:
         instance.grace, instance.drain = message["grace"], message["drain"]
         instance.log = message["log"]
         daemon_log.apply_settings(message["log"])
-        self._supervisor.forward_change(
+        self._supervisor.forward_to_new_supervisor(
             "settings", grace=instance.grace, drain=instance.drain, log=instance.log
         )
         if not instance.slots:
@@ -314,11 +314,11 @@ class ControllerManager:
 
     def _on_bind(self, child: Child, message: Message, _: list[int]) -> None:
         assert len(self._tasks) < TASKS_MAX, "internal error: too many controller requests are pending"
-        task = self._instance.loop.create_task(self._bind(child, message))
+        task = self._instance.loop.create_task(self._bind_and_distribute_sockets(child, message))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _bind(self, child: Child, message: Message) -> None:
+    async def _bind_and_distribute_sockets(self, child: Child, message: Message) -> None:
         """Bind the requested addresses, pass the listeners to the workers, and reply."""
         own, sockets = message["own"], self._instance.sockets
         async with self._bind_lock:
@@ -332,7 +332,7 @@ class ControllerManager:
                 return
         self._workers.distribute_sockets(new)
         for entries, fds in socket_batches(sockets, new):
-            self._supervisor.forward_change("sockets", fds, entries=entries)
+            self._supervisor.forward_to_new_supervisor("sockets", fds, entries=entries)
         child.channel.send(
             "bound",
             [sockets.bound[address].for_slot(0).fileno() for address in own],
@@ -345,7 +345,7 @@ class ControllerManager:
 
     def _on_close_listeners(self, _: Child, message: Message, __: list[int]) -> None:
         close_listeners(self._instance, self._workers, message["addresses"])
-        self._supervisor.forward_change("forget", addresses=message["addresses"])
+        self._supervisor.forward_to_new_supervisor("forget", addresses=message["addresses"])
 
     def _on_reload_start(self, _: Child, __: Message, ___: list[int]) -> None:
         self._reload_running = True
@@ -359,15 +359,15 @@ class ControllerManager:
         if self._instance.phase is Phase.SERVING:  # Do not report readiness during shutdown.
             self._supervisor.on_reload_end(error)
 
-    def _on_snapshot(self, _: Child, __: Message, fds: list[int]) -> None:
+    def _on_config_snapshot(self, _: Child, __: Message, fds: list[int]) -> None:
         instance = self._instance
         if instance.snapshot_fd is not None:
             os.close(instance.snapshot_fd)
         instance.snapshot_fd = fds[0]
-        self._supervisor.forward_change("edition", fds)
+        self._supervisor.forward_to_new_supervisor("edition", fds)
         if instance.phase is Phase.STARTING:
             instance.phase = Phase.SERVING
-            self._workers.initialize_all()
+            self._workers.send_pending_initial_states()
 
     def _on_restart_worker(self, _: Child, message: Message, __: list[int]) -> None:
         self._workers.kill_hung_worker(self._instance.slots[message["slot"]])

@@ -38,7 +38,7 @@ from typing import Any
 
 from lb.ipc import channel
 from lb.ipc.channel import Message
-from lb.supervisor.sockets import BoundAddress, ListenSockets
+from lb.supervisor.sockets import AddressSockets, ListenSockets
 
 PROTOCOL = 1
 
@@ -87,7 +87,7 @@ class SocketReceiver:
                 continue
             del self._partial[address]
             file_id = tuple(file) if file is not None else None
-            self._sockets.adopt(address, BoundAddress(received, file_id, own, shared, given))
+            self._sockets.adopt(address, AddressSockets(received, file_id, own, shared, given))
             if not own:
                 complete.append(address)
         return complete

@@ -56,7 +56,7 @@ class Shutdown:
             if instance.predecessor_until is not None:  # It applies to the old workers too.
                 until = instance.loop.time() + drain
                 instance.predecessor_until = min(instance.predecessor_until, until)
-        if remaining := self._predecessor_drain_left():
+        if remaining := self._predecessor_drain_seconds_left():
             log.info(
                 "shutting down: waiting up to %.0f s for the old worker processes of the last upgrade",
                 remaining,
@@ -116,7 +116,7 @@ class Shutdown:
         else:
             self._start_drain()
 
-    def _predecessor_drain_left(self) -> float:
+    def _predecessor_drain_seconds_left(self) -> float:
         """Return the old supervisor's remaining drain seconds, or 0 if it can outlive us."""
         instance = self._instance
         if instance.predecessor_until is None or not (instance.stay_alive or instance.managed):
@@ -127,7 +127,7 @@ class Shutdown:
         instance = self._instance
         if instance.phase is not Phase.GRACE:
             return
-        if self._predecessor_drain_left():  # Keep accepting meanwhile, so no client is refused.
+        if self._predecessor_drain_seconds_left():  # Keep accepting meanwhile, so no client is refused.
             instance.loop.call_later(POLL_INTERVAL_S, self._start_drain)
             return
         instance.phase = Phase.DRAINING
@@ -138,10 +138,10 @@ class Shutdown:
         instance = self._instance
         self._workers.drain()
         instance.sockets.close_addresses(instance.sockets.listeners())
-        instance.loop.call_later(instance.drain + DRAIN_MARGIN, self._end_drain)
+        instance.loop.call_later(instance.drain + DRAIN_MARGIN, self._on_drain_timeout)
         self.advance()
 
-    def _end_drain(self) -> None:
+    def _on_drain_timeout(self) -> None:
         if self._instance.phase is Phase.DRAINING:
             self.stop_now()
 

@@ -60,7 +60,7 @@ def parse_listen_address(address: str) -> SocketAddress:
 
 
 @dataclass(slots=True)
-class BoundAddress:
+class AddressSockets:
     """The listening sockets of one address, in slot order. A Unix address has only one."""
 
     sockets: list[socket.socket]
@@ -79,7 +79,7 @@ class ListenSockets:
     """All listening sockets of the instance. Only child processes accept on them."""
 
     slots: int = 1
-    bound: dict[str, BoundAddress] = field(default_factory=dict)
+    bound: dict[str, AddressSockets] = field(default_factory=dict)
     activated: list[socket.socket] = field(default_factory=list)  # from socket activation
     foreign_owned: bool = False  # During an upgrade, the other supervisor owns the socket files.
 
@@ -124,7 +124,7 @@ class ListenSockets:
             if bound.file is not None and not self.foreign_owned:
                 _remove_socket_file(*bound.file)
 
-    def adopt(self, address: str, bound: BoundAddress) -> None:
+    def adopt(self, address: str, bound: AddressSockets) -> None:
         """
         Take over an address from the old supervisor, adjusting its sockets to our slot count.
 
@@ -137,14 +137,14 @@ class ListenSockets:
                 bound.sockets.pop().close()
             try:
                 missing = self.slots - len(bound.sockets)
-                bound.sockets += _bind_slots(parse_listen_address(address), missing, listen=False)
+                bound.sockets += _bind_reuseport_sockets(parse_listen_address(address), missing, listen=False)
             except OSError as error:
                 for sock in bound.sockets:
                     sock.close()
                 raise _bind_error(address, error) from None
         self.bound[address] = bound
 
-    def unused_activated_addresses(self) -> list[str]:
+    def unused_systemd_socket_addresses(self) -> list[str]:
         """Return the addresses of activated sockets that the config does not use."""
         bound = [each.sockets[0].getsockname() for each in self.bound.values() if each.activated]
         names = [sock.getsockname() for sock in self.activated]
@@ -158,11 +158,11 @@ class ListenSockets:
         """Close all addresses except `keep`, at shutdown."""
         self.close_addresses([address for address in self.bound if address not in keep])
 
-    async def _bind(self, address: str, own: bool, retry_s: float) -> BoundAddress:
+    async def _bind(self, address: str, own: bool, retry_s: float) -> AddressSockets:
         addr = parse_listen_address(address)
         for sock in self.activated:
             if _is_bound_to(sock, addr):
-                return BoundAddress([sock.dup()], for_controller=own, shared=True, activated=True)
+                return AddressSockets([sock.dup()], for_controller=own, shared=True, activated=True)
         deadline = asyncio.get_running_loop().time() + retry_s
         while True:
             try:
@@ -170,7 +170,9 @@ class ListenSockets:
                     return _bind_unix(str(addr.sockaddr), own)
                 if not self._overlaps_own_wildcard(addr):
                     _check_port_free(addr)
-                return BoundAddress(_bind_slots(addr, 1 if own else self.slots), for_controller=own)
+                return AddressSockets(
+                    _bind_reuseport_sockets(addr, 1 if own else self.slots), for_controller=own
+                )
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or asyncio.get_running_loop().time() >= deadline:
                     raise _bind_error(address, error) from None
@@ -212,7 +214,7 @@ def _check_port_free(addr: SocketAddress) -> None:
         pass
 
 
-def _bind_slots(addr: SocketAddress, slots: int, *, listen: bool = True) -> list[socket.socket]:
+def _bind_reuseport_sockets(addr: SocketAddress, slots: int, *, listen: bool = True) -> list[socket.socket]:
     socks: list[socket.socket] = []
     try:
         for _ in range(slots):
@@ -242,7 +244,7 @@ def _bind_socket(addr: SocketAddress, *, reuse_port: bool) -> socket.socket:
     return sock
 
 
-def _bind_unix(path: str, own: bool) -> BoundAddress:
+def _bind_unix(path: str, own: bool) -> AddressSockets:
     _remove_stale_socket(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     mask = os.umask(0o777 & ~(CONTROLLER_MODE if own else LISTENER_MODE))
@@ -256,7 +258,7 @@ def _bind_unix(path: str, own: bool) -> BoundAddress:
     finally:
         os.umask(mask)
     info = os.stat(path)
-    return BoundAddress([sock], (path, info.st_dev, info.st_ino), own, shared=True)
+    return AddressSockets([sock], (path, info.st_dev, info.st_ino), own, shared=True)
 
 
 def _remove_stale_socket(path: str) -> None:

@@ -39,7 +39,7 @@ class ChildEvents(Protocol):
     def on_heartbeat(self, child: Child, message: Message) -> None:
         """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""
 
-    def reject_other_build(self, child: Child, message: Message) -> bool:
+    def kill_if_build_differs(self, child: Child, message: Message) -> bool:
         """Kill a child from a different build, which may be incompatible, and return True if so."""
 
     def on_takeover_failure(self, reason: str) -> None:

@@ -31,7 +31,7 @@ PROCESS_MANAGERS: Final = frozenset({"runsv", "s6-supervise", "supervise", "supe
 }
 
 
-class ServiceManager:
+class SystemdNotifier:
     """Sends notifications to the service manager, if there is one."""
 
     def __init__(self, environ: MutableMapping[str, str], loop: asyncio.AbstractEventLoop) -> None:
@@ -110,7 +110,7 @@ def _status_line(text: str) -> str:
     return f"STATUS={' '.join(text.split())[:STATUS_MAX]}"
 
 
-def activated_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, socket.socket]]:
+def take_systemd_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, socket.socket]]:
     """
     Return (name, socket) for each listening socket from socket activation (sd_listen_fds(3)).
 

@@ -82,11 +82,11 @@ class Takeover:
             if kind in ("reload", "stop"):
                 return  # Let our own workers finish draining.
         {
-            "begin": self._on_begin,
+            "begin": self._on_initial_state,
             "sockets": self._on_sockets,
             "metrics": self._on_metrics_fds,
             "go": self._on_start_children,
-            "edition": self._on_snapshot,
+            "edition": self._on_config_snapshot,
             "settings": self._on_settings,
             "forget": self._on_close_listeners,
             "control": self._on_control_handover,
@@ -94,7 +94,7 @@ class Takeover:
             "drained": self._on_predecessor_drained,
             "reload": self._on_reload,
             "stop": self._on_stop,
-            "quit": self._on_quit,
+            "quit": self._on_immediate_stop,
             "reopen": self._on_reopen_logs,
             "abort": self._on_abort,
             "end": self._on_exit_request,
@@ -102,7 +102,7 @@ class Takeover:
 
     # Receiving the state
 
-    def _on_begin(self, message: Message, fds: list[int]) -> None:
+    def _on_initial_state(self, message: Message, fds: list[int]) -> None:
         self._instance.snapshot_fd = fds[0]
         self._instance.stay_alive = message["stays"]
         self._upgrader.predecessor = self._channel
@@ -142,12 +142,12 @@ class Takeover:
         self._workers.start_missing()
         self._control.start()
 
-    def _on_snapshot(self, _: Message, fds: list[int]) -> None:
+    def _on_config_snapshot(self, _: Message, fds: list[int]) -> None:
         instance = self._instance
         if instance.snapshot_fd is not None:
             os.close(instance.snapshot_fd)
         instance.snapshot_fd = fds[0]
-        self._workers.send_snapshot()
+        self._workers.send_config_snapshot()
 
     def _on_close_listeners(self, message: Message, _: list[int]) -> None:
         close_listeners(self._instance, self._workers, message["addresses"])
@@ -183,8 +183,8 @@ class Takeover:
             self._instance.sockets.foreign_owned = False
             self._instance.predecessor_until = self._instance.loop.time() + self._instance.drain
             log.info("upgrade: this process has taken over the instance")
-            self._workers.announce_serving()
-            self._control.notify_ownership()
+            self._workers.announce_if_all_serving()
+            self._control.notify_takeover_complete()
 
     def _on_predecessor_drained(self, _: Message, __: list[int]) -> None:
         if self._instance.predecessor_until is not None:
@@ -224,9 +224,9 @@ class Takeover:
     def _roll_back(self) -> None:
         log.warning("upgrade aborted: the new version finishes its in-flight requests and then exits")
         self._shutdown.drain_for_handover(len(self._current))  # Only we hold the sockets of any extra slots.
-        self._control.hand_over(self._on_control_released, ROLLBACK_TIMEOUT_S)
+        self._control.hand_over(self._on_controller_standby, ROLLBACK_TIMEOUT_S)
 
-    def _on_control_released(self) -> None:
+    def _on_controller_standby(self) -> None:
         self._channel.send("released")
         self._shutdown.advance()
 
@@ -240,7 +240,7 @@ class Takeover:
         else:
             self._shutdown.stop(None)
 
-    def _on_quit(self, _: Message, __: list[int]) -> None:
+    def _on_immediate_stop(self, _: Message, __: list[int]) -> None:
         self._shutdown.stop_now()
 
     def _on_reopen_logs(self, _: Message, __: list[int]) -> None:

@@ -29,7 +29,7 @@ from lb.supervisor.controller import ControllerManager
 from lb.supervisor.handover import PROTOCOL, socket_batches
 from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase
-from lb.supervisor.systemd import ServiceManager
+from lb.supervisor.systemd import SystemdNotifier
 from lb.support.linux import set_subreaper
 
 log = logging.getLogger(__name__)
@@ -59,7 +59,11 @@ class Upgrader:
     """Runs one upgrade at a time, and reports the result to the requester."""
 
     def __init__(
-        self, instance: InstanceState, control: ControllerManager, shutdown: Shutdown, service: ServiceManager
+        self,
+        instance: InstanceState,
+        control: ControllerManager,
+        shutdown: Shutdown,
+        service: SystemdNotifier,
     ) -> None:
         self._instance = instance
         self._control = control
@@ -167,11 +171,11 @@ class Upgrader:
         except OSError as error:
             self._fail(f"cannot start a process: {error.strerror}")
             return
-        self._set_timeout(
+        self._schedule_failure_timeout(
             WORKERS_TIMEOUT_S, f"the new workers did not start serving within {WORKERS_TIMEOUT_S:g} s"
         )
 
-    def _set_timeout(self, seconds: float, error: str) -> None:
+    def _schedule_failure_timeout(self, seconds: float, error: str) -> None:
         self._cancel_timeout()
         self._timer = self._instance.loop.call_later(seconds, self._fail, error)
 
@@ -235,7 +239,7 @@ class Upgrader:
             batch = memories[start : start + MESSAGE_FDS_MAX]
             child.channel.send("metrics", batch, state=state)
 
-    def forward_change(self, kind: str, fds: Sequence[int], **fields: object) -> None:
+    def forward_to_new_supervisor(self, kind: str, fds: Sequence[int], **fields: object) -> None:
         """Forward a state change that happens after the state was sent."""
         child_process = self._instance.new_supervisor
         if child_process is not None and self._step in (
@@ -250,10 +254,10 @@ class Upgrader:
         log.info("upgrade: the new workers are serving; handing over to the new controller")
         self._step = UpgradeStep.HANDOVER
         self._cancel_timeout()
-        self._respond_to_all("")
-        self._control.hand_over(self._on_control_released)
+        self._respond_to_upgrade_requests("")
+        self._control.hand_over(self._on_controller_standby)
 
-    def _on_control_released(self) -> None:
+    def _on_controller_standby(self) -> None:
         child_process = self._instance.new_supervisor
         if self._step is UpgradeStep.ROLLBACK:
             return  # Our controller resumes once the new one has released the data_dir.
@@ -262,7 +266,9 @@ class Upgrader:
             return
         self._step = UpgradeStep.WAITING
         child_process.channel.send("control", disk_failed=self._control.disk_failed)
-        self._set_timeout(READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s")
+        self._schedule_failure_timeout(
+            READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s"
+        )
 
     def _complete_upgrade(self, child: Child) -> None:
         self._cancel_timeout()
@@ -294,7 +300,7 @@ class Upgrader:
         log.error("upgrade: failed, nothing has changed: %s", reason)
         self._service.notify_status(f"the last upgrade failed: {reason}")
         self._instance.upgrade = {"error": reason, "at": datetime.now(UTC).timestamp()}
-        self._respond_to_all(reason)
+        self._respond_to_upgrade_requests(reason)
         handed_over = self._step in (UpgradeStep.HANDOVER, UpgradeStep.WAITING)
         child_process = self._instance.new_supervisor
         self._step = UpgradeStep.ROLLBACK if handed_over else UpgradeStep.NONE
@@ -352,7 +358,7 @@ class Upgrader:
 
     # After the upgrade
 
-    def on_drained(self) -> None:
+    def exit_unless_staying_alive(self) -> None:
         """Exit now that our workers have drained, unless our parent needs this process to stay."""
         successor, predecessor = self._successor, self.predecessor
         if successor is not None:
@@ -393,7 +399,7 @@ class Upgrader:
 
     # Replies
 
-    def _respond_to_all(self, error: str) -> None:
+    def _respond_to_upgrade_requests(self, error: str) -> None:
         request_ids, self._request_ids = self._request_ids, []
         for request_id in request_ids or ([0] if error else []):
             self._respond(request_id, error)

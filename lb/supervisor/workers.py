@@ -85,7 +85,7 @@ class WorkerManager:
         assert not fds, "internal error: a worker sent file descriptors"
         match message["kind"]:
             case "hello":
-                if not self._supervisor.reject_other_build(child, message):
+                if not self._supervisor.kill_if_build_differs(child, message):
                     child.stage = ChildStage.CONNECTED
                     self._supervisor.report_workers()
                     if self._instance.snapshot_fd is not None:
@@ -96,11 +96,11 @@ class WorkerManager:
                 child.stage = ChildStage.SERVING
                 self._reclaim_sockets(slot)
                 self._supervisor.report_workers()
-                self.announce_serving()
+                self.announce_if_all_serving()
             case kind:
                 log.error("%s sent an unknown message type %r to the supervisor process", child.name, kind)
 
-    def announce_serving(self) -> None:
+    def announce_if_all_serving(self) -> None:
         """Announce, only once, that all workers are serving."""
         if self._announced or self._instance.phase is Phase.TAKING_OVER:
             return
@@ -117,7 +117,7 @@ class WorkerManager:
 
     # Messages to workers
 
-    def initialize_all(self) -> None:
+    def send_pending_initial_states(self) -> None:
         """Initialise the workers that started before the first config snapshot existed."""
         for slot in self._instance.slots:
             if slot.worker is not None and slot.worker.stage is ChildStage.CONNECTED:
@@ -146,7 +146,7 @@ class WorkerManager:
             return
         if worker is None or not worker.is_initialized:
             return
-        ours, theirs = channel.make_stream_sockets()
+        ours, theirs = channel.make_frame_stream_socketpair()
         with ours, theirs:
             controller.channel.send("link", [ours.fileno()], slot=slot.number)
             worker.channel.send("link", [theirs.fileno()])
@@ -156,7 +156,7 @@ class WorkerManager:
         for worker in self._instance.workers():
             worker.channel.send("settings", drain=self._instance.drain, log=self._instance.log)
 
-    def send_snapshot(self) -> None:
+    def send_config_snapshot(self) -> None:
         """Send the latest config snapshot, during an upgrade when no controller does so."""
         snapshot_fd = self._instance.snapshot_fd
         assert snapshot_fd is not None, "internal error: no config is loaded"

@@ -25,14 +25,14 @@ else:
     def replace(value: Any, /, **changes: Any) -> Any:
         """Like `dataclasses.replace`, for classes whose fields are all positional."""
         cls = type(value)
-        fields_of, positions = _fields(cls)
+        fields_of, positions = _getter_and_positions(cls)
         fields = [*fields_of(value)]
         for name, new in changes.items():
             fields[positions[name]] = new
         return cls(*fields)
 
     @cache
-    def _fields(cls: type) -> tuple[attrgetter, dict[str, int]]:
+    def _getter_and_positions(cls: type) -> tuple[attrgetter, dict[str, int]]:
         names = cls.__match_args__
         assert len(names) == len(dataclasses.fields(cls)) > 1, (
             "internal error: a dataclass field has no place"

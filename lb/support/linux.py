@@ -37,7 +37,7 @@ _ARGUMENTS = slice(45, 47)  # arg_start and arg_end in /proc/self/stat, counted 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8
 
 
-def is_local_exhaustion(error: OSError, ip: str) -> bool:
+def is_local_resource_error(error: OSError, ip: str) -> bool:
     """
     Whether a connect error is caused by local resource exhaustion, and so is not the peer's fault.
 

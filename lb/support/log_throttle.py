@@ -38,7 +38,7 @@ class LogThrottle:
         self._keys[key], self.suppressed = (now + self._interval_s, 0), count
         return True
 
-    def is_due(self, now: float) -> bool:
+    def would_allow(self, now: float) -> bool:
         """Return whether a message without a key would be allowed, and change nothing."""
         return None not in self._keys or now >= self._keys[None][0]
 

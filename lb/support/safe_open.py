@@ -20,10 +20,10 @@ _ROTATION: Final = re.compile(r"[._-][0-9]")
 
 FileId = tuple[int, int]  # device and inode
 
-_public_only: set[str] = set()  # See `set_public_only_files`.
+_public_only: set[str] = set()  # See `require_world_readable_files`.
 
 
-def set_public_only_files(names: Iterable[str]) -> None:
+def require_world_readable_files(names: Iterable[str]) -> None:
     """
     Make `read_regular_file` refuse these files, in this process, whenever they are not public.
 
@@ -59,7 +59,7 @@ def read_regular_file(
         return file.read(bytes_max + 1)
 
 
-def read_public_file(name: str | os.PathLike[str], bytes_max: int) -> bytes:
+def read_world_readable_file(name: str | os.PathLike[str], bytes_max: int) -> bytes:
     """
     Read a file like `read_regular_file`, but raise PermissionError unless it is world-readable.
     """
@@ -79,7 +79,7 @@ def check_world_readable(fd: int) -> None:
         raise OSError(errno.EINVAL, "is not a regular file")
     if not (
         info.st_mode & stat.S_IROTH
-        and not _is_pseudo_file(fd, info)
+        and not _is_procfs_or_sysfs_file(fd, info)
         # Modes prove nothing unless this path leads to the file. It does not for a memfd, a deleted
         # file or another mount namespace, all of which the daemon can reach through /proc.
         and _file_id(real_path) == (info.st_dev, info.st_ino)
@@ -88,7 +88,7 @@ def check_world_readable(fd: int) -> None:
         raise PermissionError(errno.EACCES, "the file is not world-readable")
 
 
-def _is_pseudo_file(fd: int, info: os.stat_result) -> bool:
+def _is_procfs_or_sysfs_file(fd: int, info: os.stat_result) -> bool:
     """Whether the kernel generates a file's content (procfs, sysfs), often for each reader."""
     nominal = info.st_size in (0, os.sysconf("SC_PAGE_SIZE"))
     return nominal and not info.st_blocks and not os.fstatvfs(fd).f_blocks
@@ -105,7 +105,7 @@ def open_beneath(
         name: A relative path without `..`.
         links: Allow symlinks that lead outside the directory.
         public: Require the file to be world-readable.
-        private: Absolute paths of files and directories that are never served; see `_is_private_file`.
+        private: Absolute paths of files and directories that are never served; see `_matches_private_paths`.
 
     Raises:
         FileNotFoundError: The file is missing, outside the directory, barred, not a regular file,
@@ -136,13 +136,13 @@ def open_beneath(
 
 def _check_servable(fd: int, real_path: str, root_path: str, private: Sequence[str]) -> None:
     info = os.fstat(fd)
-    if not _is_within(real_path, root_path) or _is_private_file(
+    if not _is_within(real_path, root_path) or _matches_private_paths(
         real_path, (info.st_dev, info.st_ino), private
     ):
         raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
     if stat.S_ISDIR(info.st_mode):
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
-    if not stat.S_ISREG(info.st_mode) or _is_pseudo_file(fd, info):
+    if not stat.S_ISREG(info.st_mode) or _is_procfs_or_sysfs_file(fd, info):
         raise FileNotFoundError(errno.ENOENT, "is not a regular file")
 
 
@@ -161,7 +161,7 @@ def _is_within(real_path: str, root_path: str) -> bool:
     return real_path == root_path or real_path.startswith(root_path.rstrip("/") + "/")
 
 
-def _is_private_file(real_path: str, identity: FileId, private: Sequence[str]) -> bool:
+def _matches_private_paths(real_path: str, identity: FileId, private: Sequence[str]) -> bool:
     """
     Whether the open file at `real_path` is one of `private`, is inside one, or is a copy of one.
 

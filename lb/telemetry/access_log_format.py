@@ -71,16 +71,16 @@ class LogFormat(Protocol):
         """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
 
 
-def make_format(settings: AccessLog, node: str, worker: int) -> LogFormat:
+def make_log_formatter(settings: AccessLog, node: str, worker: int) -> LogFormat:
     """Return the formatter for `access_log.format`."""
     redaction = Redaction(settings.redact)
     match settings.format:
         case "json":
             return JsonFormat(redaction, node, worker)
         case "combined":
-            return TextFormat(COMBINED, redaction, node, worker)
+            return TemplateFormat(COMBINED, redaction, node, worker)
         case template:
-            return TextFormat(template, redaction, node, worker)
+            return TemplateFormat(template, redaction, node, worker)
 
 
 class Redaction:
@@ -119,14 +119,17 @@ class JsonFormat:
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         lines = self._fast.lines(records)
         if b"" in lines:
-            return [line or self._format_escaped(record) for line, record in zip(lines, records, strict=True)]
+            return [
+                line or self._format_line_slow_path(record)
+                for line, record in zip(lines, records, strict=True)
+            ]
         return lines
 
     def truncated_line(self, record: Record, max_bytes: int) -> bytes:
         """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
-        return _truncate_line(self._format_escaped, record, max_bytes)
+        return _truncate_line(self._format_line_slow_path, record, max_bytes)
 
-    def _format_escaped(self, record: Record) -> bytes:
+    def _format_line_slow_path(self, record: Record) -> bytes:
         entry = {name: FIELDS[name](record) for name in JSON_FIELDS}
         entry["node"], entry["worker"] = self._node, self._worker
         if record.plugin:
@@ -138,7 +141,7 @@ class JsonFormat:
         return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
 
 
-class TextFormat:
+class TemplateFormat:
     """Fills in a template. The `combined` format is a predefined template."""
 
     def __init__(self, template: str, redaction: Redaction, node: str, worker: int) -> None:
@@ -314,7 +317,7 @@ def _format_attempts(attempts: Sequence[tuple[str, float, str, str]]) -> str:
     return ",".join([f"{key}:{seconds * 1e3:.3f}:{end}" for key, seconds, end, _ in attempts])
 
 
-def _last_endpoint(record: Record) -> bytes:
+def _last_attempt_address(record: Record) -> bytes:
     """Return the address of the last attempt. One backend may have several endpoints."""
     return (record.tries[-1][3] or record.tries[-1][0]).encode() if record.tries else b""
 
@@ -366,7 +369,7 @@ RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "route": lambda r: r.route_name.encode(),
     "upstream": lambda r: r.upstream_name.encode(),
     "backend": lambda r: r.backend_key.encode(),
-    "endpoint": _last_endpoint,
+    "endpoint": _last_attempt_address,
     "tries": lambda r: _format_attempts(r.tries).encode(),
     "time": lambda r: _combined_log_time(int(r.ended)),
     "body_out": lambda r: b"%d" % r.body_out,

@@ -44,7 +44,7 @@ class MultiLineMessage(tuple[tuple[str, Mapping[str, object]], ...]):
         return "\n".join(message for message, _ in self)
 
 
-class DaemonLog(logging.Handler):
+class DaemonLogHandler(logging.Handler):
     """
     A logging handler that writes one process's records, tagged with the process name.
 
@@ -114,9 +114,9 @@ class DaemonLog(logging.Handler):
         max_bytes = self._writer.line_max
         if max_bytes is not None:
             max_bytes -= len(prefix)
-        return [prefix + line for line in self._format_unprefixed(record, max_bytes)]
+        return [prefix + line for line in self._format_without_journal_prefix(record, max_bytes)]
 
-    def _format_unprefixed(self, record: logging.LogRecord, max_bytes: int | None) -> list[bytes]:
+    def _format_without_journal_prefix(self, record: logging.LogRecord, max_bytes: int | None) -> list[bytes]:
         if self._style == "text":
             return [_truncate_line(line, max_bytes) for line in self._format_text(record)]
         if isinstance(record.msg, MultiLineMessage):
@@ -174,13 +174,13 @@ class DaemonLog(logging.Handler):
         return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
 
 
-def start(process: str) -> DaemonLog:
+def start(process: str) -> DaemonLogHandler:
     """Log to stderr at level `info` under the name `process`, until `apply_settings` is called."""
     root = logging.getLogger()
     for handler in _installed_handlers():
         root.removeHandler(handler)
         handler.close()
-    handler = DaemonLog(process)
+    handler = DaemonLogHandler(process)
     root.addHandler(handler)
     root.setLevel(logging.INFO)
     return handler
@@ -222,8 +222,8 @@ def reopen_error() -> str:
     return next((each.reopen_error for each in _installed_handlers() if each.reopen_error), "")
 
 
-def _installed_handlers() -> list[DaemonLog]:
-    return [each for each in logging.getLogger().handlers if isinstance(each, DaemonLog)]
+def _installed_handlers() -> list[DaemonLogHandler]:
+    return [each for each in logging.getLogger().handlers if isinstance(each, DaemonLogHandler)]
 
 
 def _format_message(record: logging.LogRecord) -> str:

@@ -64,11 +64,11 @@ def render_metrics(
         series = snapshot.series(name)
         more = joined.pop(name, None)
         if series or more:
-            lines += _header_lines(name, found.kind.value, found.help, known, openmetrics)
+            lines += _help_and_type_lines(name, found.kind.value, found.help, known, openmetrics)
             lines += _series_lines(name, series)
             lines += _sample_lines(name, more.samples if more else ())
     for each in joined.values():
-        lines += _header_lines(each.name, each.kind, each.help, known, openmetrics)
+        lines += _help_and_type_lines(each.name, each.kind, each.help, known, openmetrics)
         lines += _sample_lines(each.name, each.samples)
     if openmetrics:
         lines.append("# EOF\n")
@@ -92,7 +92,7 @@ def format_labels(labels: Labels) -> str:
     return ",".join([f'{name}="{value.translate(_ESCAPES)}"' for name, value in sorted(labels)])
 
 
-def standard_metrics(version: str) -> Iterator[RenderedFamily]:
+def build_and_process_metrics(version: str) -> Iterator[RenderedFamily]:
     """Yield `lb_build_info` and the `process_*` metrics of the calling process."""
     build = {"version": version, "python": platform.python_version()}
     yield make_family("lb_build_info", [(build, 1)])
@@ -100,7 +100,7 @@ def standard_metrics(version: str) -> Iterator[RenderedFamily]:
         yield RenderedFamily(name, kind, help_text, [("", value)])
 
 
-def worker_metrics(pids: Mapping[str, int]) -> Iterator[RenderedFamily]:
+def worker_process_metrics(pids: Mapping[str, int]) -> Iterator[RenderedFamily]:
     """Yield each worker's resource usage. `pids` is keyed by slot; exited workers are omitted."""
     found = {slot: _process_metrics(pid) for slot, pid in pids.items()}
     for name, exported in WORKER_PROCESS_METRICS.items():
@@ -118,7 +118,7 @@ def _process_metrics(pid: int | str) -> dict[str, tuple[str, str, float]]:
     }
 
 
-def _header_lines(
+def _help_and_type_lines(
     name: str, kind: str, help_text: str, known: Iterable[str], openmetrics: bool
 ) -> Iterator[str]:
     """Yield the HELP and TYPE lines. OpenMetrics names a counter's family without `_total`."""

@@ -28,7 +28,7 @@ SAFE_BYTES: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
 _FragmentKey = tuple[str, str, str, str, str, str, bool, str, str]
 
 
-class RouteFragment:
+class CachedRouteJson:
     """
     The serialised routing and outcome fields that come before and after the attempt's duration.
     """
@@ -73,9 +73,9 @@ class FastJsonFormatter:
         self._redact_query = redact_query
         self._listeners: dict[str, bytes] = {}
         self._clients: dict[str, bytes] = {}
-        self._fragments: dict[_FragmentKey, RouteFragment] = {}
+        self._fragments: dict[_FragmentKey, CachedRouteJson] = {}
         # The last fragment for each backend; most requests end like the previous one.
-        self._last: dict[str, RouteFragment] = {}
+        self._last: dict[str, CachedRouteJson] = {}
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return a line for each record, or b"" for a record that needs the slow path."""
@@ -97,8 +97,8 @@ class FastJsonFormatter:
         path, _, query = record.target.partition(b"?")
         if query and self._redact_query:
             query = REDACTED
-        listener = self._listeners.get(record.listener_name) or self._listener_fragment(record)
-        client = self._clients.get(record.client_address) or self._client_fragment(record)
+        listener = self._listeners.get(record.listener_name) or self._cache_listener_json(record)
+        client = self._clients.get(record.client_address) or self._cache_client_json(record)
         fragment = self._last.get(record.backend_key)
         if (
             fragment is None
@@ -111,7 +111,7 @@ class FastJsonFormatter:
             or fragment.end is not record.end
             or fragment.cache is not record.cache
         ):
-            fragment = self._route_fragment((
+            fragment = self._cached_route_json((
                 record.route_name, record.upstream_name, record.backend_key, tried, endpoint,
                 tried_end, record.reused, record.end, record.cache,
             ))  # fmt: skip
@@ -133,20 +133,20 @@ class FastJsonFormatter:
             fragment.suffix,
         )  # fmt: skip
 
-    def _listener_fragment(self, record: Record) -> bytes:
+    def _cache_listener_json(self, record: Record) -> bytes:
         data = {"node": self._node, "worker": self._worker, "listener": record.listener_name}
         listener = self._listeners[record.listener_name] = b'",%b' % orjson.dumps(data)[1:-1]
         return listener
 
-    def _client_fragment(self, record: Record) -> bytes:
+    def _cache_client_json(self, record: Record) -> bytes:
         data = orjson.dumps(record.client_address)
         client = self._clients[record.client_address] = b',"client":%b,"method":"' % data
         return client
 
-    def _route_fragment(self, names: _FragmentKey) -> RouteFragment:
+    def _cached_route_json(self, names: _FragmentKey) -> CachedRouteJson:
         fragment = self._fragments.get(names)
         if fragment is None:
-            fragment = self._fragments[names] = RouteFragment(names)
+            fragment = self._fragments[names] = CachedRouteJson(names)
         self._last[names[2]] = fragment
         return fragment
 

@@ -84,9 +84,9 @@ class LineWriter:
         if self._fd is None:
             self._dropped += len(lines)
         elif self._writer is None:
-            self._append(self._fd, lines)
+            self._append_to_file(self._fd, lines)
         else:
-            for chunk, count in pack_lines(lines):
+            for chunk, count in batch_lines_for_pipe(lines):
                 if len(chunk) > PIPE_BUF:
                     self._count_dropped(count, "a line is too long for an atomic write to a pipe")
                 elif self._writer.put(chunk, count):
@@ -142,7 +142,7 @@ class LineWriter:
             fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_APPEND)
         return True
 
-    def _append(self, fd: int, lines: Sequence[bytes]) -> None:
+    def _append_to_file(self, fd: int, lines: Sequence[bytes]) -> None:
         data = b"".join((b"\n", *lines) if self._torn else lines)
         try:
             written = os.write(fd, data)
@@ -215,7 +215,7 @@ class _WriterThread:
                 poll.poll()
 
 
-def pack_lines(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
+def batch_lines_for_pipe(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
     """Pack lines into (piece, line count) pairs. Only an overlong line exceeds PIPE_BUF."""
     chunk: list[bytes] = []
     size = 0

@@ -21,7 +21,7 @@ _EDGES: Final = [-inf, *BOUNDS, inf]  # bucket boundaries
 K = TypeVar("K", bound=Hashable)
 
 
-class SlotCache(dict[K, int], Generic[K]):
+class CounterSlotsByLabel(dict[K, int], Generic[K]):
     """
     Maps a label value to its counter's slot, creating the counter on first use.
 
@@ -42,7 +42,7 @@ class SlotCache(dict[K, int], Generic[K]):
         return slot
 
 
-class LocalCounters(Generic[K]):
+class BufferedResponseStats(Generic[K]):
     """
     The responses since the last tick: counts by kind, and a histogram of durations.
 
@@ -64,12 +64,12 @@ class LocalCounters(Generic[K]):
         "view",
     )  # fmt: skip
 
-    def __init__(self, meters: MetricsWriter, slots: SlotCache[K], seconds: int) -> None:
+    def __init__(self, meters: MetricsWriter, slots: CounterSlotsByLabel[K], seconds: int) -> None:
         """`slots` has the counter for each kind, and `seconds` is the histogram's base slot."""
         self.slots = slots
         self.view = meters.view
         self._seconds = seconds
-        self._dirty: list[LocalCounters[Any]] = meters.dirty
+        self._dirty: list[BufferedResponseStats[Any]] = meters.dirty
         self._kinds: dict[K, int] = {}  # excludes the current run
         self._kind: K | None = None
         self._count = 0  # length of the current run of `_kind`
@@ -81,25 +81,25 @@ class LocalCounters(Generic[K]):
     def add(self, kind: K, seconds: float) -> None:
         """Count one response."""
         if not self._count or kind != self._kind:
-            self._start_kind_streak(kind)
+            self._switch_current_kind(kind)
         self._count += 1
         if seconds > self._upper or seconds <= self._lower:
-            self._find_bucket(seconds)
+            self._select_histogram_bucket(seconds)
         self._buckets[self._bucket] += 1
         self._sum += seconds
 
-    def _start_kind_streak(self, kind: K) -> None:
+    def _switch_current_kind(self, kind: K) -> None:
         if self._count:
-            self._end_kind_streak()
+            self._save_current_kind_count()
         else:
             self._dirty.append(self)
         self._kind, self._count = kind, 0
 
-    def _end_kind_streak(self) -> None:
+    def _save_current_kind_count(self) -> None:
         kind = cast("K", self._kind)
         self._kinds[kind] = self._kinds.get(kind, 0) + self._count
 
-    def _find_bucket(self, seconds: float) -> None:
+    def _select_histogram_bucket(self, seconds: float) -> None:
         index = 0
         while seconds > _EDGES[index + 1]:
             index += 1
@@ -107,7 +107,7 @@ class LocalCounters(Generic[K]):
 
     def flush(self) -> None:
         """Add the counts to shared memory, and reset them."""
-        self._end_kind_streak()
+        self._save_current_kind_count()
         view, base = self.view, self._seconds
         for kind, count in self._kinds.items():
             view[self.slots[kind]] += count

@@ -36,7 +36,7 @@ from lb.support.linux import create_memfd, seal_memfd
 from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType
 
 if TYPE_CHECKING:
-    from lb.telemetry.local_counters import LocalCounters
+    from lb.telemetry.local_counters import BufferedResponseStats
 
 # Histogram bucket bounds, in seconds. This is not typed as a fixed-length tuple, which mypyc would
 # unbox and box again for each search.
@@ -74,11 +74,11 @@ OWNER_LABELS = frozenset({"listener", "route", "upstream", "plugin"})
 # Plain tuples, because there are tens of thousands. The garbage collector untracks a tuple of
 # numbers and strings after one pass, but traverses other objects on every collection.
 Values = tuple[int, ...]
-SeriesTuple = tuple[str, Labels, int, int]  # the fields of a `Series`
+SeriesTuple = tuple[str, Labels, int, int]  # the fields of a `SeriesLocation`
 Memory = int | mmap.mmap
 
 
-class Series(NamedTuple):
+class SeriesLocation(NamedTuple):
     """A series in one block: the word index of its first value, and the number of values."""
 
     name: str
@@ -112,11 +112,13 @@ class MetricsWriter:
     def __init__(self, memory: Memory) -> None:
         self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self.view = memoryview(self._memory).cast("q")
-        self.dirty: list[LocalCounters[Any]] = []  # tallies with counts since the last `flush`, each once
+        self.dirty: list[
+            BufferedResponseStats[Any]
+        ] = []  # tallies with counts since the last `flush`, each once
         self._bases: dict[tuple[str, Labels], int] = {}
         self._slots_used = 0
         self._holes: dict[int, list[int]] = {}  # reusable records, by size in words
-        self._by_owners: dict[tuple[OwnerKey, ...], list[Series]] = {}
+        self._by_owners: dict[tuple[OwnerKey, ...], list[SeriesLocation]] = {}
         self._present: set[OwnerKey] | None = None
         self._removed: dict[tuple[OwnerKey, ...], float] = {}  # when one of the names was removed
         self._load_or_init()
@@ -153,7 +155,7 @@ class MetricsWriter:
             tally.flush()
         self.dirty.clear()
 
-    def set_live_owners(self, present: set[OwnerKey], now: float) -> None:
+    def set_existing_config_objects(self, present: set[OwnerKey], now: float) -> None:
         """
         Declare which configured objects exist (see `OwnerKey`). `now` is on the clock that
         `free_expired_series` uses.
@@ -178,12 +180,12 @@ class MetricsWriter:
         seen them or has far too many series to process.
         """
         removed = sum(len(self._by_owners[owners]) for owners in self._removed)
-        # The oldest come first, because `set_live_owners` only appends.
+        # The oldest come first, because `set_existing_config_objects` only appends.
         for owners, removed_at in tuple(islice(self._removed.items(), SWEEP_BATCH_MAX)):
             if now - removed_at < REMOVED_TTL_S and 2 * removed <= len(self._bases):
                 return False
             removed -= len(self._by_owners[owners])
-            self._release_owner_series(owners)
+            self._free_series_of_removed_object(owners)
         return bool(self._removed)
 
     def close(self) -> None:
@@ -191,14 +193,16 @@ class MetricsWriter:
         self.view.release()
         self._memory.close()
 
-    def _release_owner_series(self, owners: tuple[OwnerKey, ...]) -> None:
+    def _free_series_of_removed_object(self, owners: tuple[OwnerKey, ...]) -> None:
         del self._removed[owners]
         for entry in self._by_owners.pop(owners):
             self._release_series(entry)
 
     def _get_or_create_series(self, name: str, labels: Labels, slots: int) -> int:
-        owners = _series_owners(labels)
-        self._removed.pop(owners, None)  # It may have been re-added since the last `set_live_owners`.
+        owners = _config_objects_in_labels(labels)
+        self._removed.pop(
+            owners, None
+        )  # It may have been re-added since the last `set_existing_config_objects`.
         base = self._bases.get((name, labels))
         if base is not None:
             return base
@@ -209,9 +213,9 @@ class MetricsWriter:
         while (at := self._find_space(size, slots)) is None:
             if not self._removed:
                 return self._overflow_slot(name)
-            self._release_owner_series(next(iter(self._removed)))  # Live series take priority.
+            self._free_series_of_removed_object(next(iter(self._removed)))  # Live series take priority.
         self._write_record(at, size, slots, text)
-        entry = Series(name, labels, at + RECORD_HEAD, slots)
+        entry = SeriesLocation(name, labels, at + RECORD_HEAD, slots)
         self._index_series(entry)
         return entry.base
 
@@ -254,13 +258,13 @@ class MetricsWriter:
         view[END] = max(view[END], at + size)
         view[EDITS] += 1
 
-    def _index_series(self, entry: Series) -> None:
+    def _index_series(self, entry: SeriesLocation) -> None:
         self._bases[entry.name, entry.labels] = entry.base
         self._slots_used += entry.slots
-        if owners := _series_owners(entry.labels):
+        if owners := _config_objects_in_labels(entry.labels):
             self._by_owners.setdefault(owners, []).append(entry)
 
-    def _release_series(self, entry: Series) -> None:
+    def _release_series(self, entry: SeriesLocation) -> None:
         view = self.view
         at = entry.base - RECORD_HEAD
         head = _unpack_record_header(view[at])
@@ -351,8 +355,8 @@ class MetricsSnapshot:
         *,
         refresh: bool = True,
     ) -> None:
-        self._blocks = [_BlockReader(memory) for memory in memories]
-        self._retired = [_BlockReader(memory) for memory in retired]
+        self._blocks = [_WorkerMetricsReader(memory) for memory in memories]
+        self._retired = [_WorkerMetricsReader(memory) for memory in retired]
         self._live_owners = live_owners
         self._sums: dict[str, dict[Labels, Values]] = {}
         self._groups: dict[tuple[str, tuple[str, ...]], dict[tuple[str, ...], Values]] = {}
@@ -365,12 +369,12 @@ class MetricsSnapshot:
         sums: dict[str, dict[Labels, Values]] = {DROPPED: {(): (0,)}}
         for block in self._blocks:
             for name, labels, values in block.read():
-                _add_series(sums, name, labels, values)
+                _add_to_series_sums(sums, name, labels, values)
         present = self._live_owners() if self._retired else set()
         for block in self._retired:
             for name, labels, values in block.read():
-                if labels in sums.get(name, ()) or present.issuperset(_series_owners(labels)):
-                    _add_series(sums, name, labels, values)
+                if labels in sums.get(name, ()) or present.issuperset(_config_objects_in_labels(labels)):
+                    _add_to_series_sums(sums, name, labels, values)
         lost = sum(sum(values[:SUM]) for values in sums.pop(OVERFLOW, {}).values())
         sums[DROPPED][()] = (sums[DROPPED][()][0] + lost,)
         self._sums = sums
@@ -440,7 +444,9 @@ class MetricsSnapshot:
         return groups
 
 
-def _add_series(sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values) -> None:
+def _add_to_series_sums(
+    sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values
+) -> None:
     series = sums.setdefault(name, {})
     before = series.get(labels)
     if before is None:
@@ -449,7 +455,7 @@ def _add_series(sums: dict[str, dict[Labels, Values]], name: str, labels: Labels
         series[labels] = tuple(map(add, before, more))
 
 
-class _BlockReader:
+class _WorkerMetricsReader:
     """A reader's view of one worker's block. It validates everything that it reads."""
 
     def __init__(self, memory: Memory) -> None:
@@ -520,7 +526,9 @@ def _record_size(slots: int, text: bytes) -> int:
     return -(-words // RECORD_STEP) * RECORD_STEP
 
 
-def _iter_records(raw: mmap.mmap | bytes, words: memoryview, end: int) -> Iterator[tuple[int, Series | None]]:
+def _iter_records(
+    raw: mmap.mmap | bytes, words: memoryview, end: int
+) -> Iterator[tuple[int, SeriesLocation | None]]:
     """Yield each record's word index and series, with None for a hole or an unusable record."""
     at = HEADER_WORDS
     while at + RECORD_HEAD <= end:
@@ -531,7 +539,9 @@ def _iter_records(raw: mmap.mmap | bytes, words: memoryview, end: int) -> Iterat
         at += head.size
 
 
-def _read_record(raw: mmap.mmap | bytes, words: memoryview, at: int, head: _RecordHeader) -> Series | None:
+def _read_record(
+    raw: mmap.mmap | bytes, words: memoryview, at: int, head: _RecordHeader
+) -> SeriesLocation | None:
     length = words[at + 1] >> 32 & 0xFFFF
     text_at = (at + RECORD_HEAD + head.slots) * 8
     if text_at + length > (at + head.size) * 8:
@@ -547,7 +557,9 @@ def _read_record(raw: mmap.mmap | bytes, words: memoryview, at: int, head: _Reco
         expected_slots = HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
     else:
         return None  # It was written by another version of Accord.
-    return Series(name, labels, at + RECORD_HEAD, head.slots) if head.slots == expected_slots else None
+    return (
+        SeriesLocation(name, labels, at + RECORD_HEAD, head.slots) if head.slots == expected_slots else None
+    )
 
 
 def _checksum(text: bytes, slots: int) -> int:
@@ -578,7 +590,7 @@ def _validate_labels(name: str, kind: MetricType, labels: dict[str, str]) -> Lab
         ) from None
 
 
-def _series_owners(labels: Labels) -> tuple[OwnerKey, ...]:
+def _config_objects_in_labels(labels: Labels) -> tuple[OwnerKey, ...]:
     """Return the objects that own a series. It is removed when any of them is removed."""
     # The upstream label precedes the backend. With an empty backend, the upstream is the owner.
     if len(labels) > 1 and labels[1][0] == "backend" and labels[1][1]:

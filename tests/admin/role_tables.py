@@ -13,7 +13,7 @@ from typing import Final
 from lb.admin import server
 from lb.admin.operations import ROLE_PERMISSIONS, Permission
 from lb.config.admin import ROLES
-from lb.ipc.endpoints import BackendRow, allowed_endpoints
+from lb.ipc.endpoints import BackendSettingsRow, allowed_endpoints
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ("docs/how-to/admin-api-security.md", "SECURITY.md")
@@ -54,7 +54,7 @@ def dials(role: str, endpoint: str) -> bool:
     if Permission.REGISTER not in ROLE_PERMISSIONS[role]:
         return False
     networks = () if role == "register" else None
-    row = BackendRow("a", endpoint, 1, "active", False, from_file=False, networks=networks)
+    row = BackendSettingsRow("a", endpoint, 1, "active", False, from_file=False, networks=networks)
     return bool(allowed_endpoints(row, {}, {ADMIN}))
 
 

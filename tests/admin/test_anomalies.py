@@ -10,7 +10,7 @@ from admin_harness import AdminHarness
 from admin import dashboard_fixture
 from lb.admin.anomalies import BackendSample, find_anomalies
 from lb.admin.recent_stats import RecentStats
-from lb.cli.top_view import Screen
+from lb.cli.top_view import TopViewState
 
 USUAL = BackendSample(requests=300, failed=0, p50=0.008, weight=1)
 
@@ -91,7 +91,7 @@ def test_lb_top_shows_outliers() -> None:
     overview = dashboard_fixture.overview()
     [row] = [each for each in overview["upstreams"][1]["backends"] if each["unlike"]]
 
-    lines = {line.row: line for line in Screen(overview=overview).body_lines(200)}
+    lines = {line.row: line for line in TopViewState(overview=overview).body_lines(200)}
 
     line = lines["api", row["key"]]
     assert line.text.endswith(row["unlike"]["p50_ms"])

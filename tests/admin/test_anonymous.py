@@ -15,7 +15,7 @@ from admin.conftest import admin_with_tokens, bearer
 from lb.cli.root import lb
 from lb.config.plugin_settings import build_settings_section
 from lb.config.plugins import discover_plugins
-from lb.config.privileged_settings import privileged_settings
+from lb.config.privileged_settings import find_settings_requiring_token
 from lb.plugin.loader import load_plugin_class
 
 MARKER = "marker-0123456789"
@@ -88,11 +88,11 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     """Plugins declare file names as plain strings, so this test uses their descriptions."""
     known, checked = discover_plugins([], []), []
     for name in known.names("plugin"):
-        section = build_settings_section(load_plugin_class(known.get_code("plugin", name) or {}, name))
+        section = build_settings_section(load_plugin_class(known.get_load_spec("plugin", name) or {}, name))
         for key, field in section.model_fields.items():
             if re.search(r"^(Absolute path|Path) of\b", field.description or ""):
                 checked.append(key)
-                assert any(privileged_settings({"plugins": {"use": {key: "/a"}}})), (name, key)
+                assert any(find_settings_requiring_token({"plugins": {"use": {key: "/a"}}})), (name, key)
     assert "jwks_file" in checked
 
 

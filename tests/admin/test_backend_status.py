@@ -9,7 +9,7 @@ from admin_harness import AdminHarness
 
 from cli.harness import run
 from lb.balance.outlier import Ejection
-from lb.cli.top_view import Screen
+from lb.cli.top_view import TopViewState
 from lb.model import Health
 
 KEY = "127.0.0.1:9002"
@@ -65,7 +65,7 @@ def test_every_view_reports_the_same_state_and_reason(
 
     overview = office.get("/v1/overview").plain
     [row] = [each for each in overview["upstreams"][0]["backends"] if each["key"] == KEY]
-    [line] = [each for each in Screen(overview).body_lines(200) if each.row == ("app", KEY)]
+    [line] = [each for each in TopViewState(overview).body_lines(200) if each.row == ("app", KEY)]
     shown = office.get(PATH).plain
     metrics = office.get("/metrics").body.decode()
     texts = [run(*words, office=office).stdout for words in (["status"], ["upstream", "show", "app"])]

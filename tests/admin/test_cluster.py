@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from cli.harness import run
 from lb.admin import cluster as admin_group
 from lb.admin.middleware import BODY_BYTES_MAX
-from lb.cluster.operations import _describe_lost_voters
+from lb.cluster.operations import _describe_unavailable_voters
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.registry import Restore
@@ -159,7 +159,7 @@ def test_unresponsive_voter_counts_as_lost(contacts: list[int], spare: int) -> N
     standing = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
 
     assert standing.failure_tolerance == spare
-    assert bool(_describe_lost_voters(standing, {})) == (max(contacts) == 9_000)
+    assert bool(_describe_unavailable_voters(standing, {})) == (max(contacts) == 9_000)
 
 
 def test_reachable_but_stuck_voter_counts_as_lost() -> None:
@@ -168,7 +168,7 @@ def test_reachable_but_stuck_voter_counts_as_lost() -> None:
     assert standing.failure_tolerance == 1
     stuck = replace(standing, stuck={"m1": "takes no part"})
     assert stuck.failure_tolerance == 0
-    assert _describe_lost_voters(stuck, {}) == "m1 takes no part"
+    assert _describe_unavailable_voters(stuck, {}) == "m1 takes no part"
 
 
 def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: AdminHarness) -> None:

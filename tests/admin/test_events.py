@@ -490,7 +490,7 @@ def test_log_replay_produces_no_new_events() -> None:
 def test_revision_gap_compacts_the_earlier_history() -> None:
     log = EventLog(Registry(id="g"), lambda: 0.0)
     taken(log, 4)
-    assert not log.catch_up(Registry(id="g", revision=4))
+    assert not log.reset_if_behind_registry(Registry(id="g", revision=4))
 
     for each in applied(Registry(id="g", revision=9), 2):
         assert log.append(each)

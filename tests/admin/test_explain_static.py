@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.admin.explain_static import add_file_lookup
+from lb.admin.explain_static import add_static_file_explanation
 from lb.model import Files, Listener, Respond, Route, WorkerConfig
 
 
@@ -47,7 +47,7 @@ def test_explain_reflects_the_contents_of_the_directory(
         "status": None,
     }
 
-    told = asyncio.run(add_file_lookup(plain, plans, lambda _: []))
+    told = asyncio.run(add_static_file_explanation(plain, plans, lambda _: []))
 
     assert told["status"] == status
     assert said in told["reason"]

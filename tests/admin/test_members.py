@@ -10,7 +10,7 @@ from admin_harness import APP, FIRST, AdminHarness
 
 from lb import __version__
 from lb.admin import peer_calls, reads
-from lb.admin.peer_calls import MemberApi, config_hash
+from lb.admin.peer_calls import PeerCallHandlers, config_hash
 from lb.admin.problems import ApiProblem
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.config.load import load
@@ -110,23 +110,26 @@ def test_unknown_view_is_rejected(office: AdminHarness) -> None:
 
 
 def test_member_reports_its_view_of_the_backends(office: AdminHarness) -> None:
-    views = MemberApi(office.instance)
+    views = PeerCallHandlers(office.instance)
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     meters = office.instance.meters
     meters.view[meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
 
-    shown = office.run(views.get_view(None, {"upstream": "app"}))
-    everything = office.run(views.get_view(None, {"upstream": ""}))
+    shown = office.run(views.get_backend_statuses(None, {"upstream": "app"}))
+    everything = office.run(views.get_backend_statuses(None, {"upstream": ""}))
 
     assert shown["revision"] == 2
     assert shown["backends"]["127.0.0.1:9001"] == seen("checking", 4)
     assert everything["upstreams"]["app"] == shown["backends"]
-    assert office.run(views.get_view(None, {"upstream": "nope"})) == {"revision": 2, "backends": {}}
+    assert office.run(views.get_backend_statuses(None, {"upstream": "nope"})) == {
+        "revision": 2,
+        "backends": {},
+    }
     assert MetricsSnapshot([office.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
 
 
 def test_member_reports_whether_its_workers_applied_a_revision(office: AdminHarness) -> None:
-    views = MemberApi(office.instance)
+    views = PeerCallHandlers(office.instance)
 
     assert office.run(views.wait_routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
     assert office.run(views.wait_routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
@@ -134,16 +137,16 @@ def test_member_reports_whether_its_workers_applied_a_revision(office: AdminHarn
 
 @pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
 def test_invalid_call_from_a_member_gets_an_error(office: AdminHarness, params: dict[str, Any]) -> None:
-    views = MemberApi(office.instance)
+    views = PeerCallHandlers(office.instance)
 
     with pytest.raises(ApiProblem):
         office.run(views.wait_routed(None, params))
     with pytest.raises(ApiProblem):
-        office.run(views.get_view(None, params))
+        office.run(views.get_backend_statuses(None, params))
 
 
 def test_member_reports_what_it_runs(office: AdminHarness) -> None:
-    views = MemberApi(office.instance)
+    views = PeerCallHandlers(office.instance)
 
     shown = office.run(views.get_status(None, {}))
 

@@ -16,7 +16,12 @@ from click.testing import CliRunner
 
 from admin import dashboard_fixture
 from lb.admin import metrics
-from lb.admin.overview import CachedResponse, OverviewHandlers, cache_hit_rates, describe_match
+from lb.admin.overview import (
+    CachedResponse,
+    OverviewHandlers,
+    cache_hits_per_second,
+    describe_route_conditions,
+)
 from lb.admin.traffic import COLUMNS, CounterSample, SampleInterval, TrafficHistory, traffic_rates
 from lb.cli.root import lb
 from lb.config.schema import Route
@@ -101,7 +106,7 @@ def test_match_rule_is_described_without_credentials() -> None:
         "cookie": {"beta": "1"},
     }
 
-    assert describe_match(Route.model_validate({**conditions, "upstream": "app"})) == [
+    assert describe_route_conditions(Route.model_validate({**conditions, "upstream": "app"})) == [
         "path /a/ or =/b",
         "header x-key = ***",
         "cookie beta = 1",
@@ -283,7 +288,7 @@ def test_cache_statistics_are_counted_by_route() -> None:
         slot = meters.counter("lb_cache_requests_total", route="shop", result=result)
         meters.view[slot] += count
 
-    assert cache_hit_rates(SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))) == {
+    assert cache_hits_per_second(SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))) == {
         "shop": 3.0
     }
     os.close(memory)

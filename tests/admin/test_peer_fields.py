@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from admin_harness import AdminHarness
 
-from lb.admin.peer_fields import from_peer_fields, with_peer_fields
+from lb.admin.peer_fields import to_public_field_names, wrap_with_peer_field_names
 from lb.support.json_types import JsonDict
 
 
@@ -46,8 +46,8 @@ async def test_fields_are_translated_both_ways(method: str, public: JsonDict, se
     async def handler(_: object, __: JsonDict) -> JsonDict:
         return public
 
-    assert await with_peer_fields(method, handler)(None, {}) == sent
-    assert from_peer_fields(method, sent) == public
+    assert await wrap_with_peer_field_names(method, handler)(None, {}) == sent
+    assert to_public_field_names(method, sent) == public
 
 
 def test_api_shows_public_names_for_another_member(office: AdminHarness) -> None:

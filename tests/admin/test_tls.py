@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 
 from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_admin
 from lb.admin import connections
-from lb.admin.server import AdminServer, ProbeServer
+from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cli.root import lb
 from lb.config.admin import AdminTls
 from lb.control.certificates import CertificateStore
@@ -43,7 +43,7 @@ class TlsOffice(AdminHarness):
         self.admin = AdminServer(
             self.instance, lambda: self.certificates.admin_tls_context(self.instance.config)
         )
-        self._probe = ProbeServer(self.instance, self.admin.alarms)
+        self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
 

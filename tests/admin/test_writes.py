@@ -13,7 +13,7 @@ from admin_harness import APP, FIRST, SECOND, AdminHarness
 from lb.admin import writes
 from lb.admin.problems import PROBLEM_KINDS
 from lb.admin.writes import parse_if_match
-from lb.cluster.registry_store import NoQuorum, NotStored, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.renames import public_name
 from lb.telemetry.metrics import MetricsSnapshot
@@ -263,7 +263,7 @@ class FailingStore:
     [
         (NoQuorum("the group has no quorum"), 503, "no-quorum"),
         (UnknownOutcome("sent, not confirmed"), 504, "unknown-outcome"),
-        (NotStored("the disk is full", "make room"), 503, "not-applied"),
+        (WriteNotStored("the disk is full", "make room"), 503, "not-applied"),
     ],
 )
 def test_failed_commit_is_reported(office: AdminHarness, error: Exception, status: int, code: str) -> None:

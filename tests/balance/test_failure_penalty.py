@@ -15,7 +15,7 @@ from lb.balance.failure_penalty import HOLD_S, HOLD_S_MAX, FailurePenalty
 def test_failed_request_holds_its_slot_for_one_to_two_periods() -> None:
     places = FailurePenalty()
     places.add_failure(1, 0.0)
-    assert [places.release_expired(0, HOLD_S * at) for at in (0.9, 1.0, 1.9, 2.0)] == [0, 0, 0, 1]
+    assert [places.release_expired_slots(0, HOLD_S * at) for at in (0.9, 1.0, 1.9, 2.0)] == [0, 0, 0, 1]
     assert places.count == 0
 
 
@@ -23,10 +23,10 @@ def test_failed_request_holds_its_slot_for_one_to_two_periods() -> None:
 def test_consecutive_failures_hold_slots_longer(in_a_row: int, span: float) -> None:
     places = FailurePenalty()
     places.add_failure(in_a_row, 0.0)
-    assert not places.release_expired(in_a_row, span * 1.01)
+    assert not places.release_expired_slots(in_a_row, span * 1.01)
     places.add_failure(in_a_row, span * 1.5)
-    assert not places.release_expired(in_a_row, span * 1.9)
-    assert places.release_expired(in_a_row, span * 2.1) == 1
+    assert not places.release_expired_slots(in_a_row, span * 1.9)
+    assert places.release_expired_slots(in_a_row, span * 2.1) == 1
     assert places.count == 1
 
 
@@ -41,7 +41,7 @@ def test_fast_failing_backend_gets_no_more_than_its_share(policy: str, seconds: 
     ends: list[tuple[float, int, Backend | None]] = [(0.0, number, None) for number in range(30)]
     for number in range(6000):
         now, _, done = heappop(ends)
-        if places.count and (freed := places.release_expired(failed, now)):
+        if places.count and (freed := places.release_expired_slots(failed, now)):
             bad.in_flight -= freed
             balancer.on_request_end(bad)
         if done is not None:

@@ -66,12 +66,12 @@ def test_checks_are_faster_during_a_status_transition(start: Health, checks: str
     for check in checks:
         checkup.record(check == "+", "", 0.0)
 
-    delays = [checkup.next_delay(5.0, random.Random(seed)) for seed in range(200)]
+    delays = [checkup.next_check_delay(5.0, random.Random(seed)) for seed in range(200)]
 
     middle = UNDECIDED_INTERVAL_S if hurries else 5.0
     assert middle * (1 - JITTER) <= min(delays) < middle * 0.85
     assert middle * 1.15 < max(delays) <= middle * (1 + JITTER)
-    short = checkup.next_delay(0.2, random.Random(1))
+    short = checkup.next_check_delay(0.2, random.Random(1))
     assert 0.16 <= short <= 0.24
 
 

@@ -133,8 +133,8 @@ def test_ejections_survive_serialization() -> None:
 def test_removed_backends_are_forgotten() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
-    assert not ejections.retain({"a", "b"})
-    assert ejections.retain({"b"})
+    assert not ejections.forget_endpoints_except({"a", "b"})
+    assert ejections.forget_endpoints_except({"b"})
     assert ejections.active == {}
     assert eject(ejections, 1.0).times == 1
 

@@ -11,7 +11,7 @@ from lb.balance.retry import (
     RetryBudget,
     RetryDecision,
     decide_retry,
-    may_retry,
+    is_safe_to_retry,
 )
 
 UNSENT = (Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS, Failure.LIMITED, Failure.UNPROCESSED)
@@ -27,7 +27,9 @@ NEVER = (Failure.TIMEOUT, Failure.BAD_RESPONSE, Failure.DEADLINE)
 def test_retry_decision_for_every_case(
     failure: Failure, wrote: bool, idempotent: bool, replayable: bool, begun: bool
 ) -> None:
-    allowed = may_retry(failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=begun)
+    allowed = is_safe_to_retry(
+        failure, wrote=wrote, idempotent=idempotent, replayable=replayable, responded=begun
+    )
 
     if begun or not replayable or failure in NEVER:
         assert not allowed

@@ -21,9 +21,9 @@ from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
 from lb import __version__
 from lb.admin.middleware import wall_time
-from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, find_admin
-from lb.cli.lifecycle import print_reload
-from lb.cli.output import format_age
+from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, resolve_admin_client
+from lb.cli.lifecycle import print_reload_result
+from lb.cli.output import format_short_duration
 from lb.cli.param_types import DURATION
 from lb.cli.root import LazyGroup, lb
 from lb.model import Health
@@ -149,17 +149,17 @@ def test_completion_is_a_script(shell: str) -> None:
 def test_option_overrides_environment_which_overrides_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert find_admin(None, None).address == "127.0.0.1:9900"
+    assert resolve_admin_client(None, None).address == "127.0.0.1:9900"
     tmp_path.joinpath("lb.toml").write_text('[admin]\naddress = "127.0.0.1:1"\n')
-    assert find_admin(None, None).address == "127.0.0.1:1"
+    assert resolve_admin_client(None, None).address == "127.0.0.1:1"
     other = tmp_path / "other.toml"
     other.write_text('[admin]\naddress = "unix:/run/other.sock"\n')
     monkeypatch.setenv("LB_CONFIG", str(other))
-    assert find_admin(None, None).address == "unix:/run/other.sock"
-    assert find_admin(None, "lb.toml").address == "127.0.0.1:1"
+    assert resolve_admin_client(None, None).address == "unix:/run/other.sock"
+    assert resolve_admin_client(None, "lb.toml").address == "127.0.0.1:1"
     monkeypatch.setenv("LB_ADMIN", "http://127.0.0.1:2")
-    assert find_admin(None, "lb.toml").address == "127.0.0.1:2"
-    assert find_admin("127.0.0.1:3", "lb.toml").address == "127.0.0.1:3"
+    assert resolve_admin_client(None, "lb.toml").address == "127.0.0.1:2"
+    assert resolve_admin_client("127.0.0.1:3", "lb.toml").address == "127.0.0.1:3"
 
 
 def test_unreachable_instance_is_exit_status_4(tmp_path: Path) -> None:
@@ -438,7 +438,7 @@ def test_client_input_cannot_inject_terminal_escapes(office: AdminHarness) -> No
 def test_partly_rejected_reload_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     refused = {"upstream": "app", "reason": "would-empty", "detail": "no backend would remain"}
 
-    print_reload({"changed": ["route.x added"], "refused": [refused]}, dry_run=False)
+    print_reload_result({"changed": ["route.x added"], "refused": [refused]}, dry_run=False)
 
     assert capsys.readouterr().err.splitlines() == [
         "refused: app keeps its backends: no backend would remain",
@@ -602,7 +602,7 @@ def test_sync_sends_a_request(office: AdminHarness) -> None:
 
 @pytest.mark.parametrize(("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")])
 def test_durations_are_formatted_for_humans(seconds: float, text: str) -> None:
-    assert format_age(seconds) == text
+    assert format_short_duration(seconds) == text
 
 
 @pytest.mark.parametrize(

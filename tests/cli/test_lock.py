@@ -142,16 +142,16 @@ def test_missing_command_does_not_hold_the_lock(office: AdminHarness) -> None:
 def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(
     office: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    take, waits = lock.HeldLock._request_lock, []
+    take, waits = lock.AutoRenewingLock._request_lock, []
 
-    def late(self: lock.HeldLock, owner: str, wait: float) -> None:
+    def late(self: lock.AutoRenewingLock, owner: str, wait: float) -> None:
         take(self, owner, wait)
         waits.append(wait)
         if len(waits) == 1:  # Simulate a suspended machine whose lock expired meanwhile.
             assert office.ask("POST", f"/v1/locks/{NAME}/break").status == 200
             self._renew()
 
-    monkeypatch.setattr(lock.HeldLock, "_request_lock", late)
+    monkeypatch.setattr(lock.AutoRenewingLock, "_request_lock", late)
 
     assert run("run", NAME, "--wait", "20s", "--", "true").exit_code == 0
     assert waits[0] == 20.0 > waits[1] > 0

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lb import cli
-from lb.cli.demo import DemoInstance, find_free_ports, lb_command
+from lb.cli.demo import DemoInstancePorts, find_free_ports, lb_command
 from lb.cli.demo import render_config as demo_config
 from lb.cli.demo_backend import response_body
 from lb.cli.run import render_config, run_without_config_file
@@ -134,7 +134,7 @@ def test_demo_suggests_the_lb_executable_that_is_running(
 
 
 def test_demo_config_is_valid(tmp_path: Path) -> None:
-    path, place = tmp_path / "demo.toml", DemoInstance("demo", 8080, 9900)
+    path, place = tmp_path / "demo.toml", DemoInstancePorts("demo", 8080, 9900)
     path.write_text(demo_config(str(tmp_path), place, [place], {"a": 9001, "b": 9002, "c": 9003}))
 
     loaded = load(str(path), {})

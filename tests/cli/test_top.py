@@ -14,18 +14,18 @@ from fake_admin import FakeAdmin, fake_admin
 
 from admin import dashboard_fixture
 from e2e.harness import until
-from lb.cli.top_view import Screen
+from lb.cli.top_view import TopViewState
 
 SHOP_1 = "/v1/upstreams/shop/backends/shop-1"
 SHOP_2 = "/v1/upstreams/shop/backends/shop-2"
 
 
 @pytest.fixture
-def screen() -> Screen:
-    return Screen(overview=dashboard_fixture.overview())
+def screen() -> TopViewState:
+    return TopViewState(overview=dashboard_fixture.overview())
 
 
-def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: Screen) -> None:
+def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: TopViewState) -> None:
     head = " ".join(line.text for line in screen.header_lines(200))
     lines = {line.row: line for line in screen.body_lines(120) if line.row}
 
@@ -38,7 +38,7 @@ def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: Screen) ->
     assert lines["shop", "shop-4"].style == "warn"
 
 
-def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: Screen) -> None:
+def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: TopViewState) -> None:
     screen.overview["upstreams"][0]["backends"][0]["reason"] = "7 of its last 9 requests failed"
 
     [line] = [each for each in screen.body_lines(120) if each.row == ("shop", "shop-1")]
@@ -47,7 +47,7 @@ def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: Screen) -> 
     assert line.style == "warn"
 
 
-def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
+def test_a_long_name_is_read_whole_where_it_fits(screen: TopViewState) -> None:
     """Other columns shrink first. If that is not enough, both ends of the name are kept."""
     key = "ip-10-77-0-1.eu-central-1.compute.internal:8080"
     screen.overview["upstreams"][0]["backends"][0]["key"] = key
@@ -67,12 +67,12 @@ def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
     assert "ernal:8080 " in line
 
 
-def test_enter_opens_a_row(screen: Screen) -> None:
+def test_enter_opens_a_row(screen: TopViewState) -> None:
     assert screen.handle_key("enter") is None
     assert "select a row" in screen.footer_line().text
     for key in ("down", "down", "down", "down", "enter"):
         screen.handle_key(key)
-    assert screen.details_path() == "/v1/upstreams/shop/backends/shop-4"
+    assert screen.pending_details_api_path() == "/v1/upstreams/shop/backends/shop-4"
     screen.details = dashboard_fixture.DETAILS | {"state": "draining"}
 
     said = {line.text[:14].strip(): line.text[14:].strip() for line in screen.body_lines(300)}
@@ -81,7 +81,7 @@ def test_enter_opens_a_row(screen: Screen) -> None:
     assert "twice the cores" in said["state"]
     assert said["last check"].endswith(" UTC")
     assert said["seen by lb-2"] == "healthy, 4 in flight"
-    assert screen.details_path() == "", "it is known"
+    assert screen.pending_details_api_path() == "", "it is known"
     assert screen.handle_key("e") == (
         "PATCH",
         "/v1/upstreams/shop/backends/shop-4",
@@ -94,7 +94,7 @@ def test_enter_opens_a_row(screen: Screen) -> None:
     assert len([line for line in screen.body_lines(120) if line.row]) == 9
 
 
-def test_keys_select_rows_and_trigger_actions(screen: Screen) -> None:
+def test_keys_select_rows_and_trigger_actions(screen: TopViewState) -> None:
     assert screen.handle_key("d") is None
     assert "select a backend" in screen.footer_line().text
     for key in ("down", "down", "down", "up"):
@@ -111,7 +111,7 @@ def test_keys_select_rows_and_trigger_actions(screen: Screen) -> None:
     assert screen.done
 
 
-def test_flooding_client_is_found_and_blocked(screen: Screen) -> None:
+def test_flooding_client_is_found_and_blocked(screen: TopViewState) -> None:
     screen.overview["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT"}]
     assert "NEW CLIENTS WAIT" in [line.text for line in screen.header_lines(200)]
     screen.handle_key("c")

@@ -17,7 +17,7 @@ from lb.cluster.stores.journal import (
     StoreUnavailable,
 )
 from lb.registry import Command, Registry, Reply, apply, registry_from_dict, to_dict
-from lb.storage.atomic_file import Disk, decode_checksummed, encode_checksummed
+from lb.storage.atomic_file import AtomicFileIo, decode_checksummed, encode_checksummed
 from simulator.virtual_loop import pass_time
 
 
@@ -108,8 +108,8 @@ class MemoryJournal:
 class FileStore:
     """A `Store` that writes to a file before acknowledging, so it survives a restart."""
 
-    def __init__(self, data_dir: Path, disk: Disk | None = None) -> None:
-        self._disk, self._path = disk or Disk(), data_dir / "registry.json"
+    def __init__(self, data_dir: Path, disk: AtomicFileIo | None = None) -> None:
+        self._disk, self._path = disk or AtomicFileIo(), data_dir / "registry.json"
         data = self._disk.read(self._path)
         self.registry = registry_from_dict(decode_checksummed(data)[1]) if data else Registry(id="0" * 32)
         self._subscribers: list[OnChange] = []

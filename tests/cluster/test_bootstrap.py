@@ -79,7 +79,7 @@ async def test_recovering_member_still_reports_that_it_has_a_cluster(tmp_path: P
         await group.propose(file("10.0.0.1:80"))
         desk = ClusterOperations(group)
         await group.stop_replica()
-        said = await desk.rpc_handlers()["who"](group._own_claim(), {})
+        said = await desk.rpc_handlers()["who"](group._own_peer_identity(), {})
         assert said["group"] == group.registry.id
 
 

@@ -10,7 +10,7 @@ from lb.cluster.bootstrap import (
     CreateCluster,
     Decision,
     JoinCluster,
-    Wait,
+    WaitForPeers,
     WhoReply,
     choose_peer_address,
     decide_join_or_bootstrap,
@@ -35,21 +35,21 @@ def test_member_with_the_newest_state_bootstraps_after_log_loss() -> None:
     assert decide_join_or_bootstrap("b", LISTED, (), answers, 70) == CreateCluster()
     for name in "ac":
         decision = decide_join_or_bootstrap(name, LISTED, (), answers, known[name])
-        assert isinstance(decision, Wait)
+        assert isinstance(decision, WaitForPeers)
         assert decision.awaited == ("b",)
 
 
 def test_other_members_wait_for_the_bootstrap() -> None:
     decision = decide_join_or_bootstrap("b", LISTED, (), without("b"))
 
-    assert isinstance(decision, Wait)
+    assert isinstance(decision, WaitForPeers)
     assert decision.awaited == ("a",)
 
 
 def test_no_bootstrap_while_a_listed_member_is_unresponsive() -> None:
     answers = {"h2:1": WhoReply("b")}
 
-    assert decide_join_or_bootstrap("a", LISTED, (), answers) == Wait(("c",))
+    assert decide_join_or_bootstrap("a", LISTED, (), answers) == WaitForPeers(("c",))
 
 
 def test_existing_cluster_is_joined_despite_unresponsive_members() -> None:
@@ -61,7 +61,7 @@ def test_existing_cluster_is_joined_despite_unresponsive_members() -> None:
 def test_leaderless_cluster_is_awaited_and_not_bootstrapped_again() -> None:
     answers = {"h2:1": WhoReply("b", cluster="g"), "h3:1": WhoReply("c")}
 
-    assert isinstance(decide_join_or_bootstrap("a", LISTED, (), answers), Wait)
+    assert isinstance(decide_join_or_bootstrap("a", LISTED, (), answers), WaitForPeers)
 
 
 def test_cluster_is_also_found_through_a_join_address() -> None:
@@ -73,7 +73,7 @@ def test_cluster_is_also_found_through_a_join_address() -> None:
 def test_join_only_instance_never_bootstraps() -> None:
     decision = decide_join_or_bootstrap("z", {}, ("h9:1",), {"h9:1": WhoReply("x")})
 
-    assert isinstance(decision, Wait)
+    assert isinstance(decision, WaitForPeers)
     assert decision.awaited == ("h9:1",)
 
 
@@ -82,7 +82,7 @@ def test_two_clusters_are_reported_with_a_hint_to_wipe_one() -> None:
 
     decision = decide_join_or_bootstrap("a", LISTED, (), answers)
 
-    assert isinstance(decision, Wait)
+    assert isinstance(decision, WaitForPeers)
     assert "b (h2:1) is in cluster g" in decision.reason
     assert "c (h3:1) is in cluster k" in decision.reason
     assert "remove raft/" in decision.reason
@@ -93,14 +93,14 @@ def test_address_with_the_wrong_identity_does_not_count_as_a_member() -> None:
 
     decision = decide_join_or_bootstrap("a", LISTED, (), answers)
 
-    assert isinstance(decision, Wait)
+    assert isinstance(decision, WaitForPeers)
     assert 'but that instance is named "d"' in decision.reason
 
 
 def test_unlisted_instance_does_not_bootstrap() -> None:
     decision = decide_join_or_bootstrap("z", LISTED, (), EMPTY)
 
-    assert isinstance(decision, Wait)
+    assert isinstance(decision, WaitForPeers)
     assert '"z" is not listed in cluster.members' in decision.reason
 
 

@@ -17,7 +17,7 @@ import pytest
 from cluster.test_member import BY, alone, backends, file, put
 from lb.cluster import recovery
 from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
-from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import NoQuorum, RefusedError
@@ -214,7 +214,7 @@ async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) ->
     before = {n: Member(n, name, "", voter=True, changed=stamp) for n, name in ((1, "a"), (2, "b"))}
     kept = Registry(id="0" * 32, revision=99, members=before)
     LastGoodFile(tmp_path).write(kept, ("log", 1_000, 5))
-    IdentityFiles(tmp_path).create_empty_log(MemberIdentity(kept.id, 7, MemberStage.JOINING))
+    IdentityAndLogFiles(tmp_path).create_empty_log(MemberIdentity(kept.id, 7, MemberStage.JOINING))
     async with alone(tmp_path) as group:
         assert group.halted is None
         assert group.replica is not None

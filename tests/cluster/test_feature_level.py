@@ -54,7 +54,7 @@ def test_new_member_does_not_assume_it_is_alone() -> None:
         others = others_of(replica)
         others.reports = {"a": {"level": FEATURE_LEVEL}, "b": {"level": FEATURE_LEVEL}}
         with pytest.raises(RefusedError, match=r"some members do not support this .*: a, b"):
-            await others.require_feature_level(NEXT, BY)
+            await others.raise_feature_level_or_refuse(NEXT, BY)
         assert not replica.proposed
 
     run_virtually(work())
@@ -67,7 +67,7 @@ def test_members_are_queried_again_before_raising_the_level(put_back: bool) -> N
         others = others_of(replica, lambda: FEATURE_LEVEL if put_back else NEXT)
         others.reports = {name: {"voter": True, "level": NEXT} for name in "ab"}
         with next_version(), pytest.raises(RefusedError) if put_back else nullcontext():
-            await others.require_feature_level(NEXT, BY)
+            await others.raise_feature_level_or_refuse(NEXT, BY)
         assert bool(replica.proposed) is not put_back
 
     run_virtually(work())

@@ -14,7 +14,7 @@ from cluster.fake_stores import MemoryJournal, Store
 from lb.cluster import journal_replica, journal_snapshots
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.raft_replica import ReplicaCallbacks
-from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.replay import ItemKind, JournalState, decode_batch
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.codec import encode
@@ -215,11 +215,11 @@ async def test_member_reports_a_store_known_to_be_full(monkeypatch: pytest.Monke
     async with boxes(store, 2) as made:
         other = next(box for box in made if not box.replica.is_leader)
         store.full = True
-        with pytest.raises(NotStored, match="no room"):
+        with pytest.raises(WriteNotStored, match="no room"):
             await other.write("first")
         writes = (other.write(f"u{number}") for number in range(20))
         said = await asyncio.gather(*writes, return_exceptions=True)
-        assert {type(each) for each in said} == {NotStored}
+        assert {type(each) for each in said} == {WriteNotStored}
 
 
 async def test_unreadable_batch_from_another_member_is_rejected() -> None:
@@ -258,7 +258,7 @@ async def test_unreachable_or_full_store_is_reported_and_recovers(monkeypatch: p
         store.away = False
         await until(lambda: a.replica.has_quorum)
         store.full = True
-        with pytest.raises(NotStored, match="no room"):
+        with pytest.raises(WriteNotStored, match="no room"):
             await a.write("two")
         assert "no room" in a.replica.store_error
         store.full = False
@@ -304,7 +304,7 @@ async def test_former_leader_is_replaced_and_has_no_late_effects() -> None:
         await old.replica.close()
         await until(lambda: new.replica.is_leader)
         assert new.replica.term == term + 1
-        with pytest.raises(NotStored, match="leader has changed"):
+        with pytest.raises(WriteNotStored, match="leader has changed"):
             await new.write("late", term)
 
 

@@ -12,10 +12,10 @@ import pytest
 from lb.cluster import last_known_good
 from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGoodFile
 from lb.registry import Registry
-from lb.storage.atomic_file import Disk
+from lb.storage.atomic_file import AtomicFileIo
 
 
-class SlowDisk(Disk):
+class SlowDisk(AtomicFileIo):
     """A slow disk, which stands for serializing a large registry."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ async def test_write_is_retried_when_disk_space_returns(
 ) -> None:
     """The next change may be months away, and the log may be lost before then."""
     monkeypatch.setattr(last_known_good, "WRITE_DELAY_S", 0.01)
-    disk, refused = Disk(), asyncio.Event()
+    disk, refused = AtomicFileIo(), asyncio.Event()
     loop = asyncio.get_running_loop()
     kept = LastGoodFile(tmp_path, disk)
     with monkeypatch.context() as patch:

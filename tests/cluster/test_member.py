@@ -20,16 +20,16 @@ from next_version import NEXT, next_version
 
 from cluster.fake_stores import MemoryJournal, Store
 from cluster.transport.test_security import Files
-from lb.admin.middleware import as_problem
+from lb.admin.middleware import error_to_api_problem
 from lb.cluster import leader_logging, store_bootstrap
 from lb.cluster.bootstrap import WhoReply
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
-from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError
+from lb.cluster.registry_store import NoQuorum, RefusedError, WriteNotStored
 from lb.cluster.replica import Replica
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.config.schema import Cluster as GroupConfig
@@ -149,7 +149,7 @@ async def test_restart_without_a_quorum_is_logged(
 ) -> None:
     """As after a power cut with most voters still down, when no leader is ever seen."""
     monkeypatch.setattr(leader_logging, "LEADERLESS_S", 0.05)
-    IdentityFiles(tmp_path).create_empty_log(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
+    IdentityAndLogFiles(tmp_path).create_empty_log(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
     async with alone(tmp_path):
         await async_until(lambda: "has had no leader" in caplog.text)
 
@@ -182,7 +182,7 @@ async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
         monkeypatch.setattr(RaftReplica, "is_leader", False)
         monkeypatch.setattr(RaftReplica, "disk_problem", "is nearly full")
         if others:
-            with pytest.raises(NotStored, match="nearly full"):
+            with pytest.raises(WriteNotStored, match="nearly full"):
                 await group.propose(file("10.0.0.1:80"))
         else:
             await group.propose(file("10.0.0.1:80"))
@@ -375,7 +375,7 @@ async def test_members_on_another_log_do_not_count_for_divergence(tmp_path: Path
             for id_, name in enumerate("abc", 1)
         }
         group.active.registry = replace(group.registry, members=voters)
-        said = ClusterOperations(group).status_report() | {"hashes": [[index, "another"]]}
+        said = ClusterOperations(group).status_report_for_peers() | {"hashes": [[index, "another"]]}
         moved = said | {"log": f"{group.registry.id} etcd://10.0.0.9"}
         group.monitor.reports = {"b": moved, "c": moved}
         await group.monitor.halt_if_diverged()
@@ -418,7 +418,7 @@ async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Pa
     async with alone(tmp_path / "d") as group:
         with pytest.raises(RefusedError, match="the limit for one entry is 1048576") as refused:
             await group.propose(restore)
-        assert as_problem(refused.value).status == 413
+        assert error_to_api_problem(refused.value).status == 413
 
 
 async def test_consecutive_reloads_connect_to_a_new_store_once(

@@ -10,7 +10,7 @@ import pytest
 
 from lb.cluster.driver import describe_log_conflict, describe_log_rollback
 from lb.cluster.peer_diagnosis import (
-    ClusterLocation,
+    ClusterIdAndStore,
     MemberDiagnosis,
     explain_no_quorum,
     format_diagnoses,
@@ -46,7 +46,7 @@ def test_conflicting_commit_is_reported_and_halts_if_a_majority_differs() -> Non
 B = Member(2, "b", "10.0.0.2:9901", voter=True, changed=ChangeStamp(Actor(), 1, 1.0))
 
 
-OURS = ClusterLocation("g", None)
+OURS = ClusterIdAndStore("g", None)
 
 
 def asking(answer: Any) -> PeerTransport:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum
 from lb.cluster.state_machine import AppliedEntry
@@ -57,7 +57,7 @@ class Box:
 
     def __init__(self, folder: Path, wires: Wires, member: int) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.files = IdentityFiles(folder)
+        self.files = IdentityAndLogFiles(folder)
         self.member = member
         self.applied: list[AppliedEntry] = []
         self.restored: list[Registry] = []

@@ -11,14 +11,14 @@ import pytest
 
 from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put
 from lb.cluster.pending import PendingProposals
-from lb.cluster.registry_store import NoQuorum, NotStored, UnknownOutcome
-from lb.cluster.state_machine import CannotApplyError, StateMachine
+from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
+from lb.cluster.state_machine import StateMachine, UnsupportedLogEntryError
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
-    CallOutcome,
     Entry,
     EntryKind,
     FailedCall,
+    FailedCallOutcome,
     ProposalDropped,
     ProposalPosition,
     SnapMeta,
@@ -33,7 +33,7 @@ def test_unknown_membership_change_stops_applying() -> None:
     machine = StateMachine(Registry(id="g"))
     data = ConfChange(MemberChange.ADD_LEARNER, 5, b"of a version to come").encode()
 
-    with pytest.raises(CannotApplyError, match="entry 9 is not supported by this version"):
+    with pytest.raises(UnsupportedLogEntryError, match="entry 9 is not supported by this version"):
         machine.apply(Entry(9, 2, EntryKind.CONF, data))
 
     assert machine.registry == Registry(id="g")
@@ -87,7 +87,7 @@ async def test_possibly_applied_write_is_never_reported_as_failed(
         tries.append(ctx)
         if len(tries) > 1:
             raise ProposalDropped("too many calls are waiting for a response")
-        replica.fail_call(FailedCall(ctx, CallOutcome.UNKNOWN, "the leader is none any more"))
+        replica.fail_call(FailedCall(ctx, FailedCallOutcome.UNKNOWN, "the leader is none any more"))
 
     monkeypatch.setattr(replica.node, "propose", propose)
     with pytest.raises(UnknownOutcome):
@@ -172,7 +172,7 @@ async def test_leader_with_a_full_disk_rejects_forwarded_writes(
         leader, other = boxes[0].replica, boxes[1].replica
         monkeypatch.setattr(leader._disk._storage, "full", True)
         monkeypatch.setattr("lb.cluster.raft_replica.REQUEST_TIMEOUT_S", 0.5)
-        with pytest.raises(NotStored):
+        with pytest.raises(WriteNotStored):
             await leader.propose(put("10.0.0.2:80"))
         with pytest.raises(UnknownOutcome):
             await other.propose(put("10.0.0.3:80"))
@@ -228,7 +228,7 @@ async def test_no_snapshot_is_installed_after_shutdown(
 async def test_abandoned_waiters_are_freed() -> None:
     waiting = PendingProposals()
     for number in range(10):
-        ctx = waiting.new_ctx()
+        ctx = waiting.new_request_id()
         answer = waiting.add_proposal(ctx)
         waiting.record_position(ProposalPosition(ctx, 100 + number // 2, 3), 0)
         assert len(waiting)

@@ -11,10 +11,10 @@ from lb.cluster.replay import (
     ItemKind,
     JournalState,
     decode_batch,
-    decode_entry,
+    decode_entry_batches,
     leader_claim_item,
 )
-from lb.cluster.state_machine import CannotApplyError
+from lb.cluster.state_machine import UnsupportedLogEntryError
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import NO_MEMBER
 from lb.registry import Actor, ApplyFile, Registry, encode_member_context
@@ -62,14 +62,14 @@ def test_nested_batches_follow_their_carrier_batch() -> None:
     others = [Batch(writer, 7, (upstream(f"u{writer}"), leader_claim_item(5, 3))) for writer in (2, 3)]
     brought = (BatchItem(ItemKind.BATCH, each.encode()) for each in others)
     batch = Batch(1, 7, (upstream("u1"), *brought, upstream("u4")))
-    assert decode_entry(batch.encode()) == [batch, *others]
-    with pytest.raises(CannotApplyError):
-        decode_entry(Batch(1, 8, (BatchItem(ItemKind.BATCH, b"no batch"),)).encode())
+    assert decode_entry_batches(batch.encode()) == [batch, *others]
+    with pytest.raises(UnsupportedLogEntryError):
+        decode_entry_batches(Batch(1, 8, (BatchItem(ItemKind.BATCH, b"no batch"),)).encode())
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"\x03" + bytes(16), bytes([1]) + bytes(17)])
 def test_unreadable_entry_stops_the_replay(data: bytes) -> None:
-    with pytest.raises(CannotApplyError):
+    with pytest.raises(UnsupportedLogEntryError):
         decode_batch(data)
 
 
@@ -77,7 +77,7 @@ def test_unreadable_entry_stops_the_replay(data: bytes) -> None:
 def test_truncated_batch_stops_the_replay(items: int, packed: bool) -> None:
     whole = Batch(1, 1, (upstream("a"),) * items).encode()
     for length in range(17 + (not packed), len(whole)):
-        with pytest.raises(CannotApplyError):
+        with pytest.raises(UnsupportedLogEntryError):
             decode_batch(whole[:length])
 
 

@@ -13,7 +13,7 @@ from lb.config.diff import diff
 from lb.config.doc import render_config
 from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED, read_secret_file
-from lb.control.parser_process import loaded_from_dict, loaded_to_dict
+from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.control.reloader import keep_restart_only_settings
 
 TOKEN = "0123456789abcdef0123456789abcdef"
@@ -189,8 +189,8 @@ def test_tokens_are_shown_as_stars_and_passed_on_as_digests(folder: ConfigDir) -
     assert TOKEN not in shown
     assert DIGEST not in shown
     assert 'token = "***"' in shown
-    assert TOKEN not in str(loaded_to_dict(loaded))
-    assert loaded_from_dict(loaded_to_dict(loaded)).config == loaded.config
+    assert TOKEN not in str(loaded_config_to_dict(loaded))
+    assert loaded_config_from_dict(loaded_config_to_dict(loaded)).config == loaded.config
 
 
 def test_masked_running_config_can_be_compared(folder: ConfigDir) -> None:

@@ -37,7 +37,7 @@ from lb.config.validate import _flatten_annotations
 from lb.config.value_types import FileName, Integer, LogOutput, Size, Text
 from lb.control.parser_process import config_to_dict
 from lb.health.probe import ProbeClient
-from lb.health.prober import ProbeTargets
+from lb.health.prober import ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.model import Endpoint
 from lb.net.tls import client_context
@@ -257,7 +257,7 @@ class Bench:
         return "https://" * address.startswith("https://") + self.backend
 
     async def probe(self, inputs: SnapshotInputs) -> None:
-        for target in ProbeTargets(lambda *_: self.tls).collect(inputs):
+        for target in ProbeTargetCollector(lambda *_: self.tls).collect(inputs):
             check = target.check.model_copy(update={"port": None})
             client = ProbeClient()
             try:

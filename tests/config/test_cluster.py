@@ -11,7 +11,7 @@ from config.harness import SMALLEST, ConfigDir
 from lb.config.diff import diff
 from lb.config.doc import describe_key, render_config
 from lb.config.store import StoreLocation, parse_store_url
-from lb.control.parser_process import loaded_from_dict, loaded_to_dict
+from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.control.reloader import keep_restart_only_settings
 
 MEMBERS = 'members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901", c = "lb-c.example:9901" }\n'
@@ -264,7 +264,7 @@ def test_an_error_never_quotes_a_secret(folder: ConfigDir) -> None:
 def test_secrets_survive_serialization_between_processes(folder: ConfigDir) -> None:
     loaded = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n')
 
-    again = loaded_from_dict(loaded_to_dict(loaded))
+    again = loaded_config_from_dict(loaded_config_to_dict(loaded))
 
     assert again.config == loaded.config
     assert again.config.cluster is not None

@@ -10,7 +10,7 @@ from config.harness import SMALLEST, ConfigDir
 from lb.config.doc import render_config
 from lb.config.load import LoadedConfig
 from lb.config.secrets import DUMP_DIGESTS
-from lb.control.parser_process import loaded_from_dict, loaded_to_dict
+from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 
 SECRETS = ("first secret of all", "second secret of all", "third secret of all")
 USES = f"""
@@ -50,7 +50,7 @@ def test_comparison_detects_changed_secrets(loaded: LoadedConfig) -> None:
 
 
 def test_plugins_survive_serialization_between_processes(loaded: LoadedConfig) -> None:
-    again = loaded_from_dict(json.loads(json.dumps(loaded_to_dict(loaded))))
+    again = loaded_config_from_dict(json.loads(json.dumps(loaded_config_to_dict(loaded))))
     assert again.config == loaded.config
     assert again.config.plugins.use[0].values == loaded.config.plugins.use[0].values
     assert "class Sticky" in again.config.plugins.code["sticky"]["source"]

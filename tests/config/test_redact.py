@@ -11,7 +11,7 @@ from config.harness import ConfigDir
 from lb.config.diff import diff
 from lb.config.doc import render_config
 from lb.config.load import load
-from lb.config.redact import mask_values, quotable_value
+from lb.config.redact import mask_values, value_if_safe_to_show
 from lb.config.secrets import reveal
 
 MARK = "do-not-show-this-0123"
@@ -114,7 +114,7 @@ def test_only_possible_secrets_are_masked(folder: ConfigDir, table: str, line: s
 
 @pytest.mark.parametrize("url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"])
 def test_unusual_credentials_stay_masked(url: str) -> None:
-    assert quotable_value(("acme", "directory"), f'"{url.format(MARK)}"') is None
+    assert value_if_safe_to_show(("acme", "directory"), f'"{url.format(MARK)}"') is None
 
 
 def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:

@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 from pydantic_core import PydanticCustomError
 
 from lb.config.http_types import (
-    BackendHost,
+    BackendHostHeader,
     HeaderName,
     HostPattern,
     Method,
     PathPattern,
-    RequestKey,
-    Statuses,
+    RequestHashKey,
+    StatusCodeRanges,
     UrlPath,
 )
 from lb.config.value_types import (
@@ -39,7 +39,7 @@ from lb.config.value_types import (
 
 LEVEL = Choice(("info", "warning"), aliases=(("warn", "warning"),))
 OUTPUT = LogOutput(options=("stdout", "off"))
-KEY = RequestKey(("client_ip", "path"))
+KEY = RequestHashKey(("client_ip", "path"))
 
 
 @pytest.mark.parametrize(
@@ -94,10 +94,10 @@ KEY = RequestKey(("client_ip", "path"))
         (UrlPath(query=True), "/health?deep=1", "/health?deep=1"),
         *((Method(), name, name) for name in ("GET", "LIST", "REPORT", "RPC_IN_DATA", "BAN")),
         (HeaderName(), "X-Canary", "x-canary"),
-        (Statuses(), "200, 204, 300-399", "200,204,300-399"),
-        (Statuses(), 200, "200"),
-        (Statuses(), 200.0, "200"),
-        (BackendHost(), "app.internal:8080", "app.internal:8080"),
+        (StatusCodeRanges(), "200, 204, 300-399", "200,204,300-399"),
+        (StatusCodeRanges(), 200, "200"),
+        (StatusCodeRanges(), 200.0, "200"),
+        (BackendHostHeader(), "app.internal:8080", "app.internal:8080"),
     ],
 )
 def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) -> None:
@@ -214,9 +214,9 @@ def test_valid_values_are_accepted(kind: ValueType, written: Any, value: Any) ->
         (Method(), "get", '"get" is not a supported HTTP method', 'write "GET"'),
         (Method(), "PSOT", '"PSOT" is not a supported HTTP method', 'write "POST"'),
         (HeaderName(), "x y", '"x y" is not a valid header name', ""),
-        (Statuses(), "20x", '"20x" is not a status code or range', 'for example "200-399"'),
-        (Statuses(), "399-200", '"399-200" is not a status code or range', 'for example "200-399"'),
-        (BackendHost(), "a b", '"a b" is not a host', ""),
+        (StatusCodeRanges(), "20x", '"20x" is not a status code or range', 'for example "200-399"'),
+        (StatusCodeRanges(), "399-200", '"399-200" is not a status code or range', 'for example "200-399"'),
+        (BackendHostHeader(), "a b", '"a b" is not a host', ""),
     ],
 )
 def test_invalid_values_are_rejected(
@@ -250,7 +250,7 @@ def test_percentages_round_trip(part: int) -> None:
 
 @given(st.one_of(st.text(max_size=30), st.integers(), st.floats(), st.none(), st.binary()))
 def test_only_validation_errors_are_raised(value: object) -> None:
-    kinds = [Duration(), Size(), Percentage(), Name(), ListenAddress(), BackendAddress(), Statuses()]
+    kinds = [Duration(), Size(), Percentage(), Name(), ListenAddress(), BackendAddress(), StatusCodeRanges()]
     for kind in [*kinds, HostPattern(), KEY, PathPattern(), Method(), Integer(0, 9), WorkerCount(8)]:
         try:
             kind.parse(value)

@@ -124,11 +124,11 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     finally:
         running.cancel()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
-    assert (await one.on_peer_query(None, {"name": "a.example"}))["failure"] is None
+    assert (await one.share_certificate_with_peer(None, {"name": "a.example"}))["failure"] is None
 
     refused = OrderFailure(directory, 1, wall_time(), "no", refused=True)
     one.restore(orjson.dumps({"a.example": astuple(refused)}))
-    told = await one.on_peer_query(None, {"name": "a.example"})
+    told = await one.share_certificate_with_peer(None, {"name": "a.example"})
     assert OrderFailure(*told["failure"]) == refused
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from control.test_acme_invalid_responses import NAME, Liar, Said, answer, liar, question_for
 from lb.control.acme import order
-from lb.control.acme.order import RetryingNetwork, run_order
+from lb.control.acme.order import RetryingAcmeHttpClient, run_order
 
 __all__ = ["liar"]
 
@@ -39,7 +39,7 @@ FAULTS: dict[str, Callable[[], Said]] = {
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RetryingNetwork, "delays", (0.0,) * len(RetryingNetwork.delays))
+    monkeypatch.setattr(RetryingAcmeHttpClient, "delays", (0.0,) * len(RetryingAcmeHttpClient.delays))
     monkeypatch.setattr(order, "FINALIZE_DELAYS_S", (0.0,) * len(order.FINALIZE_DELAYS_S))
 
 

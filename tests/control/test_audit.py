@@ -9,7 +9,7 @@ import pytest
 
 from lb.cluster.state_machine import AppliedEntry, StateMachine
 from lb.control import audit
-from lb.control.audit import BATCH_THRESHOLD, LINE_MAX, format_audit_line, log_applied
+from lb.control.audit import BATCH_THRESHOLD, LINE_MAX, format_audit_line, write_audit_lines
 from lb.model import State
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry, EntryKind
@@ -263,9 +263,9 @@ def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixt
     ]
     news = [log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands]
 
-    log_applied([*news[:BATCH_THRESHOLD], log.entry(EntryKind.NORMAL, encode_command(PATCH))])
+    write_audit_lines([*news[:BATCH_THRESHOLD], log.entry(EntryKind.NORMAL, encode_command(PATCH))])
     few = caplog.records.pop().getMessage().splitlines()
-    log_applied(news)
+    write_audit_lines(news)
     [line] = caplog.records.pop().getMessage().splitlines()
 
     assert len(few) == BATCH_THRESHOLD + 1
@@ -283,7 +283,7 @@ def test_many_upstreams_are_logged_separately_for_each_author(caplog: pytest.Log
         ApplyFile(**common(upstream=f"u{number}", by=by, remembered=None, said=(FileBackend("a:1"),)))
         for number, by in enumerate([FILE, others] * (BATCH_THRESHOLD + 1))
     ]
-    log_applied([log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands])
+    write_audit_lines([log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands])
     lines = caplog.records.pop().getMessage().splitlines()
     assert [line.rpartition(", ")[2] for line in lines] == ["by file on a", "by file on b"]
     assert ": u0, u2, " in lines[0]
@@ -294,7 +294,7 @@ def test_audit_lines_ignore_the_log_level(caplog: pytest.LogCaptureFixture) -> N
     before = logging.getLogger().level
     logging.getLogger().setLevel(logging.ERROR)
     try:
-        log_applied([log.entry(EntryKind.NORMAL, encode_command(PutBackend(**common(key="a:1"))))])
+        write_audit_lines([log.entry(EntryKind.NORMAL, encode_command(PutBackend(**common(key="a:1"))))])
     finally:
         logging.getLogger().setLevel(before)
 

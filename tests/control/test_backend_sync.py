@@ -20,10 +20,10 @@ from lb.control.backend_sync import (
     FileSyncResult,
     FileUpstreams,
     LastAppliedStore,
-    dry_run_all,
-    plan_proposals,
-    plan_sync,
-    propose_all,
+    dry_run_file_commands,
+    plan_apply_file_commands,
+    plan_sync_file_commands,
+    propose_file_commands,
     runtime_change_warnings,
 )
 from lb.errors import AccordError, StartError
@@ -43,7 +43,7 @@ from lb.registry import (
     Reply,
     apply,
 )
-from lb.storage.atomic_file import Disk, encode_checksummed
+from lb.storage.atomic_file import AtomicFileIo, encode_checksummed
 
 BY = Actor(member="a", source="file")
 NEW = Registry("0" * 32)
@@ -109,8 +109,8 @@ class Box:
         memory = LastAppliedStore.open(self.data_dir)
         assert not memory.warning
         by, at = Actor(member=self.member, source="file"), float(next(TIMES))
-        plans = plan_proposals(memory, file, self.group.registry, by=by, at=at, force=force)
-        return asyncio.run(propose_all(self.group, memory, plans))
+        plans = plan_apply_file_commands(memory, file, self.group.registry, by=by, at=at, force=force)
+        return asyncio.run(propose_file_commands(self.group, memory, plans))
 
 
 @pytest.fixture
@@ -226,7 +226,7 @@ def test_dry_run_gives_the_same_result_and_changes_nothing(group: Group, box: Bo
     memory = LastAppliedStore.open(box.data_dir)
     file = says(app="a=2 b", web="")
 
-    foreseen, _ = dry_run_all(before, plan_proposals(memory, file, before, by=BY, at=1.0))
+    foreseen, _ = dry_run_file_commands(before, plan_apply_file_commands(memory, file, before, by=BY, at=1.0))
 
     assert group.registry is before
     done = box.reload(file)
@@ -237,16 +237,16 @@ def test_dry_run_gives_the_same_result_and_changes_nothing(group: Group, box: Bo
 def test_a_dry_run_after_an_upgrade_refuses_nothing_that_is_new() -> None:
     services = (FileBackend("srv://_http._tcp.example.org"),)
     command = ApplyFile(upstream="app", by=BY, at=1.0, remembered=None, said=services)
-    outcome, _ = dry_run_all(NEW, [command])
+    outcome, _ = dry_run_file_commands(NEW, [command])
     assert not outcome.refused()
 
 
 def test_sync_makes_the_registry_match_the_file(group: Group, box: Box) -> None:
     box.reload(says(app="a b", silent=None))
     memory = LastAppliedStore.open(box.data_dir)
-    plans = plan_sync(says(app="a=2 c", silent=None), by=BY, at=float(next(TIMES)))
+    plans = plan_sync_file_commands(says(app="a=2 c", silent=None), by=BY, at=float(next(TIMES)))
 
-    outcome = asyncio.run(propose_all(group, memory, plans))
+    outcome = asyncio.run(propose_file_commands(group, memory, plans))
 
     assert len(outcome.changed()) == 3
     assert group.holds() == "a=2 c=1"
@@ -377,14 +377,14 @@ def test_unreadable_last_applied_config_fails_startup(tmp_path: Path) -> None:
 
 
 def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) -> None:
-    class Full(Disk):
+    class Full(AtomicFileIo):
         def sync(self, descriptor: int) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     memory = LastAppliedStore.open(tmp_path, Full())
-    plans = plan_proposals(memory, says(app="a b"), NEW, by=BY, at=1.0)
+    plans = plan_apply_file_commands(memory, says(app="a b"), NEW, by=BY, at=1.0)
 
-    outcome = asyncio.run(propose_all(group, memory, plans))
+    outcome = asyncio.run(propose_file_commands(group, memory, plans))
 
     assert group.holds() == "a=1 b=1"
     assert any("No space left" in warning for warning in outcome.warnings)
@@ -410,7 +410,7 @@ class PowerCutError(Exception):
     """The machine stops without any cleanup."""
 
 
-class CutDisk(Disk):
+class CutDisk(AtomicFileIo):
     """A disk that stops at step `last` and tears unsynced writes."""
 
     def __init__(self, last: int) -> None:
@@ -436,14 +436,14 @@ class CutDisk(Disk):
         super().rename(source, target)
 
 
-async def live(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[str]) -> None:
+async def live(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], answered: list[str]) -> None:
     """Start, then load each config in turn and set a weight through the API after each."""
     store = FileStore(data_dir, disk)
     memory = LastAppliedStore.open(data_dir, disk)
     for number, file in enumerate(files):
         by, at = BY, float(next(TIMES))
-        plans = plan_proposals(memory, says(app=file), store.registry, by=by, at=at)
-        outcome = await propose_all(store, memory, plans)
+        plans = plan_apply_file_commands(memory, says(app=file), store.registry, by=by, at=at)
+        outcome = await propose_file_commands(store, memory, plans)
         assert not outcome.stale()
         answered.append(f"file {number}")
         key, fields = "xy"[number % 2], BackendFields(weight=10 + number)
@@ -453,7 +453,7 @@ async def live(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[
         answered.append(f"{key}={10 + number}")
 
 
-def life(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[str]) -> bool:
+def life(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], answered: list[str]) -> bool:
     """Return whether the run finished. A power cut is not reported to the loop."""
 
     async def main() -> None:
@@ -483,8 +483,8 @@ def test_a_crash_at_any_step_is_harmless(tmp_path: Path, then: str) -> None:
         known = store.registry
         told = sum(each.startswith("file") for each in answered)
         assert known.revision >= len(answered)  # Every acknowledged write is present.
-        plans = plan_proposals(memory, says(app=then), known, by=BY, at=float(next(TIMES)))
-        outcome = asyncio.run(propose_all(store, memory, plans))
+        plans = plan_apply_file_commands(memory, says(app=then), known, by=BY, at=float(next(TIMES)))
+        outcome = asyncio.run(propose_file_commands(store, memory, plans))
 
         assert not outcome.stale()
         assert not outcome.refused()

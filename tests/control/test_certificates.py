@@ -20,7 +20,7 @@ from lb.config.schema import Health as Check
 from lb.control.certificates import CertificateStore
 from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs, decode_config, pack
-from lb.ipc.worker_config import Certificates, build_worker_config
+from lb.ipc.worker_config import LoadedCertificates, build_worker_config
 from lb.model import CertificateRef, ListenerTls
 from lb.registry import Registry
 
@@ -242,8 +242,8 @@ async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files)
     assert plans.listeners[0].tls == ListenerTls(())
     # No certificate is accepted in the meantime, not even one from a system CA.
     assert plans.upstreams[0].tls.ca not in {"", *store.current.parts}
-    assert store.probe_tls_context(files.config, "app").cert_store_stats()["x509"] == 0
-    assert store.probe_tls_context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
+    assert store.health_check_tls_context(files.config, "app").cert_store_stats()["x509"] == 0
+    assert store.health_check_tls_context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
     assert all("no such file" in str(each["error"]) for each in store.status())
 
     files.cert.write_bytes(cert)
@@ -306,7 +306,7 @@ def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
     pairs = {(name, name): CertificateRef(name, said) for name, said in names.items()}
     bad = frozenset({("bad", "bad"), ("alone", "alone")})
 
-    tls = build_worker_config(config, "n", "v", Certificates(pairs, out_of_date=bad)).listeners[0].tls
+    tls = build_worker_config(config, "n", "v", LoadedCertificates(pairs, out_of_date=bad)).listeners[0].tls
 
     assert tls is not None
     assert [each.digest for each in tls.certificates] == ["good", "alone"]

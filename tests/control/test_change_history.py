@@ -12,7 +12,7 @@ import pytest
 
 from lb.cluster.state_machine import AppliedEntry
 from lb.control import change_history
-from lb.control.change_history import CHANGES_FILE, ChangeHistory, PolledState, diff_states
+from lb.control.change_history import CHANGES_FILE, ChangeHistory, InstanceStateSample, describe_state_changes
 from lb.model import State
 from lb.registry import (
     Actor,
@@ -240,18 +240,18 @@ def test_log_replay_does_not_duplicate_changes(group: Group) -> None:
 
 
 def test_changes_in_instance_state_are_recorded() -> None:
-    before = PolledState("a", "", {"a.example": 1.0}, {})
+    before = InstanceStateSample("a", "", {"a.example": 1.0}, {})
     now = replace_in(before, leader="b", unready="stopping", certificates={"a.example": 2.0})
-    assert [text for _, text in diff_states(before, now)] == [
+    assert [text for _, text in describe_state_changes(before, now)] == [
         "the cluster leader is now b; the previous leader was a",
         "not ready: stopping",
         "loaded a new certificate for a.example",
     ]
     forced = replace_in(before, forced={"app": {KEY: "down"}})
-    [(kind, text)] = diff_states(before, forced)
+    [(kind, text)] = describe_state_changes(before, forced)
     assert (kind, text) == ("forced", f"app: {KEY} is forced down on this instance only")
-    assert "no longer forced" in dict(diff_states(forced, before))["forced"]
+    assert "no longer forced" in dict(describe_state_changes(forced, before))["forced"]
 
 
-def replace_in(picture: PolledState, **more: Any) -> PolledState:
+def replace_in(picture: InstanceStateSample, **more: Any) -> InstanceStateSample:
     return picture._replace(**more)

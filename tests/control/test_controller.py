@@ -16,7 +16,7 @@ from lb.control.controller import Controller
 from lb.control.publisher import SnapshotPublisher
 from lb.health.overrides import BackendOverrides
 from lb.health.probe import ProbeTarget
-from lb.health.prober import ProbeTargets
+from lb.health.prober import ProbeTargetCollector
 from lb.ipc.channel import make_channel_sockets
 from lb.ipc.config_snapshot import SnapshotBuilder
 from lb.registry import Actor, BackendFields, PutBackend, Registry, UpstreamEntry, apply
@@ -41,7 +41,7 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     controller._active = SimpleNamespace(loaded=loaded, generation=1)
     controller._resolver = SimpleNamespace(watch=len, resolved={}, weights={})
     controller._certificates = SimpleNamespace(current=None)
-    controller._targets = ProbeTargets()
+    controller._targets = ProbeTargetCollector()
     controller._prober = SimpleNamespace(update=update, verdicts={})
     controller._ejections = SimpleNamespace(on_backends_change=list, ejections={})
     controller._admins = SimpleNamespace(current=())

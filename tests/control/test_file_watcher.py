@@ -54,10 +54,10 @@ class Scene:
             raise OperatorError("127.0.0.1:80 is in use")
 
     def follow(self) -> None:
-        self.watcher.track_config(self.read())
+        self.watcher.set_active_config(self.read())
 
     def follow_text(self, text: str) -> None:
-        self.watcher.track_config(loaded_of(self.path, text))
+        self.watcher.set_active_config(loaded_of(self.path, text))
 
     async def rest(self) -> str:
         """Poll until stable: once to see the change, and once to see that it has settled."""
@@ -85,13 +85,13 @@ async def test_unchanged_files_are_validated_once(scene: Scene) -> None:
 async def test_applied_config_is_not_validated_again(scene: Scene) -> None:
     scene.path.write_text("two!")
     read = await scene.watcher.read_config()
-    scene.watcher.track_config(read)
+    scene.watcher.set_active_config(read)
     assert await scene.rest() == "same"
     assert scene.validations == 1
 
     read = await scene.watcher.read_config()
     scene.path.write_text("three")
-    scene.watcher.track_config(read)
+    scene.watcher.set_active_config(read)
     assert await scene.rest() == "changed"
 
 
@@ -112,7 +112,7 @@ async def test_changed_file_is_reported_once(scene: Scene) -> None:
 async def test_undone_config_shows_as_changed_but_is_not_reapplied(scene: Scene) -> None:
     scene.path.write_text("a mistake")
     read = await scene.watcher.read_config()
-    scene.watcher.track_config(loaded_of(scene.path, "one"), undone=read.digest)
+    scene.watcher.set_active_config(loaded_of(scene.path, "one"), undone=read.digest)
     assert await scene.rest() == "changed"
     assert scene.told == []
     scene.path.write_text("the cure")
@@ -214,11 +214,11 @@ async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
     scene.read = lambda: load(str(path), {})  # type: ignore[method-assign]
     loaded = scene.read()
     before = replace(loaded, digest=loaded.digest.partition(".")[0])
-    scene.watcher.track_config(before)
+    scene.watcher.set_active_config(before)
     assert await scene.rest() == "same"
 
     path.write_text(path.read_text() + "# Another.\n")
-    scene.watcher.track_config(before, undone=scene.read().digest.partition(".")[0])
+    scene.watcher.set_active_config(before, undone=scene.read().digest.partition(".")[0])
     assert await scene.rest() == "changed"
     assert scene.told == [], "this version was rolled back"
 
@@ -256,7 +256,7 @@ async def test_reloaded_file_counts_as_unchanged(scene: Scene) -> None:
 async def test_change_between_reading_and_watching_is_detected(scene: Scene) -> None:
     read = scene.read()
     scene.path.write_text("two")
-    scene.watcher.track_config(read)
+    scene.watcher.set_active_config(read)
     assert await scene.rest() == "changed"
 
 

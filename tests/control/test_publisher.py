@@ -50,7 +50,7 @@ class Worker:
         if kind == "part":
             self.assembly.put(fields["name"], body)
         elif kind == "gone":
-            self.assembly.drop(fields["name"])
+            self.assembly.remove_part(fields["name"])
         else:
             assert kind == "commit"
             self.changes.append(self.assembly.commit(fields["number"]))
@@ -190,7 +190,7 @@ async def test_slow_worker_gets_only_the_newest_snapshot() -> None:
         house.publisher.on_ack(1, house.publisher.publish().number)
     assert [change.number for change in slow.changes] == list(range(1, UNACKED_MAX + 1))
     assert [change.number for change in quick.changes] == list(range(1, 12))
-    assert house.publisher.lagging_slots(11) == {0}
+    assert house.publisher.lagging_worker_slots(11) == {0}
     house.publisher.on_ack(0, 1)
     assert slow.changes[-1].number == 11
     assert slow.changes[-1].health == quick.changes[-1].health

@@ -56,7 +56,7 @@ def member(
 def test_only_isolated_instance_becomes_unready_after_a_delay(member: Member) -> None:
     member.up = False
     member.check(100.0)
-    assert member.peer_status() == {"reaches": False}
+    assert member.status_for_peers() == {"reaches": False}
     member.check(100.0 + ISOLATED_AFTER_S - 1)
     assert not why(member)
     member.check(100.0 + ISOLATED_AFTER_S)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cluster.fake_stores import FileStore
-from lb.cluster.registry_store import NotStored, RefusedError
+from lb.cluster.registry_store import RefusedError, WriteNotStored
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.rollout import AppliedRollout
 from lb.config.schema import Config
@@ -81,7 +81,7 @@ class Worker:
         if kind == "part":
             self.assembly.put(fields["name"], body)
         elif kind == "gone":
-            self.assembly.drop(fields["name"])
+            self.assembly.remove_part(fields["name"])
         elif not self.silent:
             change = self.assembly.commit(fields["number"])
             if change.upstreams is not None:
@@ -226,7 +226,7 @@ async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> 
         reply = await house.reloader.reload(BY, undo=True)
 
         assert reply["generation"] == 4
-        kept = ActiveConfig.from_part(house.in_force.part)
+        kept = ActiveConfig.from_snapshot_part(house.in_force.part)
         assert kept.undone == (await house.parse()).digest
         assert house.worker.addresses == ["127.0.0.1:8080"]
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
@@ -378,7 +378,7 @@ async def test_a_new_upstream_is_served_whatever_the_registry_does(
         async def fails(command: Command) -> Reply:
             if failing[0]:
                 failing[0] -= 1
-                raise NotStored("the disk is full", "make room")
+                raise WriteNotStored("the disk is full", "make room")
             return await propose(command)
 
         monkeypatch.setattr(house.store, "propose", fails)

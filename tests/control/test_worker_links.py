@@ -10,7 +10,7 @@ import pytest
 
 from lb.control import worker_links
 from lb.control.publisher import SnapshotPublisher
-from lb.control.worker_links import WorkerLinks
+from lb.control.worker_links import WorkerConnections
 from lb.ipc import channel
 
 
@@ -34,11 +34,11 @@ async def test_only_a_worker_that_ends_its_stream_is_replaced(
     """Regression: an upgrade killed serving workers if the controller took a second to exit."""
     monkeypatch.setattr(worker_links, "REPLACE_DELAY_S", 0.0)
     publisher, replaced = NoPublisher(), asyncio.Queue[int]()
-    links = WorkerLinks(cast("SnapshotPublisher", publisher), cast("Any", None), replaced.put_nowait)
+    links = WorkerConnections(cast("SnapshotPublisher", publisher), cast("Any", None), replaced.put_nowait)
     ours, theirs = socket.socketpair()
     await links.open(3, ours)
     ended = asyncio.Event()
-    worker = await channel.open_stream(theirs, lambda *_: None, lambda _: ended.set())
+    worker = await channel.open_frame_stream(theirs, lambda *_: None, lambda _: ended.set())
     worker.send("hello", parts={}, number=0)
     async with asyncio.timeout(30):
         await publisher.attached.wait()

@@ -29,7 +29,7 @@ async def test_never_resolved_name_delays_startup_temporarily(monkeypatch: pytes
     resolver.watch(["known:80", "silent:80", "wrong:80"])
     assert await resolver.wait_first_lookups(30)
 
-    assert resolver.first_unresolved() == "silent", "an invalid name is not queried again"
+    assert resolver.first_never_resolved_name() == "silent", "an invalid name is not queried again"
     monkeypatch.setattr(resolving, "STARTUP_WAIT_S", 0.0)
-    assert resolver.first_unresolved() == ""
+    assert resolver.first_never_resolved_name() == ""
     await resolver.close()

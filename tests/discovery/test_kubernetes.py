@@ -15,7 +15,7 @@ from aiohttp import web
 from lb.config.kubernetes import Kubernetes
 from lb.discovery import kubernetes
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
-from lb.discovery.kubernetes import KubernetesClient, select_endpoints
+from lb.discovery.kubernetes import KubernetesClient, select_serving_endpoints
 
 SEEN: dict[str, Any] = json.loads(Path(__file__).with_name("slices-1.34.json").read_text())
 WEB = "kubernetes://shop/web:http"
@@ -25,7 +25,7 @@ WEB = "kubernetes://shop/web:http"
 def test_slices_from_a_real_api_server_are_parsed(case: str) -> None:
     seen = SEEN[case]
 
-    assert list(select_endpoints(seen["slices"], seen["port"]).addresses) == seen["endpoints"]
+    assert list(select_serving_endpoints(seen["slices"], seen["port"]).addresses) == seen["endpoints"]
 
 
 def slice_of(name: str, *addresses: str, ready: bool = True, version: str = "7") -> dict[str, Any]:
@@ -43,15 +43,15 @@ def test_unready_and_unsupported_endpoints_are_skipped() -> None:
     other_protocol = slice_of("c", "10.0.0.3")
     other_protocol["ports"][0]["protocol"] = "UDP"
 
-    found = select_endpoints([hand_written, names, other_protocol], "http")
+    found = select_serving_endpoints([hand_written, names, other_protocol], "http")
     assert found.addresses == ("10.0.0.1:80",)
     assert found.unresolved == (
         """the pods in c (no TCP port "http"; the pods' ports: http:80/UDP)""",
         "EndpointSlice b (address type FQDN is not supported)",
     )
-    found = select_endpoints([slice_of("a", "10.0.0.1", ready=False)], "http")
+    found = select_serving_endpoints([slice_of("a", "10.0.0.1", ready=False)], "http")
     assert (found.addresses, found.inactive) == ((), ("10.0.0.1:80 (not ready)",))
-    assert select_endpoints([{**slice_of("a"), "endpoints": None}], "http") == DnsAnswer((), 0.0)
+    assert select_serving_endpoints([{**slice_of("a"), "endpoints": None}], "http") == DnsAnswer((), 0.0)
 
 
 def test_terminating_and_ipv6_only_pods_are_reported_but_dual_stack_pods_are_not() -> None:
@@ -60,7 +60,7 @@ def test_terminating_and_ipv6_only_pods_are_reported_but_dual_stack_pods_are_not
     v4["endpoints"][0]["targetRef"] = v6["endpoints"][0]["targetRef"] = {"name": "web-1"}
     v4["endpoints"][1]["conditions"] = {"ready": False, "serving": True, "terminating": True}
 
-    found = select_endpoints([v4, v6], "http")
+    found = select_serving_endpoints([v4, v6], "http")
     assert found.addresses == ("10.0.0.1:80",)
     assert found.inactive == ("10.0.0.2:80 (terminating)", "[fd00::3]:80 (IPv4 is preferred)")
 
@@ -98,7 +98,7 @@ def test_port_is_selected_by_name_or_number_or_else_explained(
     written: str, pods: dict[str, int], service: dict[str, int] | None, expected: int | str
 ) -> None:
     spec = None if service is None else ports(service)
-    found = select_endpoints([slice_of("a", "10.0.0.1") | ports(pods)], written, spec)
+    found = select_serving_endpoints([slice_of("a", "10.0.0.1") | ports(pods)], written, spec)
 
     if isinstance(expected, int):
         assert found == DnsAnswer((f"10.0.0.1:{expected}",), 0.0)
@@ -271,7 +271,7 @@ def test_a_malformed_endpoint_is_skipped(bad: object) -> None:
     one = slice_of("a", "10.0.0.1", "10.0.0.2")
     one["endpoints"].insert(1, bad)
 
-    found = select_endpoints([one], "http")
+    found = select_serving_endpoints([one], "http")
     assert found.addresses == ("10.0.0.1:80", "10.0.0.2:80")
     assert found.unresolved == ("a malformed endpoint in a",)
 

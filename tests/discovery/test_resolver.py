@@ -113,7 +113,7 @@ async def test_removed_names_are_forgotten() -> None:
 async def test_upcoming_names_are_held_while_needed() -> None:
     resolver = Resolver(Changes(), Names(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80"])
-    with resolver.also_resolving(["api:80", "10.0.0.9:80"]):
+    with resolver.temporarily_resolve(["api:80", "10.0.0.9:80"]):
         assert await resolver.wait_first_lookups(5)
         resolver.watch(["app:80"])
         assert set(resolver.resolved) == {"app:80", "api:80"}

@@ -19,10 +19,10 @@ from lb.health import prober as probers
 from lb.health.probe import ProbeResult, ProbeTarget
 from lb.health.probe_timeout import StallAwareTimeout
 from lb.health.prober import CheckStatus as Known
-from lb.health.prober import Prober, ProbeTargets
+from lb.health.prober import Prober, ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.endpoints import Resolved
-from lb.ipc.worker_config import NO_CERTIFICATES, Certificates
+from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import Health
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
 
@@ -42,7 +42,7 @@ def subject(address: str = "10.0.0.1:80", upstream: str = "app", **fields: Any) 
 def sources(
     config: Config, registry: Registry, resolved: Resolved, *, renewed: bool = False
 ) -> SnapshotInputs:
-    certificates = Certificates() if renewed else NO_CERTIFICATES
+    certificates = LoadedCertificates() if renewed else NO_CERTIFICATES
     return SnapshotInputs(config, registry, resolved=resolved, certificates=certificates)
 
 
@@ -473,7 +473,7 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
     registry = Registry(
         "r", 1, {"tcp": UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})}
     )
-    found = ProbeTargets().collect(
+    found = ProbeTargetCollector().collect(
         sources(config, registry, {"a.example:80": ("10.0.0.1:80", "10.0.0.2:80")})
     )
     assert [(each.upstream, each.address, each.host) for each in found] == [
@@ -487,7 +487,7 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
 def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
     said = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
     config = Config.model_validate({"upstream": {"one": said, "two": said}})
-    subjects, changed = ProbeTargets(), ChangeStamp(Actor(), 1, 0.0)
+    subjects, changed = ProbeTargetCollector(), ChangeStamp(Actor(), 1, 0.0)
     resolved: dict[str, tuple[str, ...]] = {}
     before = subjects.collect(sources(config, Registry("r", 1, {}), resolved))
     written = UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})
@@ -519,7 +519,7 @@ def test_two_names_of_one_address_are_checked_separately() -> None:
         "new.example:80": shared,
         "srv://_web._tcp.b.example": ("10.0.0.1:81",),
     }
-    found = ProbeTargets().collect(sources(config, Registry("r", 1, {}), resolved))
+    found = ProbeTargetCollector().collect(sources(config, Registry("r", 1, {}), resolved))
     assert [(each.endpoint, each.host) for each in found] == [
         ("10.0.0.1:80 (old.example)", "old.example"),
         ("10.0.0.1:80 (new.example)", "new.example"),
@@ -537,7 +537,7 @@ def test_check_can_disable_tls_for_an_https_backend() -> None:
     }
     config = Config.model_validate({"upstream": upstreams})
 
-    found = ProbeTargets(lambda *_: context).collect(sources(config, Registry("r", 1, {}), {}))
+    found = ProbeTargetCollector(lambda *_: context).collect(sources(config, Registry("r", 1, {}), {}))
 
     assert {each.upstream: each.tls for each in found} == {"https": context, "plain": None}
 
@@ -559,7 +559,7 @@ def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: st
         "tls": {"server_name": "host"},
     }
     config = Config.model_validate({"upstream": {"app": said}})
-    subjects = ProbeTargets(lambda *_: ssl.create_default_context())
+    subjects = ProbeTargetCollector(lambda *_: ssl.create_default_context())
     [found] = subjects.collect(sources(config, Registry("r", 1, {}), {}))
     assert found.server_name == name
 

@@ -11,7 +11,7 @@ from time import monotonic
 import pytest
 
 from lb.errors import BackendError, ClientError
-from lb.http.conditional import Conditions
+from lb.http.conditional import ConditionalHeaders
 from lb.http.header_policy import IDENTITY_HEADERS, IDENTITY_PREFIXES
 from lb.http.message import (
     REQUEST_FIELDS,
@@ -59,7 +59,7 @@ def facts(head: RequestHead) -> dict[str, object]:
     """Return all parsed values of a request."""
     names = set(REQUEST_FIELDS) - OURS
     said = {name: getattr(head.fields, name) for name in names}
-    asked = Conditions(head.fields.conditions)
+    asked = ConditionalHeaders(head.fields.conditions)
     said |= {name: getattr(asked, name) for name in ASKED}
     names = {"raw", "method", "target", "minor", "normalised"}
     return said | {name: getattr(head, name) for name in names}

@@ -12,10 +12,10 @@ from lb.http1.framing import (
     CHUNK_LINE_MAX,
     TRAILERS_BYTES_MAX,
     BodyReader,
-    ChunkedBody,
-    CloseDelimitedBody,
+    ChunkedDecoder,
+    ContentLengthReader,
     FramingError,
-    LengthBody,
+    UntilCloseReader,
     encode_chunk,
     request_body_reader,
     response_body_reader,
@@ -49,7 +49,7 @@ def test_chunked_body_is_independent_of_splits(
     data = b"".join(b"%x%b\r\n%b\r\n" % (len(piece), ext, piece) for piece, ext in pieces)
     data += b"0\r\n" + trailer + b"\r\n"
 
-    payload, rest = read(ChunkedBody(), data + b"GET /next", at)
+    payload, rest = read(ChunkedDecoder(), data + b"GET /next", at)
 
     assert payload == b"".join(piece for piece, _ in pieces)
     assert rest == b"GET /next"
@@ -58,19 +58,19 @@ def test_chunked_body_is_independent_of_splits(
 @given(st.binary(max_size=300), st.binary(max_size=50), cuts)
 def test_fixed_length_body_is_independent_of_splits(body: bytes, after: bytes, at: list[int]) -> None:
     if body:
-        assert read(LengthBody(len(body)), body + after, at) == (body, after)
+        assert read(ContentLengthReader(len(body)), body + after, at) == (body, after)
 
 
 @given(st.binary(max_size=300), cuts)
 def test_close_delimited_body_needs_a_close_to_complete(body: bytes, at: list[int]) -> None:
-    assert read(CloseDelimitedBody(), body, at) == (body, None)
+    assert read(UntilCloseReader(), body, at) == (body, None)
 
 
 @given(st.lists(st.binary(min_size=1)))
 def test_chunked_encoding_round_trips(pieces: list[bytes]) -> None:
     data = b"".join(map(encode_chunk, pieces)) + b"0\r\n\r\n"
 
-    assert read(ChunkedBody(), data, []) == (b"".join(pieces), b"")
+    assert read(ChunkedDecoder(), data, []) == (b"".join(pieces), b"")
 
 
 @pytest.mark.parametrize(
@@ -103,14 +103,14 @@ def test_malformed_chunks(octets: bytes) -> None:
     for size in (len(octets), 1, 2, 7):
         cuts_at = list(range(0, len(octets), size))
         with pytest.raises(FramingError):
-            read(ChunkedBody(), octets, cuts_at)
+            read(ChunkedDecoder(), octets, cuts_at)
 
 
 @pytest.mark.parametrize("size", [1, 700, 10_000])
 def test_trailer_may_be_as_long_as_a_header(size: int) -> None:
     """Browsers read Server-Timing from trailers; a 256-byte limit truncated such responses."""
     line = b"Server-Timing: " + b"db;dur=53, " * 60 + b"\r\n"
-    data, body = b"2\r\nhi\r\n0\r\n" + line + b"\r\n", ChunkedBody()
+    data, body = b"2\r\nhi\r\n0\r\n" + line + b"\r\n", ChunkedDecoder()
     assert read(body, data, list(range(0, len(data), size))) == (b"hi", b"")
     assert body.trailers == line
 
@@ -120,7 +120,7 @@ def test_arbitrary_bytes_give_a_body_or_a_framing_error(octets: bytes, at: list[
     outcomes = []
     for cut in ([], at):
         try:
-            outcomes.append(read(ChunkedBody(), octets, cut))
+            outcomes.append(read(ChunkedDecoder(), octets, cut))
         except FramingError:
             outcomes.append((b"error", None))
     whole, split = outcomes
@@ -135,9 +135,9 @@ def test_arbitrary_bytes_give_a_body_or_a_framing_error(octets: bytes, at: list[
         (b"GET", 204, b"\r\n", None),
         (b"GET", 304, b"\r\nContent-Length: 5\r\n", None),
         (b"GET", 200, b"\r\nContent-Length: 0\r\n", None),
-        (b"GET", 200, b"\r\nContent-Length: 5\r\n", LengthBody),
-        (b"GET", 200, b"\r\nTransfer-Encoding: Chunked\r\n", ChunkedBody),
-        (b"GET", 200, b"\r\n", CloseDelimitedBody),
+        (b"GET", 200, b"\r\nContent-Length: 5\r\n", ContentLengthReader),
+        (b"GET", 200, b"\r\nTransfer-Encoding: Chunked\r\n", ChunkedDecoder),
+        (b"GET", 200, b"\r\n", UntilCloseReader),
     ],
 )
 def test_response_body_framing_is_selected(
@@ -153,8 +153,8 @@ def test_response_body_framing_is_selected(
     [
         (b"\r\nHost: a\r\n", None),
         (b"\r\nContent-Length: 0\r\n", None),
-        (b"\r\nContent-Length: 1\r\n", LengthBody),
-        (b"\r\nTransfer-Encoding: chunked\r\n", ChunkedBody),
+        (b"\r\nContent-Length: 1\r\n", ContentLengthReader),
+        (b"\r\nTransfer-Encoding: chunked\r\n", ChunkedDecoder),
     ],
 )
 def test_request_body_framing_is_selected(block: bytes, kind: type | None) -> None:

@@ -18,7 +18,7 @@ from lb.http2.memory_budget import (
     READER_BYTES,
     READER_S,
     UNCOUNTED_BYTES_MAX,
-    MemoryAccount,
+    ConnectionMemoryAccount,
     MemoryBudget,
 )
 from lb.http2.sender import (
@@ -91,7 +91,7 @@ class Frames:
         ])  # fmt: skip
 
 
-class Peer(MemoryAccount):
+class Peer(ConnectionMemoryAccount):
     """A connection that responds immediately, and closes if it has to shed memory."""
 
     def __init__(self, rng: random.Random, now: float) -> None:
@@ -104,11 +104,11 @@ class Peer(MemoryAccount):
         return self.engine.buffered_bytes
 
     def bytes_transferred(self) -> int:
-        return self.engine.sent - self.engine.backlog_bytes
+        return self.engine.sent - self.engine.unwritten_frame_bytes
 
     def shed_memory(self, size: int) -> None:
-        self.engine.discard()
-        self.engine.close_and_refund()
+        self.engine.close_and_drop_buffers()
+        self.engine.close_and_release_window_budget()
         self.closed = True
 
     def step(self, rng: random.Random) -> None:
@@ -125,7 +125,7 @@ class Peer(MemoryAccount):
                     engine.send_trailers(event.stream_id, [(b"x", bytes(rng.choice([1, 3000])))])
         if rng.random() < 0.1:
             engine.data_to_send(rng.choice([1, 50_000]))
-            engine.compact_queues()
+            engine.free_sent_queue_bytes()
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -140,7 +140,7 @@ def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
             now += rng.choice([0.0, 0.001, 0.1])
             peer = rng.choice(peers)
             peer.step(rng)
-            shed += len(budget.report_usage(peer, peer.measure_memory(), now))
+            shed += len(budget.report_usage_and_enforce(peer, peer.measure_memory(), now))
             peers = [Peer(rng, now) if each.closed else each for each in peers]
 
             assert budget.held <= budget.limit
@@ -154,7 +154,7 @@ def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
     assert shed, "the sequence never reached the budget"
 
 
-class Holder(MemoryAccount):
+class Holder(ConnectionMemoryAccount):
     """An account whose held and transferred bytes are set by the test."""
 
     def __init__(self, size: int, moved: int = 0) -> None:
@@ -175,7 +175,7 @@ class Holder(MemoryAccount):
 def test_slow_readers_are_shed_only_once_they_stall() -> None:
     budget = MemoryBudget(100 * READER_BYTES, 4 * READER_BYTES)
     readers = [Holder(READER_BYTES, PROGRESS_BYTES_MIN) for _ in range(50)]
-    assert not [shed for each in readers for shed in budget.report_usage(each, each.size, 0.0)]
+    assert not [shed for each in readers for shed in budget.report_usage_and_enforce(each, each.size, 0.0)]
     assert not budget.enforce_limits(0.0)
     reading, trickling = readers[:25], readers[25:]
 
@@ -194,7 +194,7 @@ def test_credit_does_not_lift_the_total_limit() -> None:
     budget = MemoryBudget(10 * READER_BYTES, READER_BYTES)
     readers = [Holder(READER_BYTES, 10**9) for _ in range(30)]
     for each in readers:
-        budget.report_usage(each, each.size, 0.0)
+        budget.report_usage_and_enforce(each, each.size, 0.0)
     assert budget.stalled_limit < sum(each.size for each in readers) <= budget.limit
 
 
@@ -230,7 +230,7 @@ def test_an_incomplete_header_block_counts_as_decoded_until_it_is_discarded() ->
             engine.receive_data(frame(kind, 0, 1, b"\x00\x01x\xff\x89\x26" + bytes(5000)))
         assert engine.buffered_bytes >= 32_000
         before = tracemalloc.get_traced_memory()[0]
-        engine.discard()
+        engine.close_and_drop_buffers()
         assert before - tracemalloc.get_traced_memory()[0] >= 32_000
     finally:
         tracemalloc.stop()
@@ -257,7 +257,7 @@ def test_compacting_frees_sent_bytes_and_keeps_the_body_intact() -> None:
     sent = engine.data_to_send()
 
     before = engine.buffered_bytes
-    engine.compact_queues()
+    engine.free_sent_queue_bytes()
     assert engine.buffered_bytes == before - 65535
 
     engine.receive_data(window(0, len(body)) + window(1, len(body)))

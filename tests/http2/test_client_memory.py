@@ -211,7 +211,7 @@ def test_reading_pauses_while_replies_cannot_be_written() -> None:
             return connection._transport.is_reading()
 
         def queue_frames(connection: Http2Connection) -> int:
-            while connection.engine.backlog_bytes <= BACKLOG_MAX:
+            while connection.engine.unwritten_frame_bytes <= BACKLOG_MAX:
                 connection.engine.ping()
             connection.write()
             return 0

@@ -12,7 +12,7 @@ from h2.events import RequestReceived
 
 from http2.harness import h2_script
 from http2.test_attribution import ask, standing, upstream
-from lb.balance.missed_deadlines import EVIDENCE_S, MissedDeadlines, is_deadline_missed
+from lb.balance.missed_deadlines import EVIDENCE_S, ClientDeadlineHistory, failed_at_client_deadline
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries
@@ -46,17 +46,17 @@ def test_client_timeout_headers_are_parsed(line: bytes, seconds: float) -> None:
 
 
 def test_which_failures_are_due_to_a_deadline() -> None:
-    assert is_deadline_missed(504, 0.95, 1.0)
-    assert is_deadline_missed(Failure.CLOSED, 1.1, 1.0)
-    assert not is_deadline_missed(504, 0.5, 1.0)
-    assert not is_deadline_missed(504, 100.0, inf)
-    assert not is_deadline_missed(Failure.CLOSED, 60.0, 1.0)
-    assert not is_deadline_missed(Failure.REFUSED, 1.0, 1.0)
-    assert not is_deadline_missed(Failure.TIMEOUT, 1.0, 1.0)
+    assert failed_at_client_deadline(504, 0.95, 1.0)
+    assert failed_at_client_deadline(Failure.CLOSED, 1.1, 1.0)
+    assert not failed_at_client_deadline(504, 0.5, 1.0)
+    assert not failed_at_client_deadline(504, 100.0, inf)
+    assert not failed_at_client_deadline(Failure.CLOSED, 60.0, 1.0)
+    assert not failed_at_client_deadline(Failure.REFUSED, 1.0, 1.0)
+    assert not failed_at_client_deadline(Failure.TIMEOUT, 1.0, 1.0)
 
 
 def test_a_miss_counts_only_if_another_backend_meets_the_same_deadline() -> None:
-    missed = MissedDeadlines()
+    missed = ClientDeadlineHistory()
     assert missed.record_miss_is_excused("a", b"/x", 2.0, 0.0, outcome=504)
     missed.record_success("b", b"/x", 2.0, 1.0)
 

@@ -35,7 +35,7 @@ def test_round_trip_with_the_hpack_package(seed: int) -> None:
         fields = some_fields(rng)
         if rng.random() < 0.05:
             theirs.header_table_size = rng.choice(SIZES)
-            ours.resize(rng.choice(SIZES))
+            ours.set_max_table_size(rng.choice(SIZES))
         assert reads.decode(theirs.encode(fields, huffman=rng.random() < 0.5)) == tuple(fields)
         for _ in range(2):  # The second call reuses the cached encoding.
             read = read_by_them.decode(ours.encode(fields), raw=True)
@@ -102,7 +102,7 @@ def test_encoder_signals_the_smallest_interim_table_size() -> None:
     """RFC 7541 4.2 requires this, and nghttp2 closes the connection without it."""
     ours = Encoder()
     ours.encode([(b"a", b"b")])
-    ours.resize(0)
-    ours.resize(4096)
+    ours.set_max_table_size(0)
+    ours.set_max_table_size(4096)
 
     assert ours.encode([(b":method", b"GET")]) == b"\x20\x3f\xe1\x1f\x82"

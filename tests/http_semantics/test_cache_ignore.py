@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lb.http.cache_ignore import PARAMETERS_MAX, IgnoredNames
+from lb.http.cache_ignore import PARAMETERS_MAX, CookieAndQueryFilter
 from lb.http.header_lists import COOKIES_MAX
 
-NAMES = IgnoredNames(["utm_*", "id"])
+NAMES = CookieAndQueryFilter(["utm_*", "id"])
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ NAMES = IgnoredNames(["utm_*", "id"])
     ],
 )
 def test_remove_parameters(target: bytes, expected: bytes) -> None:
-    assert NAMES.remove_parameters(target) == expected
+    assert NAMES.remove_query_params(target) == expected
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,14 @@ import pytest
 from lb.http.cache_policy import (
     TAGS_MAX,
     CacheDefaults,
-    CacheRequest,
     Freshness,
-    check_storable,
+    RequestCacheTraits,
+    freshness_or_no_store_reason,
     headers_to_store,
     invalidated_targets,
     merge_304_headers,
-    parse_cache_request,
     parse_cache_tags,
+    parse_request_cache_traits,
     parse_vary,
     revalidation_headers,
     variant_key,
@@ -34,7 +34,7 @@ def lines(*fields: str) -> bytes:
 def kept(
     *fields: str, status: int = 200, told: bool = False, limits: CacheDefaults = CacheDefaults()
 ) -> object:
-    return check_storable(status, lines(*fields), limits, personal=told, now=NOW)
+    return freshness_or_no_store_reason(status, lines(*fields), limits, personal=told, now=NOW)
 
 
 @pytest.mark.parametrize(
@@ -154,9 +154,9 @@ def test_stale_while_revalidate_and_stale_if_error_windows(
     assert (terms.stale_while_revalidate, terms.stale_if_error) == (while_asked, if_failed)
 
 
-def asked(*fields: str) -> CacheRequest | None:
+def asked(*fields: str) -> RequestCacheTraits | None:
     forwarded = lines("Accept: */*", *fields)
-    return parse_cache_request(lines("Host: a") + forwarded + b"\r\n", forwarded)
+    return parse_request_cache_traits(lines("Host: a") + forwarded + b"\r\n", forwarded)
 
 
 @pytest.mark.parametrize(
@@ -166,13 +166,13 @@ def asked(*fields: str) -> CacheRequest | None:
      "X.HTTP.Method.Override: HEAD", "x_method_override: PUT"],
 )  # fmt: skip
 def test_request_that_only_a_backend_can_evaluate_bypasses_the_cache(field: str) -> None:
-    assert asked() == CacheRequest()
+    assert asked() == RequestCacheTraits()
     assert asked(field) is None
 
 
 def test_conditions_and_ranges_do_not_change_the_key() -> None:
-    assert asked('If-None-Match: "1"') == CacheRequest()
-    assert asked("Range: bytes=0-1") == CacheRequest()
+    assert asked('If-None-Match: "1"') == RequestCacheTraits()
+    assert asked("Range: bytes=0-1") == RequestCacheTraits()
 
 
 @pytest.mark.parametrize(
@@ -190,7 +190,7 @@ def test_conditions_and_ranges_do_not_change_the_key() -> None:
     ],
 )
 def test_credentials_are_recognized_in_various_headers(field: str, told: bool) -> None:
-    assert asked(field) == CacheRequest(personal=told)
+    assert asked(field) == RequestCacheTraits(personal=told)
 
 
 def test_variants_are_compared_as_they_are_forwarded() -> None:

@@ -7,7 +7,12 @@ from email.utils import formatdate
 
 import pytest
 
-from lb.http.conditional import Selection, derive_response_head, parse_http_date, request_conditions
+from lb.http.conditional import (
+    StatusAndRange,
+    parse_http_date,
+    partial_or_conditional_head,
+    request_conditions,
+)
 from lb.http.conditional import evaluate_conditions as select
 from lb.http.message import RequestFields, build_response_head
 
@@ -18,12 +23,12 @@ AFTER = "Thu, 24 Dec 2026 10:00:01 GMT"
 
 def evaluate_conditions(
     *fields: str, method: bytes = b"GET", etag: bytes = b'"v1"', size: int = 10
-) -> Selection:
+) -> StatusAndRange:
     block = "".join(f"\r\n{field}" for field in ("Host: a", *fields)).encode() + b"\r\n"
     return select(method, request_conditions(RequestFields(block)), etag=etag, modified=CHANGED, size=size)
 
 
-def told(chosen: Selection) -> tuple[int, int, int, bytes]:
+def told(chosen: StatusAndRange) -> tuple[int, int, int, bytes]:
     return chosen.status, chosen.start, chosen.end, chosen.content_range
 
 
@@ -146,7 +151,7 @@ def test_304_omits_body_headers() -> None:
     )
 
     whole = build_response_head(200, b"200 OK", fields, 10, has_date=False)
-    head = derive_response_head(whole, Selection(304, 0, 0))
+    head = partial_or_conditional_head(whole, StatusAndRange(304, 0, 0))
 
     assert (head.status, head.text, head.fields.length) == (304, b"304 Not Modified", -1)
     assert head.fields.forwarded == (

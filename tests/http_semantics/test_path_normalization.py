@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from lb.errors import ClientError
 from lb.http.paths import normalise_path
-from lb.http.routing import normalise_pattern
+from lb.http.routing import normalise_path_pattern
 from lb.http1.parser import parse_request_head
 
 
@@ -143,11 +143,11 @@ def test_dot_segments_are_resolved_as_the_rfc_does(folders: list[str], folder: b
 
 
 def test_route_patterns_are_normalized() -> None:
-    assert normalise_pattern(None) is None
-    assert normalise_pattern("/") == "/"
-    assert normalise_pattern("//") == "/"
-    assert normalise_pattern("/v1//") == "/v1"
-    assert normalise_pattern("=/v1/") == "=/v1/"
-    assert normalise_pattern("~^/v1/") == "~^/v1/"
+    assert normalise_path_pattern(None) is None
+    assert normalise_path_pattern("/") == "/"
+    assert normalise_path_pattern("//") == "/"
+    assert normalise_path_pattern("/v1//") == "/v1"
+    assert normalise_path_pattern("=/v1/") == "=/v1/"
+    assert normalise_path_pattern("~^/v1/") == "~^/v1/"
     with pytest.raises(ClientError):
-        normalise_pattern("/..")
+        normalise_path_pattern("/..")

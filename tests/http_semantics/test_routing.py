@@ -235,17 +235,17 @@ def test_unmatched_request_uses_the_listener_default(
 def test_single_returns_the_default_when_there_are_no_routes() -> None:
     none, inner = router(), router(to("r", listeners=("inner",)))
 
-    assert none.constant_match("http") == Match(MatchKind.FORWARD, upstream="app")
-    assert none.constant_match("inner") is NOT_FOUND
-    assert none.constant_match("gone") is NOT_FOUND
-    assert inner.constant_match("http") == Match(MatchKind.FORWARD, upstream="app")
-    single = inner.constant_match("inner")
+    assert none.match_for_all_requests("http") == Match(MatchKind.FORWARD, upstream="app")
+    assert none.match_for_all_requests("inner") is NOT_FOUND
+    assert none.match_for_all_requests("gone") is NOT_FOUND
+    assert inner.match_for_all_requests("http") == Match(MatchKind.FORWARD, upstream="app")
+    single = inner.match_for_all_requests("inner")
     assert single is not None
     assert name(single) == "r"
 
 
 def router_single(*routes: Route) -> Match | None:
-    return router(*routes).constant_match("http")
+    return router(*routes).match_for_all_requests("http")
 
 
 @pytest.mark.parametrize(
@@ -368,7 +368,7 @@ def test_router_agrees_with_the_reference_implementation(
         assert (match.kind is MatchKind.METHOD_NOT_ALLOWED) is bool(allow)
     else:
         assert match == Match(MatchKind.FORWARD, upstream="app")
-    single = made.constant_match("http")
+    single = made.match_for_all_requests("http")
     assert single is None or name(single) == name(match)
 
 

@@ -8,10 +8,10 @@ from time import process_time
 
 import pytest
 
-from lb.http.cache_policy import parse_cache_request
+from lb.http.cache_policy import parse_request_cache_traits
 from lb.http.conditional import evaluate_conditions, request_conditions
 from lb.http.message import RequestFields
-from lb.http.static_paths import accepted_encodings, is_hidden, wants_fallback_page
+from lb.http.static_paths import accepted_precompressed_encodings, is_hidden, wants_fallback_page
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
 from lb.proxy.static.file_cache import FileCache, MissingFile
@@ -35,8 +35,8 @@ from lb.support.file_stamp import file_stamp
     ],
 )
 def test_accepted_encodings_are_parsed(said: str, taken: bool) -> None:
-    assert ("gzip" in accepted_encodings([said.encode()])) == taken
-    assert ("gzip" in accepted_encodings([b"deflate", said.encode()])) == taken
+    assert ("gzip" in accepted_precompressed_encodings([said.encode()])) == taken
+    assert ("gzip" in accepted_precompressed_encodings([b"deflate", said.encode()])) == taken
 
 
 def test_long_request_values_are_parsed_quickly() -> None:
@@ -48,11 +48,11 @@ def test_long_request_values_are_parsed_quickly() -> None:
     name = b"\r\n" + b"cooki" * (REQUEST_BYTES_MAX // 5) + b": 1"
     began = process_time()
     for more in range(10):
-        accepted_encodings([b"a," * (14_000 + more)])
+        accepted_precompressed_encodings([b"a," * (14_000 + more)])
         evaluate_conditions(
             b"GET", request_conditions(RequestFields(etags)), etag=b'"b"', modified=b"", size=10
         )
-        parse_cache_request(name, name)
+        parse_request_cache_traits(name, name)
         directory._get_cached_missing("b/" * 4000, 0.0)
     loop.close()
     assert (process_time() - began) / 10 < 0.03  # Quadratic parsing took 0.17 s.

@@ -13,7 +13,12 @@ from hypothesis import strategies as st
 
 from lb.errors import ClientError
 from lb.http.routing import Router, find_route_conflicts
-from lb.http.value_patterns import SEARCHES_MAX, RequestValues, ValuePattern, mask_pattern
+from lb.http.value_patterns import (
+    SEARCHES_MAX,
+    HeaderCookieQueryLookup,
+    ValuePattern,
+    redact_pattern_if_secret,
+)
 from lb.model import Listener, PluginUse, Route
 
 
@@ -56,25 +61,25 @@ def test_pattern_matches_any_one_value(pattern: str, matching: list[str], others
     ],
 )
 def test_cookie_values(header: bytes, values: list[str]) -> None:
-    assert RequestValues(b"\r\nCookie: %b\r\n" % header, b"/").get("cookie:id") == values
+    assert HeaderCookieQueryLookup(b"\r\nCookie: %b\r\n" % header, b"/").get("cookie:id") == values
 
 
 @given(st.lists(st.sampled_from([*"ab &&==+%?", "%61", "%20", "%26", "%3d", "%C3%A9", "%5c", "\\"])))
 def test_query_is_decoded_like_a_form(parts: list[str]) -> None:
     query = "".join(parts).replace(" ", "+")
     pairs = parse_qsl(query, keep_blank_values=True)
-    values = RequestValues(b"\r\n", b"/?" + query.encode())
+    values = HeaderCookieQueryLookup(b"\r\n", b"/?" + query.encode())
 
     for name in ("a", "ab", "a b", "é"):
         assert values.get(f"query:{name}") == [value for key, value in pairs if key == name]
 
 
 def test_encoded_line_feed_does_not_separate_values() -> None:
-    assert RequestValues(b"\r\n", b"/?role=x%0aadmin").get("query:role") == ["x%0aadmin"]
+    assert HeaderCookieQueryLookup(b"\r\n", b"/?role=x%0aadmin").get("query:role") == ["x%0aadmin"]
 
 
 def test_invalid_utf_8_does_not_avoid_a_regular_expression() -> None:
-    values = RequestValues(b"\r\nUser-Agent: \xff Bot\r\n", b"/").get("user-agent")
+    values = HeaderCookieQueryLookup(b"\r\nUser-Agent: \xff Bot\r\n", b"/").get("user-agent")
 
     assert ValuePattern("~^.*Bot").matches(values)
 
@@ -93,7 +98,7 @@ def test_matching_takes_linear_time(key: str, start: bytes, repeated: bytes) -> 
 
     def match(count: int) -> None:
         data = start + repeated * count + b"!"
-        assert not pattern.matches(RequestValues(data, data).get(key))
+        assert not pattern.matches(HeaderCookieQueryLookup(data, data).get(key))
 
     assert cpu_seconds(partial(match, 8000), 5) < 24 * cpu_seconds(partial(match, 1000), 5)
 
@@ -101,7 +106,7 @@ def test_matching_takes_linear_time(key: str, start: bytes, repeated: bytes) -> 
 def test_more_specific_pattern_wins() -> None:
     patterns = ["grpc-web", "grpc-*", "grpc*", "~g.pc", "*"]
     routes = [Route(f"r{9 - rank}", headers=(("x", each),)) for rank, each in enumerate(patterns)]
-    request = ("web", "", "/", "GET", RequestValues(b"\r\nx: grpc-web", b"/").get)
+    request = ("web", "", "/", "GET", HeaderCookieQueryLookup(b"\r\nx: grpc-web", b"/").get)
 
     for start, expected in enumerate(routes):
         router = Router(routes[start:], [Listener("web", ())], ())
@@ -123,20 +128,20 @@ def test_routes_conflict_only_if_their_conditions_mean_the_same() -> None:
 
 def test_patterns_that_may_contain_a_secret_are_masked() -> None:
     for shown in ("1", "application/grpc*", "~(?i)examplebot|otherbot|thirdbot"):
-        assert mask_pattern(shown) == shown
+        assert redact_pattern_if_secret(shown) == shown
     for secret in ("two words 0123456", "Bearer 0123456789abcdef*", "~^(a|0123456789/abcdef)$"):
-        assert mask_pattern(secret) == "***"
+        assert redact_pattern_if_secret(secret) == "***"
 
 
 @given(st.text("ab+%261=&;0A \t", max_size=12))
 def test_name_index_agrees_with_a_direct_search(text: str) -> None:
     request = (f"\r\nA: 1\r\nCookie: {text}\r\n".encode(), f"/?{text}".encode())
-    indexed = RequestValues(*request)
+    indexed = HeaderCookieQueryLookup(*request)
     for number in range(SEARCHES_MAX):
         indexed.get(f"x-{number}")
 
     for key in ("a", "b", "cookie:a", "cookie:ab", "query:a", "query:a b", "query:b+"):
-        assert indexed.get(key) == RequestValues(*request).get(key)
+        assert indexed.get(key) == HeaderCookieQueryLookup(*request).get(key)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +162,9 @@ def test_request_size_and_route_count_do_not_multiply(
         conditions: list[Any] = [{key: ((name.format(n), pattern.format(n)),)} for n in range(count)]
         routes = [Route(f"r{n}", **each) for n, each in enumerate(conditions)]
         router = Router(routes, [Listener("web", ())], ())
-        return cpu_seconds(lambda: router.route("web", "", "/", "GET", RequestValues(block, target).get), 5)
+        return cpu_seconds(
+            lambda: router.route("web", "", "/", "GET", HeaderCookieQueryLookup(block, target).get), 5
+        )
 
     assert cost(1000, block, target) < 4 * (cost(10, block, target) + cost(1000, b"\r\nCookie: a=x", b"/"))
 
@@ -187,7 +194,7 @@ def test_ambiguous_value_cannot_avoid_access_control(header: str, query: str, ex
         Route("socket", headers=(("upgrade", "websocket"),)),
         Route("rest", plugins=(auth, compress)),
     ]
-    values = RequestValues(f"\r\n{header}\r\n".encode(), f"/?{query}".encode())
+    values = HeaderCookieQueryLookup(f"\r\n{header}\r\n".encode(), f"/?{query}".encode())
     route = partial(Router(routes, [Listener("web", ())], ()).route_request, "web", "", "/", "GET", values)
 
     if expected is None:

@@ -154,7 +154,7 @@ def test_oversized_frame_is_refused() -> None:
 
 
 async def test_stream_carries_frames_and_reports_its_close() -> None:
-    ours, theirs = channel.make_stream_sockets()
+    ours, theirs = channel.make_frame_stream_socketpair()
     got: list[Frame] = []
     arrived, ended = asyncio.Event(), asyncio.Event()
 
@@ -163,8 +163,8 @@ async def test_stream_carries_frames_and_reports_its_close() -> None:
         if frame.kind == "commit":
             arrived.set()
 
-    there = await channel.open_stream(theirs, hear, lambda _: ended.set())
-    here = await channel.open_stream(ours, hear)
+    there = await channel.open_frame_stream(theirs, hear, lambda _: ended.set())
+    here = await channel.open_frame_stream(ours, hear)
     here.send("part", b"x" * 1_000_000, name="upstream/api/0")
     here.send("commit", number=3)
     async with asyncio.timeout(PATIENCE):

@@ -116,7 +116,7 @@ def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
 def test_dropped_parts_are_removed() -> None:
     assembly = SnapshotAssembler()
     assembly.load(whole())
-    assembly.drop("upstream/api/0")
+    assembly.remove_part("upstream/api/0")
     change = assembly.commit(2)
     assert change.upstreams is not None
     assert set(change.upstreams) == {"app"}
@@ -218,12 +218,12 @@ def test_endpoints_of_a_backend() -> None:
     ("counts", "weights"), [((1, 1), (1, 1)), ((1, 2), (2, 1)), ((2, 3), (3, 2)), ((0, 4), (4, 1))]
 )
 def test_a_weight_is_shared_evenly_by_integers(counts: tuple[int, ...], weights: tuple[int, ...]) -> None:
-    scale = editions.weight_scale(counts)
+    scale = editions.endpoint_weight_multiplier(counts)
     assert tuple(editions.endpoint_weight(1, count or 1, scale) for count in counts) == weights
 
 
 def test_weight_scale_is_bounded_and_preserves_ratios() -> None:
-    scale = editions.weight_scale(range(1, 65))
+    scale = editions.endpoint_weight_multiplier(range(1, 65))
     assert scale == editions.SCALE_MAX
     shares = [64 * editions.endpoint_weight(1, 64, scale), editions.endpoint_weight(1, 1, scale)]
     assert abs(shares[0] / shares[1] - 1) < 0.01

@@ -9,7 +9,7 @@ import pytest
 from lb.config.schema import Config
 from lb.discovery.admin_guard import AdminEndpoints, AdminEndpointTracker
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.ipc.endpoints import BackendRow, allowed_endpoints, explain_endpoint_denial
+from lb.ipc.endpoints import BackendSettingsRow, allowed_endpoints, explain_endpoint_denial
 from lb.registry import Actor, BackendEntry, ChangeStamp, Member
 
 NEAR = [
@@ -92,7 +92,7 @@ def test_admin_endpoints_are_recognized(listening: str, endpoint: str, is_admin:
 
 
 def test_every_resolved_address_of_a_name_is_checked() -> None:
-    row = BackendRow("app", "app.example:80", 1, "active", False, from_file=False, networks=())
+    row = BackendSettingsRow("app", "app.example:80", 1, "active", False, from_file=False, networks=())
     good, bad = "10.0.0.1:80", "127.0.0.1:80"
     assert allowed_endpoints(row, {}, ()) == ()
     assert allowed_endpoints(row, {"app.example:80": (good,)}, ()) == (good,)

@@ -19,7 +19,7 @@ from lb.ipc.shared_table import (
     CACHED_KEY_BYTES_MAX,
     CACHED_KEYS_MAX,
     SharedTable,
-    SharedTables,
+    SharedTableMemory,
     create_table_memory,
 )
 
@@ -36,7 +36,7 @@ def memory() -> Iterator[int]:
 
 
 def test_get_returns_the_stored_value(memory: int) -> None:
-    table = SharedTables(memory).table("a")
+    table = SharedTableMemory(memory).table("a")
 
     assert table.get(b"k") == 0.0
     table.put(b"k", 1.5)
@@ -49,7 +49,7 @@ def test_get_returns_the_stored_value(memory: int) -> None:
 
 def test_value_is_visible_through_another_mapping(memory: int) -> None:
     """A second mapping views the same memory, as another worker would."""
-    mine, theirs = SharedTables(memory).table("a"), SharedTables(memory).table("a")
+    mine, theirs = SharedTableMemory(memory).table("a"), SharedTableMemory(memory).table("a")
     mine.put(b"k", 1.0)
 
     assert theirs.get(b"k") == 1.0
@@ -58,7 +58,7 @@ def test_value_is_visible_through_another_mapping(memory: int) -> None:
 
 
 def test_tables_with_different_names_are_isolated(memory: int) -> None:
-    tables = SharedTables(memory)
+    tables = SharedTableMemory(memory)
     tables.table("a").put(b"k", 1.0)
 
     assert tables.table("b").get(b"k") == 0.0
@@ -70,7 +70,7 @@ def test_each_memory_has_a_salt_of_its_own() -> None:
     places = []
     for _ in range(2):
         descriptor = create_table_memory(2**20)
-        table = SharedTables(descriptor).table("a")
+        table = SharedTableMemory(descriptor).table("a")
         os.close(descriptor)
         table.put(b"k", 1.0)
         places.append(table._slot_cache[b"k"][:2])
@@ -80,7 +80,7 @@ def test_each_memory_has_a_salt_of_its_own() -> None:
 
 def test_keys_spread_over_the_buckets() -> None:
     descriptor = create_table_memory(2**14)
-    table = SharedTables(descriptor).table("a")
+    table = SharedTableMemory(descriptor).table("a")
     os.close(descriptor)
     keys = [b"10.0.%d.%d" % divmod(number, 256) for number in range(2**12)]
     for number, key in enumerate(keys, 1):
@@ -93,7 +93,7 @@ def test_keys_spread_over_the_buckets() -> None:
 
 def test_smallest_value_is_evicted() -> None:
     descriptor = create_table_memory(8)
-    table = SharedTables(descriptor).table("a")
+    table = SharedTableMemory(descriptor).table("a")
     os.close(descriptor)
     for number in range(1, 9):
         table.put(b"%d" % number, float(number))
@@ -108,7 +108,7 @@ def test_smallest_value_is_evicted() -> None:
 
 
 def test_invalid_number_is_not_stored(memory: int) -> None:
-    table = SharedTables(memory).table("a")
+    table = SharedTableMemory(memory).table("a")
     table.put(b"k", 1.0)
     for none in ("nan", "inf", "-inf"):
         table.put(b"k", float(none))
@@ -117,7 +117,7 @@ def test_invalid_number_is_not_stored(memory: int) -> None:
 
 
 def test_storing_zero_frees_the_slot(memory: int) -> None:
-    table = SharedTables(memory).table("a")
+    table = SharedTableMemory(memory).table("a")
     table.put(b"k", 1.0)
     table.put(b"k", 0.0)
 
@@ -128,7 +128,7 @@ def test_storing_zero_frees_the_slot(memory: int) -> None:
 
 def test_worker_key_cache_is_bounded() -> None:
     descriptor = create_table_memory()
-    table = SharedTables(descriptor).table("a")
+    table = SharedTableMemory(descriptor).table("a")
     os.close(descriptor)
     for number in range(CACHED_KEYS_MAX + 10):
         table.put(b"%d" % number, 1.0)
@@ -150,11 +150,11 @@ def test_a_memory_of_another_format_is_refused(content: bytes) -> None:
     memory[: len(content)] = content
 
     with pytest.raises(ValueError, match="table"):
-        SharedTables(memory)
+        SharedTableMemory(memory)
 
 
 def test_torn_slot_reads_as_zero(memory: int) -> None:
-    table = SharedTables(memory).table("a")
+    table = SharedTableMemory(memory).table("a")
     table.put(b"k", 1.0)
     _, at, _ = table._slot_cache[b"k"]
     for half in (slice(at, at + 8), slice(at + 8, at + 16)):
@@ -170,7 +170,7 @@ def test_torn_slot_reads_as_zero(memory: int) -> None:
 )
 def test_table_with_enough_room_behaves_like_a_dict(puts: list[tuple[bytes, float]]) -> None:
     descriptor = create_table_memory(2**16)
-    table = SharedTables(descriptor).table("a")
+    table = SharedTableMemory(descriptor).table("a")
     os.close(descriptor)
     expected: dict[bytes, float] = {}
     for key, number in puts:
@@ -182,7 +182,7 @@ def test_table_with_enough_room_behaves_like_a_dict(puts: list[tuple[bytes, floa
 
 def test_negative_value_does_not_mark_a_free_slot() -> None:
     descriptor = create_table_memory(8)  # One bucket.
-    table = SharedTables(descriptor).table("a")
+    table = SharedTableMemory(descriptor).table("a")
     os.close(descriptor)
     keys = [bytes([number]) for number in range(8)]
     for key in keys:
@@ -204,7 +204,7 @@ what, descriptor, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 
 def hammer(descriptor: int, seed: int) -> None:
     """Put and get many keys that compete for few slots; each value identifies its key."""
-    table = SharedTables(descriptor).table("a")
+    table = SharedTableMemory(descriptor).table("a")
     rng = random.Random(seed)
     keys = [b"key-%d" % number for number in range(KEYS)]
     found = 0
@@ -220,7 +220,7 @@ def hammer(descriptor: int, seed: int) -> None:
 
 def hit(descriptor: int, seed: int) -> None:
     """Put one key repeatedly; it keeps its slot and stays visible to other processes."""
-    table: SharedTable = SharedTables(descriptor).table("a")
+    table: SharedTable = SharedTableMemory(descriptor).table("a")
     table.put(b"k", 1.0)
     missed = 0
     for number in range(1, ROUNDS):

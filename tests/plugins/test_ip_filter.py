@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
-from lb.plugin.loader import load_source
+from lb.plugin.loader import exec_source_as_module
 from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"
@@ -65,7 +65,7 @@ NETWORKS = st.builds(
 @pytest.mark.slow
 @given(st.lists(st.tuples(NETWORKS, st.booleans()), max_size=8), st.integers(0, 255), st.booleans())
 def test_longest_prefix_wins(rules: list[tuple[IPv4Network, bool]], first: int, otherwise: bool) -> None:
-    module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
+    module: Any = exec_source_as_module("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     address = IPv4Address(first << 24)
     holding = [(net.prefixlen, not allowed) for net, allowed in rules if address in net]
     expected = not max(holding)[1] if holding else otherwise
@@ -80,7 +80,7 @@ def test_longest_prefix_wins(rules: list[tuple[IPv4Network, bool]], first: int, 
 
 @given(st.ip_addresses())
 def test_addresses_convert_to_integers(address: IPv4Address | IPv6Address) -> None:
-    module: Any = load_source("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
+    module: Any = exec_source_as_module("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     mapped = getattr(address, "ipv4_mapped", None)
     if address.version == 4:
         assert module.ip_to_int(str(address)) == int(address)

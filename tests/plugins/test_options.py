@@ -44,7 +44,7 @@ def test_mutable_defaults_are_not_shared() -> None:
 
 @pytest.mark.parametrize("name", INCLUDED.names("plugin"))
 def test_reference_page_lists_every_option(name: str) -> None:
-    code = INCLUDED.get_code("plugin", name)
+    code = INCLUDED.get_load_spec("plugin", name)
     assert code is not None
     config = load_plugin_class(code, name).Config
     assert config is not None

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
-from lb.ipc.shared_table import SharedTables, create_table_memory
+from lb.ipc.shared_table import SharedTableMemory, create_table_memory
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call, make
 
@@ -245,7 +245,7 @@ def test_instance_limit_ignores_cluster_size() -> None:
 class Worker(FakeContext):
     """A context with the table that an instance's workers share."""
 
-    def __init__(self, tables: SharedTables) -> None:
+    def __init__(self, tables: SharedTableMemory) -> None:
         super().__init__()
         self._shared = tables
 
@@ -255,8 +255,8 @@ class Worker(FakeContext):
 
 def test_workers_count_together() -> None:
     descriptor = create_table_memory()
-    first = made(Worker(SharedTables(descriptor)))
-    second = made(Worker(SharedTables(descriptor)))
+    first = made(Worker(SharedTableMemory(descriptor)))
+    second = made(Worker(SharedTableMemory(descriptor)))
     os.close(descriptor)
 
     assert [allowed(first, 6), allowed(second, 6), allowed(first, 6)] == [6, 4, 0]

@@ -22,7 +22,7 @@ from lb.model import AccessLog
 from lb.proxy import access_log
 from lb.proxy.access_log import AccessLogWriter
 from lb.telemetry import line_writer
-from lb.telemetry.line_writer import LineWriter, pack_lines
+from lb.telemetry.line_writer import LineWriter, batch_lines_for_pipe
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 from lb.telemetry.record import Record
 from telemetry.records import record
@@ -61,9 +61,9 @@ def test_a_file_gets_the_lines_at_a_flush(tmp_path: Path, meters: MetricsWriter)
     assert len(path.read_text().splitlines()) == 3
     assert log.records == []
     for _ in range(access_log.FLUSH_LINES):
-        assert not log.is_full()
+        assert not log.has_full_batch()
         log.append(record())
-    assert log.is_full()
+    assert log.has_full_batch()
     log.flush()
     log.close()
     assert len(path.read_text().splitlines()) == 3 + access_log.FLUSH_LINES
@@ -466,7 +466,7 @@ def test_truncated_stdout_file_has_no_hole(
 @given(st.lists(st.integers(1, 9_000), max_size=30))
 def test_chunks_are_small_and_contain_whole_lines(sizes: list[int]) -> None:
     lines = [b"x" * (size - 1) + b"\n" for size in sizes]
-    pieces = list(pack_lines(lines))
+    pieces = list(batch_lines_for_pipe(lines))
     assert b"".join(piece for piece, _ in pieces) == b"".join(lines)
     assert sum(count for _, count in pieces) == len(lines)
     for piece, count in pieces:

@@ -10,7 +10,7 @@ from lb.proxy.cache.store import CacheStore
 def keep(store: CacheStore, path: bytes, size: int) -> bool:
     key = ("r", "u", b"http", b"a", path, None, b"", False)
     what = 200, b"200 OK", b""
-    return store.insert(CacheEntry(store.get_slot(key), what, b"x" * size, Freshness(60.0), 0.0, 0))
+    return store.insert(CacheEntry(store.get_or_create_slot(key), what, b"x" * size, Freshness(60.0), 0.0, 0))
 
 
 def test_in_flight_responses_may_use_the_whole_cache() -> None:

@@ -7,21 +7,23 @@ from collections.abc import Iterator
 
 import pytest
 
-from lb.ipc.shared_table import SharedTables, create_table_memory
-from lb.proxy.cache.cache import WriteTimes
+from lb.ipc.shared_table import SharedTableMemory, create_table_memory
+from lb.proxy.cache.cache import UrlWriteTimes
 
 
 @pytest.fixture
-def workers() -> Iterator[tuple[WriteTimes, WriteTimes]]:
+def workers() -> Iterator[tuple[UrlWriteTimes, UrlWriteTimes]]:
     memory = create_table_memory(64)
-    tables = [SharedTables(memory), SharedTables(memory)]
-    yield WriteTimes(tables[0].table("lb.cache")), WriteTimes(tables[1].table("lb.cache"))
+    tables = [SharedTableMemory(memory), SharedTableMemory(memory)]
+    yield UrlWriteTimes(tables[0].table("lb.cache")), UrlWriteTimes(tables[1].table("lb.cache"))
     for each in tables:
         each.close()
     os.close(memory)
 
 
-def test_a_write_through_one_worker_is_known_to_the_other(workers: tuple[WriteTimes, WriteTimes]) -> None:
+def test_a_write_through_one_worker_is_known_to_the_other(
+    workers: tuple[UrlWriteTimes, UrlWriteTimes],
+) -> None:
     one, other = workers
     before = other.last
 

@@ -38,11 +38,11 @@ async def test_replacing_endpoints_is_not_quadratic() -> None:
         meters = MetricsWriter(memory)
         upstream = LiveUpstream("app", loop, DeadlineTimer(loop), meters, random.Random(7))
         upstream.install(Upstream("app"), endpoints(0), {}, {})
-        first = upstream.endpoints_of(upstream.backend_keys)
+        first = upstream.endpoints_named(upstream.backend_keys)
         upstream.install(Upstream("app"), endpoints(1), {}, {})
         Name.compared = 0
         upstream.install(Upstream("app"), endpoints(2), {}, {})
         assert Name.compared < 10 * MANY
         upstream.install(Upstream("app"), endpoints(0), {}, {})
-        assert {*upstream.endpoints_of(upstream.backend_keys)} == {*first}, "who left and is back is known"
+        assert {*upstream.endpoints_named(upstream.backend_keys)} == {*first}, "who left and is back is known"
         meters.close()

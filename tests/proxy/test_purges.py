@@ -56,23 +56,23 @@ def test_purge_matches_equivalent_path_spellings(path: str) -> None:
 
 def test_only_new_purges_in_a_snapshot_apply() -> None:
     purges = PurgeLog()
-    purges.apply_history([row(7, "a")])
+    purges.apply_new_purges([row(7, "a")])
     began = purges.sequence
-    purges.apply_history([row(7, "a"), row(9, "b")])
+    purges.apply_new_purges([row(7, "a"), row(9, "b")])
 
     assert purges.is_purged(began, ["b"], "", "/", "")
     assert not purges.is_purged(began, ["a"], "", "/", "")
     number = purges.sequence
-    purges.apply_history([row(7, "a"), row(9, "b")])
+    purges.apply_new_purges([row(7, "a"), row(9, "b")])
     assert purges.sequence == number, "no entry is checked again"
 
 
 def test_purges_from_another_cluster_may_have_lower_revisions() -> None:
     purges = PurgeLog()
-    purges.apply_history([row(7_000, "a")])
+    purges.apply_new_purges([row(7_000, "a")])
     began = purges.sequence
 
-    purges.apply_history([row(3, "b", at=2.0)])
+    purges.apply_new_purges([row(3, "b", at=2.0)])
 
     assert purges.is_purged(began, ["b"], "", "/", "")
 
@@ -81,11 +81,11 @@ def test_response_older_than_the_purge_history_is_invalid() -> None:
     purges = PurgeLog()
     began = purges.sequence
     for revision in range(PURGES_MAX):
-        purges.apply_history([row(each, str(each)) for each in range(revision + 1)])
+        purges.apply_new_purges([row(each, str(each)) for each in range(revision + 1)])
     assert not purges.is_purged(began, ["x"], "", "/", "")
     later = purges.sequence
 
-    purges.apply_history([row(each, str(each)) for each in range(1, PURGES_MAX + 1)])
+    purges.apply_new_purges([row(each, str(each)) for each in range(1, PURGES_MAX + 1)])
 
     assert purges.is_purged(began, ["x"], "", "/", "")
     assert not purges.is_purged(later, ["x"], "", "/", "")
@@ -93,10 +93,10 @@ def test_response_older_than_the_purge_history_is_invalid() -> None:
 
 def test_gap_in_the_purge_history_invalidates_older_responses() -> None:
     purges = PurgeLog()
-    purges.apply_history([row(1, "a")])
+    purges.apply_new_purges([row(1, "a")])
     began = purges.sequence
 
-    purges.apply_history([row(5_000 + each, str(each)) for each in range(PURGES_MAX)])
+    purges.apply_new_purges([row(5_000 + each, str(each)) for each in range(PURGES_MAX)])
 
     assert purges.is_purged(began, ["x"], "", "/", "")
     assert not purges.is_purged(purges.sequence, ["x"], "", "/", "")

@@ -20,7 +20,7 @@ def named(number: int, **changes: object) -> Record:
 
 def ids(recent: RecentRequests, wanted: int | None = None) -> list[str]:
     text = b"" if wanted is None else b"%d" % wanted
-    return [each["id"] for each in json.loads(recent.requests_json(text, FORM))]
+    return [each["id"] for each in json.loads(recent.by_id_or_failed_json(text, FORM))]
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, PersistRequest, SnapMeta
 from lb.storage.log_store import LogStore, PreallocSizes
-from lb.storage.recovery import RecoveredState, read_log, segment_files
+from lb.storage.recovery import RecoveredState, filter_segment_names, read_log
 from lb.storage.wal import LogIdentity
 
 SECTOR = 512
@@ -364,7 +364,7 @@ def new_log(disk: FakeDisk, *persists: PersistRequest, sizes: PreallocSizes = SM
 
 
 def segments(disk: FakeDisk) -> list[str]:
-    return [f"{PATH}/{name}" for name in segment_files(disk.list_directory(PATH))]
+    return [f"{PATH}/{name}" for name in filter_segment_names(disk.list_directory(PATH))]
 
 
 def indexes(recovered: RecoveredState) -> list[int]:

@@ -134,7 +134,7 @@ class Group:
         assert member.up.status().applied >= index
         state = [line for line in member.state if int(line.split("/")[1].split(":")[0]) <= index]
         member.log.put_snapshot(Snapshot(meta, "\n".join(state).encode()))
-        member.log.compact(member.up.prepare_compaction(index))
+        member.log.compact(member.up.prepare_safe_compaction_index(index))
         self.do(number, lambda node: node.check_invariants())
 
     # --- Driver -------------------------------------------------------------------------------

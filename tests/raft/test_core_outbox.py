@@ -27,7 +27,7 @@ class Disk:
         self.ledger = RaftState(1, self.view, hard or HardState(1), CONF, writes_max=4)
 
     def hand_out(self) -> tuple[tuple[Message, ...], PersistRequest | None]:
-        return self.ledger.outbox.take_work(self.ledger.hard_state, self.ledger.log)
+        return self.ledger.outbox.take_messages_and_write(self.ledger.hard_state, self.ledger.log)
 
     def write(self) -> PersistRequest:
         """Start a write that completes later."""

@@ -13,15 +13,15 @@ from lb.raft.membership import (
     BadConfChangeError,
     ConfChange,
     MemberChange,
-    Membership,
+    MembershipHistory,
     apply_conf_change,
     decode_conf_change,
 )
 from lb.raft.messages import (
-    CallOutcome,
     ConfState,
     Entry,
     EntryKind,
+    FailedCallOutcome,
     ProgressState,
     ProposalDropped,
     SnapMeta,
@@ -260,7 +260,7 @@ def test_membership_changes_are_validated(
 def test_membership_follows_the_log_after_truncation() -> None:
     add = ConfChange(MemberChange.ADD_LEARNER, 4).encode()
     promote = ConfChange(MemberChange.PROMOTE, 4).encode()
-    members = Membership(0, conf("123"))
+    members = MembershipHistory(0, conf("123"))
     members.append((Entry(3, 1, EntryKind.CONF, add), Entry(5, 1, EntryKind.CONF, promote)))
 
     assert (members.active, members.last_change_index) == (conf("1234"), 5)
@@ -272,7 +272,7 @@ def test_membership_follows_the_log_after_truncation() -> None:
 
 
 def test_removed_member_may_campaign_until_removal_commits() -> None:
-    members = Membership(0, conf("12"))
+    members = MembershipHistory(0, conf("12"))
     members.append((Entry(3, 1, EntryKind.CONF, ConfChange(MemberChange.REMOVE, 2).encode()),))
 
     assert members.can_campaign(2, commit=2)
@@ -302,10 +302,10 @@ def test_every_call_completes() -> None:
 
     _, _, failed = calls.take_results(applied=6)
     assert [(one.ctx, one.outcome) for one in failed] == [
-        (b"q", CallOutcome.UNKNOWN),
-        (b"r", CallOutcome.NOT_APPLIED),
-        (b"s", CallOutcome.NOT_APPLIED),
-        (b"p", CallOutcome.UNKNOWN),
+        (b"q", FailedCallOutcome.UNKNOWN),
+        (b"r", FailedCallOutcome.NOT_APPLIED),
+        (b"s", FailedCallOutcome.NOT_APPLIED),
+        (b"p", FailedCallOutcome.UNKNOWN),
     ]
 
 

@@ -15,9 +15,9 @@ from lb.storage.log_store import PreallocSizes
 from lb.storage.wal import (
     FRAME_HEADER_BYTES,
     SECTOR,
-    ChainLink,
     CorruptLog,
     Frame,
+    FrameSeqAndChecksum,
     LogIdentity,
     Record,
     SegmentHeader,
@@ -92,7 +92,7 @@ def test_records_round_trip(records: list[Record]) -> None:
 
 @given(st.lists(st.lists(RECORDS, min_size=1, max_size=4), max_size=5))
 def test_frames_round_trip(frames: list[list[Record]]) -> None:
-    header = SegmentHeader(GROUP, 3, 64 * SECTOR, 5, ChainLink(8, 99))
+    header = SegmentHeader(GROUP, 3, 64 * SECTOR, 5, FrameSeqAndChecksum(8, 99))
     data, link = header.encode(), header.previous
     for records in frames:
         frame, link = encode_frame(header.salt, link, records)
@@ -292,7 +292,7 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
     with pytest.raises(CorruptLog, match="the header identifies the file as segment 1"):
         read_back(disk)
 
-    header = SegmentHeader(LogIdentity(b"another group's!", 7), 2, 8192, 1, ChainLink(0, 0))
+    header = SegmentHeader(LogIdentity(b"another group's!", 7), 2, 8192, 1, FrameSeqAndChecksum(0, 0))
     disk.put(second, header.encode())
     with pytest.raises(CorruptLog, match="different member or cluster"):
         read_back(disk)
@@ -305,7 +305,7 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
         (b"not a log".ljust(SECTOR), "is not a Raft log file"),
         (b"accrdwal\x09\x00\x01\x00".ljust(SECTOR, b"\0"), "has format 9.1"),
         (
-            SegmentHeader(GROUP, 1, SECTOR, 1, ChainLink(0, 0)).encode() + b"more",
+            SegmentHeader(GROUP, 1, SECTOR, 1, FrameSeqAndChecksum(0, 0)).encode() + b"more",
             "larger than its original size",
         ),
     ],
@@ -329,7 +329,7 @@ def test_the_frames_before_damage_can_still_be_shown() -> None:
 
 @given(st.binary(max_size=3000))
 def test_any_bytes_are_read_or_refused(data: bytes) -> None:
-    header = SegmentHeader(GROUP, 1, 8 * SECTOR, 1, ChainLink(0, 0)).encode()
+    header = SegmentHeader(GROUP, 1, 8 * SECTOR, 1, FrameSeqAndChecksum(0, 0)).encode()
     for found in (data, header + data):
         with contextlib.suppress(CorruptLog):
             read_segment(segment_name(1), found[: 8 * SECTOR], None, last=True)

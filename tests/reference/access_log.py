@@ -14,7 +14,7 @@ from lb.telemetry.access_log_format import (
     TEMPLATE_FIELDS,
     JsonFormat,
     Redaction,
-    TextFormat,
+    TemplateFormat,
 )
 from lb.telemetry.record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS, Record
 
@@ -150,7 +150,7 @@ def example(template: str = "") -> str:
     for name, value in EXAMPLE.items():
         setattr(record, name, value)
     common = Redaction(()), "lb-1", 0
-    formatter = TextFormat(template, *common) if template else JsonFormat(*common)
+    formatter = TemplateFormat(template, *common) if template else JsonFormat(*common)
     return formatter.lines([record])[0].decode().rstrip()
 
 

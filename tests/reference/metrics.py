@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from lb.admin.alarms import ALARMS
-from lb.telemetry.exposition import standard_metrics
+from lb.telemetry.exposition import build_and_process_metrics
 from lb.telemetry.metric_names import FAMILIES, METHODS, OTHER_METHOD
 from lb.telemetry.metrics import BOUNDS
 
@@ -66,7 +66,7 @@ def page() -> str:
         rows[title].append(f"| `{name}` | {family.kind} | {labels} | {family.help} |\n")
     process = [
         f"| `{each.name}` | {each.kind} | - | {each.help} |\n"
-        for each in standard_metrics("")
+        for each in build_and_process_metrics("")
         if each.name not in FAMILIES
     ]
     return "\n".join(

@@ -31,11 +31,11 @@ from lb.registry import (
     command_to_dict,
     decode_command,
     encode_command,
-    required_level,
+    required_feature_level,
     to_dict,
 )
 from lb.registry.commands import COMMANDS as COMMANDS_KNOWN
-from lb.registry.commands import command_digest, since_level
+from lb.registry.commands import command_digest, field_requiring_feature_level
 from lb.support.fast_dataclass import dataclass
 from registry.harness import BASE, BY, A, B, edit, first_file, patch, put, remove, with_backends
 
@@ -88,12 +88,12 @@ def test_newer_field_requires_its_level_only_when_set() -> None:
     @dataclass(frozen=True, slots=True, kw_only=True)
     class Paint(Command):
         kind: ClassVar[str] = "paint"
-        colour: str = since_level(NEXT, "white")
+        colour: str = field_requiring_feature_level(NEXT, "white")
 
     try:
         for colour, level in (("white", 1), ("red", NEXT)):
             command = Paint(colour=colour, **BASE)
-            assert required_level(command) == level
+            assert required_feature_level(command) == level
             assert ("colour" in command_to_dict(command)) == (level == NEXT)
             assert decode_command(encode_command(command)) == command
     finally:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from lb.model import PURGES_MAX
-from lb.registry import Actor, PurgeCache, Registry, Restore, required_level, to_dict
+from lb.registry import Actor, PurgeCache, Registry, Restore, required_feature_level, to_dict
 from lb.registry.commands import RefusalCode
 from lb.registry.purges import TAG_LENGTH_MAX, TAGS_MAX
 from lb.registry.restore import restorable_parts
@@ -78,4 +78,4 @@ def test_restore_neither_adds_nor_removes_purges() -> None:
 
 
 def test_purges_require_feature_level_2() -> None:
-    assert required_level(purge("a")) == 2
+    assert required_feature_level(purge("a")) == 2

@@ -6,7 +6,17 @@ from typing import Any
 
 import pytest
 
-from lb.registry import Actor, Outcome, Registry, SetSplit, SetSplits, Shares, apply, required_level, splits
+from lb.registry import (
+    Actor,
+    Outcome,
+    Registry,
+    SetSplit,
+    SetSplits,
+    Shares,
+    apply,
+    required_feature_level,
+    splits,
+)
 from lb.registry.commands import RefusalCode
 from registry.harness import apply_accepted, refusal_code
 
@@ -55,5 +65,5 @@ def test_one_refused_route_refuses_all(
 
 
 def test_only_the_command_for_several_routes_needs_feature_level_3() -> None:
-    assert required_level(switch(("a", GREEN))) == 3
-    assert required_level(SetSplit(route="a", shares=GREEN, by=BY, at=1.0)) == 1
+    assert required_feature_level(switch(("a", GREEN))) == 3
+    assert required_feature_level(SetSplit(route="a", shares=GREEN, by=BY, at=1.0)) == 1

@@ -253,7 +253,7 @@ def test_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
     leader.register(TWO, 5.0)
     assert leader.due(TTL + GATHER) == [ONE]
 
-    leader.clocks.extend_all(19.0)
+    leader.clocks.restart_timers_after_stall(19.0)
 
     assert not leader.renew(ONE, 19.5)
     assert TWO not in leader.due(19.0 + TTL - 0.01)

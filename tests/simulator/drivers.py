@@ -30,7 +30,7 @@ from unittest import mock
 from lb.cluster import raft_replica as replica_module
 from lb.cluster.leader_tasks import LeaderTasks, MemberReport
 from lb.cluster.raft_replica import RaftReplica, ReplicaCallbacks
-from lb.cluster.registry_store import NoQuorum, NotStored, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import AppliedEntry, encode_state
 from lb.raft.messages import ConfState, HardState, PersistRequest, SnapMeta, Snapshot
 from lb.registry import FEATURE_LEVEL, Actor, BackendFields, ExpireLeases, PutBackend, RenewLease, state_hash
@@ -295,7 +295,7 @@ class Group:
             except UnknownOutcome:
                 self._count("unknown")
                 self.granted[1] += not keyed
-            except (NoQuorum, NotStored):
+            except (NoQuorum, WriteNotStored):
                 self._count("refused")
                 self.denied |= {key} if key else set()
             else:
@@ -338,7 +338,7 @@ class Group:
                     reply = await replica.propose(RenewLease(**common))
                     if reply.refusal is not None:
                         await replica.propose(PutBackend(**common, fields=BackendFields(ttl=TTL)))
-            except (NoQuorum, NotStored, UnknownOutcome, RefusedError):
+            except (NoQuorum, WriteNotStored, UnknownOutcome, RefusedError):
                 await pass_time(0.1)
                 continue
             self._count("renewed")

@@ -88,7 +88,7 @@ class Landlord:
         if node.role is not Role.LEADER:
             return b""
         now = self._seconds(self._agenda.now)
-        due = self.clocks.poll_expiry_due(registry, now)
+        due = self.clocks.sync_and_check_expiry_due(registry, now)
         command = self.clocks.lease_expiry_command(now, "", wall) if due else None
         if command is None:
             return b""

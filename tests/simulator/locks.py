@@ -38,7 +38,7 @@ from lb.registry import (
     Registry,
     ReleaseLock,
     Reply,
-    required_level,
+    required_feature_level,
 )
 from lb.registry.timers import LeaderTimers
 from simulator.clients import No
@@ -106,7 +106,7 @@ class Keeper:
         """Return an expiry command to propose. Only a leader does this; it is never forwarded."""
         if node.role is not Role.LEADER or self.now() < self._next:
             return b""
-        due = self.clocks.poll_expiry_due(self._member.machine.registry, self.now())
+        due = self.clocks.sync_and_check_expiry_due(self._member.machine.registry, self.now())
         command = self.clocks.lock_expiry_command(self.now(), "", wall) if due else None
         if command is None:
             return b""
@@ -266,7 +266,7 @@ class Holder:
             self._later(TTL * self._rng.random(), self._take)
         elif running:
             member = self._rng.choice(running)
-            if member.machine.registry.level < required_level(self._command):
+            if member.machine.registry.level < required_feature_level(self._command):
                 self._tries = 0  # No request was sent.
             else:
                 member.write(self, self._attempt, 0, encode_for_registry(self._command))
@@ -380,7 +380,7 @@ class Ghost(Holder):
 
     def _end_late(self) -> None:
         running = [member for member in self._world.members if member.running]
-        level = required_level(EndLocks(ends=(), at=0.0))
+        level = required_feature_level(EndLocks(ends=(), at=0.0))
         if running and running[0].machine.registry.level >= level:
             command = EndLocks(ends=((self._lock, self._request),), at=0.0)
             self._rng.choice(running).write(None, 0, 0, encode_for_registry(command))

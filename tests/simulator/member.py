@@ -17,10 +17,10 @@ from next_version import NEXT
 from lb.raft.log import MemoryLog
 from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
-    CallOutcome,
     ConfState,
     Entry,
     FailedCall,
+    FailedCallOutcome,
     Message,
     NotLeader,
     PersistRequest,
@@ -32,7 +32,7 @@ from lb.raft.messages import (
     Snapshot,
 )
 from lb.raft.node import Node
-from lb.registry import encode_member_context, required_level
+from lb.registry import encode_member_context, required_feature_level
 from simulator.clients import Client, No
 from simulator.disks import Disk, DiskFailedError
 from simulator.leases import Landlord, Tenant
@@ -427,7 +427,7 @@ class Member:
         invariants.registered(self.shadow, self.machine.registry)
         self._world.learn_effect(entry.index, effect)
         command = self.machine.command
-        if command is not None and required_level(command) > self.level:
+        if command is not None and required_feature_level(command) > self.level:
             raise ViolationError("members know what they apply", f"{self.number}: {command}")
         if reply is not None:
             self._world.locks.applied(entry.index, command, before, reply)
@@ -485,7 +485,7 @@ class Member:
         self._log.put_snapshot(own)
         self._world.tally.seen["snapshots taken"] += 1
         self._point("before compacting")
-        index = self.node.prepare_compaction(max(own.meta.index - keep, 0))
+        index = self.node.prepare_safe_compaction_index(max(own.meta.index - keep, 0))
         self._log.compact(index)
         self._point("while compacting")
         self.disk.compact(index)
@@ -511,7 +511,7 @@ class Member:
         try:
             self.node.propose(data, ctx)
         except (NotLeader, ProposalDropped):
-            self._refuse(FailedCall(ctx, CallOutcome.NOT_APPLIED, "refused"))
+            self._refuse(FailedCall(ctx, FailedCallOutcome.NOT_APPLIED, "refused"))
 
     def read(self, client: Client | Tenant | Holder, attempt: int, key: str, term: int = 0) -> None:
         """Submit a read. See `clients.Desk`, and `Asked` for `term`."""
@@ -527,7 +527,7 @@ class Member:
         try:
             self.node.read_index(ctx)
         except (NotLeader, ProposalDropped):
-            self._refuse(FailedCall(ctx, CallOutcome.NOT_APPLIED, "refused"))
+            self._refuse(FailedCall(ctx, FailedCallOutcome.NOT_APPLIED, "refused"))
 
     def _answer_read(self, ctx: bytes, index: int) -> None:
         asked = self._reading.pop(ctx, None)
@@ -565,7 +565,7 @@ class Member:
     def _refuse(self, failed: FailedCall) -> None:
         asked = self._proposed.pop(failed.ctx, None) or self._reading.pop(failed.ctx, None)
         if asked is not None:
-            why = No.NOT_DONE if failed.outcome is CallOutcome.NOT_APPLIED else No.UNKNOWN_OUTCOME
+            why = No.NOT_DONE if failed.outcome is FailedCallOutcome.NOT_APPLIED else No.UNKNOWN_OUTCOME
             asked.client.refused(asked.attempt, why)
 
     # --- Leases -------------------------------------------------------------------------------

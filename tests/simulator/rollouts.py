@@ -116,7 +116,7 @@ class Voter:
         leads = node is not None and node.role is Role.LEADER and machine.term == node.term
         now = self._world.agenda.now / self._world.plan.lease_second
         self._clocks.update_term(machine.term if leads else 0, registry, now, 0.0)
-        due = self._clocks.poll_expiry_due(registry, now)
+        due = self._clocks.sync_and_check_expiry_due(registry, now)
         if due and (command := self._clocks.rollout_expiry_command(now, "", 0.0)):
             if registry.voting_rollout is not None and self._world.plan.late_votes:
                 self._world.rollouts.vote_at_last(registry.voting_rollout, self._member)

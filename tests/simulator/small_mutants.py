@@ -88,7 +88,7 @@ def what_is_applied_already_may_have_been_done() -> None:
 
     async def work() -> None:
         pending = PendingProposals()
-        ctx = pending.new_ctx()
+        ctx = pending.new_request_id()
         answer = pending.add_proposal(ctx)
         pending.record_position(ProposalPosition(ctx, 5, 1), 7)
         assert await answer is AttemptOutcome.UNKNOWN

@@ -13,8 +13,8 @@ import pytest
 from lb.errors import OperatorError, StartError
 from lb.registry import Registry, to_dict
 from lb.storage.atomic_file import (
+    AtomicFileIo,
     CorruptFileError,
-    Disk,
     decode_checksummed,
     encode_checksummed,
     write_atomically,
@@ -22,7 +22,7 @@ from lb.storage.atomic_file import (
 from lb.storage.data_dir import LOCK_FILE, load_or_store_name, lock_data_dir
 
 
-class WatchedDisk(Disk):
+class WatchedDisk(AtomicFileIo):
     """Records system calls and their targets, in order."""
 
     def __init__(self) -> None:

@@ -221,7 +221,7 @@ def test_late_local_snapshot_does_not_undo_a_received_one() -> None:
     storage.put_snapshot(snapshot(3))
     storage.put_snapshot(snapshot(9, term=2))
     storage.write([persist(hard=(2, 0, 9), snapshot=SnapMeta(9, 2, CONF))])
-    storage.mark_snapshot(SnapMeta(3, 1, CONF))
+    storage.record_snapshot_in_log(SnapMeta(3, 1, CONF))
 
     assert read_back(disk).snapshot.index == 9
 

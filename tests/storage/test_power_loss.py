@@ -105,7 +105,7 @@ class Story:
         snapshot = Snapshot(SnapMeta(index, term, CONF if index < 30 else LATER), state(index))
         self.begin(snapshot)
         storage.put_snapshot(snapshot)
-        storage.mark_snapshot(snapshot.meta)
+        storage.record_snapshot_in_log(snapshot.meta)
         self.sure = self.maybe
 
     def begin(self, one: PersistRequest | Snapshot) -> None:

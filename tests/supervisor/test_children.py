@@ -24,7 +24,7 @@ from lb.supervisor.children import (
     ChildStage,
     child_environment,
     find_hung_children,
-    first_spawn_error,
+    startup_error_from_spawn_failure,
 )
 
 
@@ -108,8 +108,8 @@ async def test_child_that_cannot_be_monitored_is_not_left_running(monkeypatch: p
 
 
 def test_permission_error_names_the_executable() -> None:
-    refused = first_spawn_error(PermissionError(errno.EACCES, "Permission denied"))
-    full = first_spawn_error(BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
+    refused = startup_error_from_spawn_failure(PermissionError(errno.EACCES, "Permission denied"))
+    full = startup_error_from_spawn_failure(BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
 
     assert refused.message == "cannot start a process: Permission denied"
     assert sys.executable in refused.hint

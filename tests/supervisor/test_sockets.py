@@ -13,7 +13,7 @@ from e2e.harness import PATIENCE, free_ports
 from lb.errors import StartError
 from lb.supervisor.sockets import (
     CONTROLLER_MODE,
-    BoundAddress,
+    AddressSockets,
     ListenSockets,
     SocketAddress,
     parse_listen_address,
@@ -63,7 +63,7 @@ def test_extra_queues_get_no_connections_before_their_workers_start() -> None:
     address = f"127.0.0.1:{port}"
     first, second = ListenSockets(), ListenSockets(slots=8)
     bound(first, address)
-    second.adopt(address, BoundAddress([first.bound[address].for_slot(0).dup()]))
+    second.adopt(address, AddressSockets([first.bound[address].for_slot(0).dup()]))
     for _ in range(20):
         with socket.create_connection(("127.0.0.1", port), PATIENCE):
             first.bound[address].for_slot(0).accept()[0].close()

@@ -154,4 +154,4 @@ def test_local_errors_are_not_blamed_on_the_backend(
 
     monkeypatch.setattr(socket, "socket", Datagrams)
 
-    assert linux.is_local_exhaustion(OSError(number, os.strerror(number)), "127.0.0.1") is ours
+    assert linux.is_local_resource_error(OSError(number, os.strerror(number)), "127.0.0.1") is ours

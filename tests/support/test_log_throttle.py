@@ -22,11 +22,11 @@ def test_keys_are_throttled_separately() -> None:
 
 def test_reset_allows_the_next_message_and_reports_an_earlier_one() -> None:
     throttle = LogThrottle(60)
-    assert throttle.is_due(0)
+    assert throttle.would_allow(0)
     assert not throttle.reset()
     throttle.allow(0)
 
-    assert (throttle.is_due(59), throttle.is_due(60)) == (False, True)
+    assert (throttle.would_allow(59), throttle.would_allow(60)) == (False, True)
     assert throttle.reset()
     assert throttle.allow(1)
 

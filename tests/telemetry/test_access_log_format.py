@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from lb.errors import OperatorError
 from lb.model import AccessLog as Settings
-from lb.telemetry.access_log_format import JSON_FIELDS, check_format, make_format
+from lb.telemetry.access_log_format import JSON_FIELDS, check_format, make_log_formatter
 from lb.telemetry.fast_json_log import FRAGMENTS_MAX, FastJsonFormatter
 from telemetry.records import record
 
 
 def line_of(format_: str = "json", redact: tuple[str, ...] = (), **changes: Any) -> str:
-    made = make_format(Settings(format=format_, redact=redact), "a", 1)
+    made = make_log_formatter(Settings(format=format_, redact=redact), "a", 1)
     (line,) = made.lines([record(**changes)])
     assert line.endswith(b"\n")
     assert line.count(b"\n") == 1
@@ -101,8 +101,8 @@ def test_json_has_every_field_in_order() -> None:
     ],
 )
 def test_fast_and_slow_paths_agree(changes: dict[str, Any]) -> None:
-    quick = make_format(Settings(), "a", 1)
-    careful = make_format(Settings(), "a", 1)
+    quick = make_log_formatter(Settings(), "a", 1)
+    careful = make_log_formatter(Settings(), "a", 1)
     plain = record(**changes)
     odd = record(target=b'/"')  # One unusual record moves the whole batch to the slow path.
 
@@ -126,14 +126,14 @@ def test_fast_and_slow_paths_agree(changes: dict[str, Any]) -> None:
     ],
 )
 def test_line_is_independent_of_the_previous_record(change: dict[str, Any]) -> None:
-    together = make_format(Settings(), "a", 1).lines([record(), record(**change), record()])
-    alone = [make_format(Settings(), "a", 1).lines([each])[0] for each in (record(), record(**change))]
+    together = make_log_formatter(Settings(), "a", 1).lines([record(), record(**change), record()])
+    alone = [make_log_formatter(Settings(), "a", 1).lines([each])[0] for each in (record(), record(**change))]
     assert alone[0] != alone[1]
     assert together == [*alone, alone[0]]
 
 
 def test_a_batch_over_several_seconds_has_the_time_of_each_record() -> None:
-    made = make_format(Settings(), "a", 1)
+    made = make_log_formatter(Settings(), "a", 1)
     times = [1764000000.0005, 1764000000.9996, 1764000061.5, 1764000000.25]
     lines = made.lines([record(ended=ended) for ended in times])
     assert [json.loads(line)["ts"][11:] for line in lines] == [
@@ -167,7 +167,7 @@ def test_combined_format() -> None:
     ],
 )
 def test_template_formats(template: str, line: str) -> None:
-    made = make_format(Settings(format=template), "a", 1)
+    made = make_log_formatter(Settings(format=template), "a", 1)
     assert made.lines([record()])[0].decode() == line + "\n"
 
 
@@ -198,7 +198,7 @@ def test_good_formats_pass() -> None:
 
 def test_only_formats_that_log_headers_need_the_headers() -> None:
     wants = {
-        text: make_format(Settings(format=text), "a", 1).needs_headers
+        text: make_log_formatter(Settings(format=text), "a", 1).needs_headers
         for text in ("json", "combined", "{client}", "{user_agent}", "{header:x}")
     }
     assert wants == {

@@ -16,7 +16,7 @@ import pytest
 
 from lb.errors import OperatorError
 from lb.telemetry import daemon_log, line_writer
-from lb.telemetry.daemon_log import DaemonLog, MultiLineMessage
+from lb.telemetry.daemon_log import DaemonLogHandler, MultiLineMessage
 
 log = logging.getLogger("lb.test")
 
@@ -119,7 +119,7 @@ def test_a_traceback_in_json_is_a_field(started: Path) -> None:
 @pytest.mark.parametrize("style", ["text", "json"])
 def test_message_cannot_forge_a_line(started: Path, text: str, shown: str, style: str) -> None:
     daemon_log.apply_settings({"level": "info", "output": str(started), "format": style})
-    (handler,) = (each for each in logging.getLogger().handlers if isinstance(each, DaemonLog))
+    (handler,) = (each for each in logging.getLogger().handlers if isinstance(each, DaemonLogHandler))
     # pytest-xdist cannot transfer text that is invalid in UTF-8.
     handler.handle(record("%s", text))
     (line,) = started.read_text().splitlines()
@@ -127,7 +127,7 @@ def test_message_cannot_forge_a_line(started: Path, text: str, shown: str, style
 
 
 def test_mismatched_format_arguments_are_still_logged(tmp_path: Path) -> None:
-    handler = DaemonLog("worker 1", str(tmp_path / "log"))
+    handler = DaemonLogHandler("worker 1", str(tmp_path / "log"))
     handler.handle(record("%d backends", "three"))
     handler.close()
     assert "%d backends ('three',)" in (tmp_path / "log").read_text()
@@ -160,7 +160,7 @@ def test_invalid_settings_are_refused(started: Path) -> None:
 
 def test_starting_twice_leaves_one_handler(started: Path) -> None:
     handler = daemon_log.start("controller")
-    assert [each for each in logging.getLogger().handlers if isinstance(each, DaemonLog)] == [handler]
+    assert [each for each in logging.getLogger().handlers if isinstance(each, DaemonLogHandler)] == [handler]
     logging.getLogger().removeHandler(handler)
     handler.close()
 
@@ -172,7 +172,7 @@ def test_stalled_reader_drops_lines_without_blocking_and_gets_a_notice(
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
-    handler = DaemonLog("worker 1", str(fifo))
+    handler = DaemonLogHandler("worker 1", str(fifo))
     fcntl.fcntl(reader, fcntl.F_SETPIPE_SZ, 4_096)
     started = time.monotonic()
     for number in range(200):
@@ -200,7 +200,7 @@ def test_lines_to_a_pipe_are_short(tmp_path: Path, style: str) -> None:
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
-    handler = DaemonLog("worker 1", str(fifo), style)
+    handler = DaemonLogHandler("worker 1", str(fifo), style)
     handler.handle(record("\x01\u4e2d" * 5_000))
     handler.close()
     line = os.read(reader, 65_536)
@@ -224,7 +224,7 @@ def test_journal_lines_have_a_priority_prefix(
     about = os.fstat(writer)
     for stream in ("1:2", f"{about.st_dev}:{about.st_ino}"):
         monkeypatch.setenv("JOURNAL_STREAM", stream)
-        handler = DaemonLog("worker 1", "stderr", style)
+        handler = DaemonLogHandler("worker 1", "stderr", style)
         for level in (logging.INFO, logging.ERROR):
             handler.handle(logging.LogRecord("lb.test", level, "", 1, "x" * 5_000, (), None))
         handler.close()
@@ -237,7 +237,7 @@ def test_journal_lines_have_a_priority_prefix(
 
 
 def test_a_full_disk_is_survived() -> None:
-    handler = DaemonLog("worker 1", "/dev/full")
+    handler = DaemonLogHandler("worker 1", "/dev/full")
     handler.handle(record("one"))
     handler.handle(record("two"))
     handler.close()

@@ -9,7 +9,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.telemetry.local_counters import LocalCounters, SlotCache
+from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
 from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter, create_metrics_memory
 
 SECONDS = st.sampled_from(BOUNDS) | st.floats(0.0, 20.0)
@@ -24,11 +24,11 @@ def test_each_response_is_counted_once_by_status_class_and_duration(
     meters = MetricsWriter(memory)
     os.close(memory)
     labels = {"upstream": "app", "backend": "a"}
-    slots = SlotCache[int](
+    slots = CounterSlotsByLabel[int](
         lambda kind: meters.counter("lb_backend_requests_total", **labels, code=f"{kind}xx")
     )
     base = meters.histogram("lb_backend_first_byte_seconds", **labels)
-    tally = LocalCounters(meters, slots, base)
+    tally = BufferedResponseStats(meters, slots, base)
     for answers in ticks:
         for kind, seconds in answers:
             tally.add(kind, seconds)

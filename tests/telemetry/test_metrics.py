@@ -21,7 +21,7 @@ from lb.errors import InternalError
 from lb.proxy.route_context import RouteContext
 from lb.support.linux import create_memfd
 from lb.telemetry import metrics
-from lb.telemetry.exposition import OPENMETRICS, make_family, render_metrics, standard_metrics
+from lb.telemetry.exposition import OPENMETRICS, build_and_process_metrics, make_family, render_metrics
 from lb.telemetry.metric_names import FAMILIES, MetricType, method_label
 from lb.telemetry.metrics import BOUNDS, SUM, Histogram, MetricsSnapshot, MetricsWriter, create_metrics_memory
 
@@ -235,7 +235,7 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
                 meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=backend), 0.1
             )
             meters.view[meters.gauge("lb_backend_ejected", upstream="app", backend=backend)] = 1
-        meters.set_live_owners(present, now)
+        meters.set_existing_config_objects(present, now)
         now += 400.0
         meters.free_expired_series(now)
         if wave == 5:
@@ -254,12 +254,12 @@ def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int)
     meters = MetricsWriter(memory)
     slot = backend_slot(meters, "a")
     meters.view[slot] += 1
-    meters.set_live_owners(set(), 0.0)
+    meters.set_existing_config_objects(set(), 0.0)
     meters.free_expired_series(599.0)
-    meters.set_live_owners({("backend", "app", "a")}, 599.0)
+    meters.set_existing_config_objects({("backend", "app", "a")}, 599.0)
     meters.free_expired_series(10_000.0)
     assert backend_slot(meters, "a") == slot
-    meters.set_live_owners(set(), 20_000.0)
+    meters.set_existing_config_objects(set(), 20_000.0)
     meters.free_expired_series(20_600.0)
     assert MetricsSnapshot([memory]).total("lb_backend_requests_total") == 0
 
@@ -267,7 +267,7 @@ def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int)
 def test_successor_expires_series_of_its_predecessor(memory: int) -> None:
     backend_slot(MetricsWriter(memory), "gone")
     after = MetricsWriter(memory)
-    after.set_live_owners(set(), 100.0)
+    after.set_existing_config_objects(set(), 100.0)
     after.free_expired_series(699.0)
     assert ("gone",) in MetricsSnapshot([memory]).sum_by("lb_backend_requests_total", "backend")
     after.free_expired_series(701.0)
@@ -288,7 +288,7 @@ def test_retired_series_are_limited_by_the_number_of_live_ones(memory: int) -> N
     meters = MetricsWriter(memory)
     for build in range(20):
         names = set[metrics.OwnerKey]().union(*(count_route(meters, f"{build}-{i}") for i in range(30)))
-        meters.set_live_owners(names, float(build))
+        meters.set_existing_config_objects(names, float(build))
         while meters.free_expired_series(float(build)):
             pass
     routes = MetricsSnapshot([memory]).sum_by("lb_requests_total", "route")
@@ -303,7 +303,7 @@ def test_retired_series_are_evicted_when_the_table_is_full(
     meters = MetricsWriter(memory)
     for build in range(50):
         names = set[metrics.OwnerKey]().union(*(count_route(meters, f"{build}-{i}") for i in range(8)))
-        meters.set_live_owners(names, 0.0)
+        meters.set_existing_config_objects(names, 0.0)
     reading = MetricsSnapshot([memory])
     assert reading.total("lb_metrics_dropped_total") == 0
     assert {reading.total("lb_requests_total", route=f"49-{i}") for i in range(8)} == {1}
@@ -313,8 +313,8 @@ def test_returning_series_is_not_evicted(memory: int, monkeypatch: pytest.Monkey
     monkeypatch.setattr(metrics, "SLOTS_MAX", 120)
     meters = MetricsWriter(memory)
     count_route(meters, "a")
-    meters.set_live_owners(set(), 0.0)
-    count_route(meters, "a")  # This happens in the tick before `set_live_owners` is called.
+    meters.set_existing_config_objects(set(), 0.0)
+    count_route(meters, "a")  # This happens in the tick before `set_existing_config_objects` is called.
     for i in range(20):
         count_route(meters, f"new-{i}")
     assert MetricsSnapshot([memory]).total("lb_requests_total", route="a") == 2
@@ -326,7 +326,7 @@ def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) 
     meters.view[meters.counter("lb_failures_total", **labels)] += 1
     living: set[metrics.OwnerKey] = {("upstream", "app")}
     for names, count in ((living, 1), (set[metrics.OwnerKey](), 0)):
-        meters.set_live_owners(names, 0.0)
+        meters.set_existing_config_objects(names, 0.0)
         meters.free_expired_series(2 * metrics.REMOVED_TTL_S)
         assert MetricsSnapshot([memory]).total("lb_failures_total", upstream="app") == count
 
@@ -509,7 +509,7 @@ def test_controller_metrics_are_included(memory: int) -> None:
         make_family("lb_backend_up", [({"upstream": "u", "backend": "a"}, 1)]),
         make_family("lb_ejections_total", [(labels, 2)]),
         make_family("lb_queue_length", []),
-        *standard_metrics("1.2.3"),
+        *build_and_process_metrics("1.2.3"),
     ]
     body, _ = render_metrics(MetricsSnapshot([memory]), extra)
 

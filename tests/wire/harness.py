@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import uvloop
 
-from lb.ipc.shared_table import SharedTables
+from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.proxy.backends.endpoint import LiveEndpoint
@@ -123,7 +123,7 @@ class Proxy:
     async def _start(self) -> None:
         loop = asyncio.get_running_loop()
         tables = create_tables(64)
-        self._tables = SharedTables(tables)
+        self._tables = SharedTableMemory(tables)
         self.server = ProxyServer(loop, 0, 1, MetricsWriter(self._memory), self._rng, self._tables.table)
         os.close(tables)
         self.listeners = Listeners(loop, self.server)

@@ -178,6 +178,6 @@ def test_memory_for_long_cache_keys_is_limited() -> None:
 
     store = CacheStore()
     for number in range(1000):
-        store.release_slot(store.get_slot(key(number)))
+        store.release_slot(store.get_or_create_slot(key(number)))
     assert sum(len(each[4]) for each in store.slots) <= EMPTY_SLOTS_BYTES_MAX
     assert store._empty_bytes == sum(place.size for place in store.slots.values())

@@ -86,7 +86,9 @@ def test_every_upstream_is_visited_when_there_are_many(monkeypatch: pytest.Monke
     def look() -> list[Any]:
         with monkeypatch.context() as patch:
             patch.setattr(config, "upstreams", many)
-            return [each for _ in range(live_config.TICK_SHARDS) for each in config._upstreams_due()]
+            return [
+                each for _ in range(live_config.TICK_SHARDS) for each in config._upstreams_for_this_tick()
+            ]
 
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
         config = proxy.server.config

@@ -20,15 +20,15 @@ from cost import cpu_seconds
 from lb.errors import AccordError, BackendError, ClientError
 from lb.http.cache_policy import parse_cache_tags
 from lb.http.client_info import HOPS_MAX, direct_client, forwarded_client
-from lb.http.conditional import Conditions, evaluate_conditions
+from lb.http.conditional import ConditionalHeaders, evaluate_conditions
 from lb.http.header_lists import COOKIES_MAX, LIST_ITEMS_MAX, remove_cookies, split_list_header
 from lb.http.headers import Headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead, cookie_value
 from lb.http.paths import normalise_aggressively, normalise_path, percent_decode
-from lb.http.static_paths import accepted_encodings, resolve_file_name, wants_fallback_page
+from lb.http.static_paths import accepted_precompressed_encodings, non_hidden_file_name, wants_fallback_page
 from lb.http1 import parser as heads
-from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedBody, FramingError
+from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedDecoder, FramingError
 from lb.http1.parser import CONNECTION_OPTIONS_MAX, parse_request_head
 from lb.http1.start_lines import validate_partial_request, validate_partial_response
 from lb.net.cidr import Networks
@@ -81,7 +81,7 @@ def forwarded(entry: bytes) -> Work:
 
 
 def conditional(line: bytes) -> Work:
-    asked = Conditions(b"\r\n" + line)
+    asked = ConditionalHeaders(b"\r\n" + line)
     return lambda: evaluate_conditions(b"GET", asked, etag=b'"x"', modified=b"", size=10)
 
 
@@ -131,7 +131,9 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "Prefer": lambda: late(b"Prefer: " + many(b"await=")),
     "a path that may be an API's": lambda: late(target=many(b"/", LINE_BYTES)),
     "Accept for a missing file": calling(wants_fallback_page, "a", [many(b",")], [], {}),
-    "Accept-Encoding for a file": lambda: lambda: accepted_encodings([many(b","), b"%d" % next(NUMBERS)]),
+    "Accept-Encoding for a file": lambda: (
+        lambda: accepted_precompressed_encodings([many(b","), b"%d" % next(NUMBERS)])
+    ),
     "Cache-Groups": calling(parse_cache_tags, b'\r\nCache-Groups: "' + many(b'\\"', LINE_BYTES)),
     "Connection": calling(read, b"Connection: " + many(b",")),
     "Connection lines": calling(read, b"\r\n".join([b"Connection: " + b"a," * 140] * 95)),
@@ -151,7 +153,7 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "escapes": lambda: path(b"%2f"),
     "nested escapes": lambda: path(b"%2541"),
     "parameters": lambda: path(b"/;"),
-    "escapes in a file name": calling(resolve_file_name, b"/" + many(b"%C3%A9", LINE_BYTES), ""),
+    "escapes in a file name": calling(non_hidden_file_name, b"/" + many(b"%C3%A9", LINE_BYTES), ""),
     "a target beyond ASCII": calling(read, b"A: b", b"/" + many(b"\xff")),
     "a logged header": calling(escape, many(b'\xff"\t')),
     "jwt: another scheme": lambda: jwt(b"Authorization: " + many(b"ew-") + b" .."),
@@ -261,9 +263,9 @@ def test_long_header_names_are_not_remembered() -> None:
 
 def test_trailer_fields_are_limited() -> None:
     body = b"0\r\n" + b"a:\r\n" * TRAILER_FIELDS_MAX
-    assert ChunkedBody().feed(body + b"\r\n")[1] == b""
+    assert ChunkedDecoder().feed(body + b"\r\n")[1] == b""
     with pytest.raises(FramingError, match="trailer fields"):
-        ChunkedBody().feed(body + b"a:\r\n\r\n")
+        ChunkedDecoder().feed(body + b"a:\r\n\r\n")
 
 
 def test_proxy_protocol_tlvs_are_limited() -> None:

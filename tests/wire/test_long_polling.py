@@ -73,7 +73,7 @@ def test_event_streams_are_exempt_from_the_stall_timeout(target: bytes, field: b
     ],
 )
 def test_streaming_requests_are_recognised_by_their_target(target: bytes, follows: bool) -> None:
-    assert long_lived.is_watch_target(target) is follows
+    assert long_lived.is_watch_or_follow_url(target) is follows
 
 
 @pytest.mark.parametrize(

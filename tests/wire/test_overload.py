@@ -191,9 +191,9 @@ def test_connections_being_accepted_count_towards_the_limit(
             stack.enter_context(socket.create_connection(("127.0.0.1", port)))
 
     def come_while_held_back() -> None:
-        proxy.listeners._stop_servers()
+        proxy.listeners._switch_to_throttled_accept()
         come(31, ports[door])
-        proxy.listeners._accept_throttled(time.monotonic())
+        proxy.listeners._process_throttled_queues(time.monotonic())
         come(most, ports[0])
 
     with two_listeners(most) as (proxy, _, second), ExitStack() as stack:
@@ -429,5 +429,5 @@ def test_connect_errors_are_classified_as_local_or_backend_failures(
         loop = proxy._loop
         pool = Http1Pool("10.0.0.1:80", loop, proxy.server.worker.deadlines, random.Random())
         error = OSError(number, os.strerror(number))
-        assert {pool.classify_error(error) for _ in range(3)} == {blamed}
+        assert {pool.classify_connect_error(error) for _ in range(3)} == {blamed}
     assert len(caplog.messages) == (1 if blamed is Failure.LIMITED else 0)

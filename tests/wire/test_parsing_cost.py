@@ -20,7 +20,7 @@ from lb.http.message import cookie_value
 from lb.http.paths import normalise_aggressively, normalise_path
 from lb.http1.fast_parser import parse_request
 from lb.http1.forwarding import build_request_headers, filter_request_trailers
-from lb.http1.framing import ChunkedBody, FramingError
+from lb.http1.framing import ChunkedDecoder, FramingError
 from lb.http1.start_lines import validate_partial_request
 from lb.http2 import translate as http2
 from lb.net.cidr import Networks
@@ -49,7 +49,7 @@ def http2_head(*fields: tuple[bytes, bytes]) -> Work:
 
     def work() -> object:
         read = http2.request_from_h2([*pseudo, *fields], None, ANY, ANY, end_stream=True)
-        return http2.underscore_headers(read, [], ())
+        return http2.forwardable_underscore_headers(read, [], ())
 
     return work
 
@@ -61,7 +61,7 @@ def proxied(fields: bytes) -> Work:
 
 def body(data: bytes, piece: int = 0) -> Work:
     def work() -> None:
-        reader, step = ChunkedBody(), piece or len(data)
+        reader, step = ChunkedDecoder(), piece or len(data)
         for at in range(0, len(data), step):
             reader.feed(data[at : at + step])
 

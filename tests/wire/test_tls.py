@@ -16,7 +16,7 @@ import trustme
 
 from lb.model import CertificateRef, ListenerLimits, ListenerTimeouts, ListenerTls, Route, WorkerConfig
 from lb.net.tls import format_subject_dn
-from lb.proxy.sockets.tls_contexts import suppress_sni_errors
+from lb.proxy.sockets.tls_contexts import suppress_sni_decode_tracebacks
 from wire.harness import (
     DEADLINE_S,
     LISTENER,
@@ -331,7 +331,7 @@ def client_hello(name: str) -> bytes:
 def test_non_ascii_sni_fails_without_a_traceback(capfd: pytest.CaptureFixture[str]) -> None:
     before = sys.unraisablehook
     try:
-        suppress_sni_errors()
+        suppress_sni_decode_tracebacks()
         with serving() as (proxy, _):
             for wire_bytes in (b"\xffxample.org", b"\xc3\xa9ample.org"):
                 with proxy.connect() as sock:

@@ -83,7 +83,7 @@ class EtcdJournal:
             {"request_put": {"key": self._key("head")}},
         ]
         # A no-op if the key exists.
-        await self._call("kv/txn", {"compare": [new], "success": puts})
+        await self._call_with_failover("kv/txn", {"compare": [new], "success": puts})
 
     async def last_position(self) -> int:
         kvs = await self._range(key=self._key("head"))
@@ -113,7 +113,7 @@ class EtcdJournal:
             "sort_order": "ASCEND",
             "limit": str(PAGE_ENTRIES),
         }
-        response = await self._call("kv/range", request)
+        response = await self._call_with_failover("kv/range", request)
         page = [_decode_entry(kv) for kv in response.get("kvs", ())]
         if start and (not page or page[0].position != start):
             raise EntriesCompacted
@@ -157,7 +157,7 @@ class EtcdJournal:
         for at in range(0, len(kvs), OPERATIONS_MAX):
             batch = kvs[at : at + OPERATIONS_MAX]
             deletes = [{"request_delete_range": {"key": kv["key"]}} for kv in batch]
-            await self._call("kv/txn", {"success": deletes})
+            await self._call_with_failover("kv/txn", {"success": deletes})
 
     # --- Snapshots ----------------------------------------------------------------------------
 
@@ -182,19 +182,23 @@ class EtcdJournal:
         name = f"{position:020}-{secrets.token_hex(8)}"
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):
-            await self._call("kv/put", {"key": self._chunk_key(name, number), "value": _to_base64(chunk)})
+            await self._call_with_failover(
+                "kv/put", {"key": self._chunk_key(name, number), "value": _to_base64(chunk)}
+            )
         manifest = orjson.dumps({"position": position, "name": name, "chunks": len(chunks)})
         key = self._key("snapshot")
         same = {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": str(replaces)}
         put = {"request_put": {"key": key, "value": _to_base64(manifest)}}
         get = {"request_range": {"key": key}}
-        done = await self._call("kv/txn", {"compare": [same], "success": [put], "failure": [get]})
+        done = await self._call_with_failover(
+            "kv/txn", {"compare": [same], "success": [put], "failure": [get]}
+        )
         saved = bool(done.get("succeeded"))
         if not saved:  # An earlier attempt may have succeeded without a response.
             stored = done["responses"][0]["response_range"].get("kvs", ())
             saved = any(each["value"] == _to_base64(manifest) for each in stored)
         first = "" if saved else name  # Delete older chunks on success, or the new ones on failure.
-        await self._call(
+        await self._call_with_failover(
             "kv/deleterange",
             {
                 "key": self._key(f"snapshots/{first}"),
@@ -216,9 +220,9 @@ class EtcdJournal:
         return self._key(f"snapshots/{name}/{number:08}")
 
     async def _range(self, **request: Any) -> list[JsonDict]:
-        return list((await self._call("kv/range", request)).get("kvs", ()))
+        return list((await self._call_with_failover("kv/range", request)).get("kvs", ()))
 
-    async def _call(self, path: str, body: JsonDict) -> JsonDict:
+    async def _call_with_failover(self, path: str, body: JsonDict) -> JsonDict:
         """
         Send a request, failing over between servers. Raise StoreUnavailable if all are unavailable.
         """

@@ -126,10 +126,10 @@ class ZooKeeperJournal:
     async def last_position(self) -> int:
         await self._call("sync", self._root)
         epoch = await self._latest_epoch()
-        count = await self._count_entries(epoch)
+        count = await self._count_entries_ever_created(epoch)
         if not count and epoch:
             epoch -= 1
-            count = await self._count_entries(epoch)
+            count = await self._count_entries_ever_created(epoch)
         return epoch * EPOCH_SIZE + count if count else 0
 
     async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
@@ -139,7 +139,7 @@ class ZooKeeperJournal:
             yield await self._read_entries(epoch, number - 1, 1)
         while True:
             newest = await self._latest_epoch()
-            count = await self._count_entries(epoch)
+            count = await self._count_entries_ever_created(epoch)
             if number < count:
                 page = await self._read_entries(epoch, number, min(count - number, READ_BATCH))
                 yield page
@@ -194,7 +194,7 @@ class ZooKeeperJournal:
         stat = await self._call("exists", f"{self._root}/epoch")
         return int(stat.version) if stat else 0
 
-    async def _count_entries(self, epoch: int) -> int:
+    async def _count_entries_ever_created(self, epoch: int) -> int:
         """Return the number of entries ever created in an epoch, including deleted ones."""
         stat = await self._call("exists", self._epoch_path(epoch))
         return (stat.cversion + stat.numChildren) // 2 if stat else 0
@@ -232,10 +232,10 @@ class ZooKeeperJournal:
             return False
         await self._delete_znodes([f"{self._root}/snapshots/{each}" for each in before])
         if position % EPOCH_SIZE >= EPOCH_ENTRIES:
-            await self._begin_epoch(position // EPOCH_SIZE)
+            await self._start_next_log_parent(position // EPOCH_SIZE)
         return True
 
-    async def _begin_epoch(self, epoch: int) -> None:
+    async def _start_next_log_parent(self, epoch: int) -> None:
         with suppress(zk.NodeExistsError):
             await self._call("create", self._epoch_path(epoch + 1))
         with suppress(zk.BadVersionError):

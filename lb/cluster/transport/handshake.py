@@ -171,7 +171,7 @@ class Greeting:
         text = body[_GREETING.size :]
         if len(text) != size or purpose not in tuple(ConnectionPurpose) or oldest > newest:
             raise Refusal("garbage", "the peer sent a malformed cluster handshake")
-        claim = _decode_claim(_parse_json_object(text), (oldest, newest))
+        claim = _decode_peer_identity(_parse_json_object(text), (oldest, newest))
         return cls(mode, ConnectionPurpose(purpose), boot_id, nonce, claim)
 
 
@@ -306,7 +306,7 @@ def _auth_failed_error() -> Refusal:
     )
 
 
-def _decode_claim(fields: Mapping[str, Any], protocol: tuple[int, int]) -> PeerIdentity:
+def _decode_peer_identity(fields: Mapping[str, Any], protocol: tuple[int, int]) -> PeerIdentity:
     claim = PeerIdentity(
         _get_string(fields, "group", CLUSTER_ID_CHARS_MAX),
         _get_int(fields, "member", ID_MAX),

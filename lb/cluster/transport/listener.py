@@ -184,7 +184,7 @@ def is_loopback(host: str) -> bool:
     return parse_client_ip(host).is_loopback
 
 
-class DuplicateMembers:
+class RejectedDuplicateTracker:
     """
     Records rejected processes that claimed the identity of a member running elsewhere.
 

@@ -47,7 +47,7 @@ from lb.cluster.transport.handshake import (
     Refusal,
     ServerHandshake,
 )
-from lb.cluster.transport.listener import DuplicateMembers, PeerListener, is_loopback
+from lb.cluster.transport.listener import PeerListener, RejectedDuplicateTracker, is_loopback
 from lb.cluster.transport.resolver import PeerResolver
 from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import AccordError, OperatorError
@@ -136,7 +136,7 @@ class PeerTransport:
         self._rng = rng or random.Random()
         self._loop = asyncio.get_running_loop()
         self._boot_id = os.urandom(BOOT_BYTES)
-        self.duplicates = DuplicateMembers(self._loop.time)
+        self.duplicates = RejectedDuplicateTracker(self._loop.time)
         self._resolver = PeerResolver()
         self._listener = PeerListener(security, self._new_inbound_connection, self._log_once)
         self._links: dict[int, _PeerLink] = {}
@@ -151,7 +151,7 @@ class PeerTransport:
         self._checked_at = self._loop.time()
         self._pinged_at = self._checked_at
         self._timer: asyncio.TimerHandle | None = self._loop.call_later(
-            CHECK_INTERVAL_S, self._check_connections
+            CHECK_INTERVAL_S, self._ping_and_enforce_timeouts
         )
         if security.mode is AuthMode.CERTIFICATES:
             self._start_task(self._watch_certificates())
@@ -226,7 +226,7 @@ class PeerTransport:
         try:
             async with asyncio.timeout(seconds):
                 if isinstance(to, str):
-                    return await self._call_address(to, addresses, method, params)
+                    return await self._call_over_temporary_connection(to, addresses, method, params)
                 conn = self._send_conns.get(to)
                 if conn is None:
                     raise PeerUnreachable(f"no connection to cluster member {self._name_of(to)}")
@@ -481,7 +481,7 @@ class PeerTransport:
             )
         return found
 
-    async def _call_address(
+    async def _call_over_temporary_connection(
         self, address: str, addresses: Sequence[tuple[str, int]], method: str, params: JsonDict
     ) -> JsonDict:
         connection = await self._dial(address, addresses, ConnectionPurpose.CALLS)
@@ -534,12 +534,12 @@ class PeerTransport:
 
     # Connection monitoring
 
-    def _check_connections(self) -> None:
+    def _ping_and_enforce_timeouts(self) -> None:
         """Send pings and enforce timeouts. A pause of this process does not count as silence."""
         now = self._loop.time()
         before, self._checked_at = self._checked_at, now
         paused_s = max(0.0, now - before - CHECK_INTERVAL_S)
-        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._check_connections)
+        self._timer = self._loop.call_later(CHECK_INTERVAL_S, self._ping_and_enforce_timeouts)
         pings = now - self._pinged_at >= PING_INTERVAL_S - CHECK_INTERVAL_S / 2
         if pings:
             self._pinged_at = now
@@ -554,13 +554,17 @@ class PeerTransport:
                 if before < connection.created_at + STABLE_AFTER_S <= now:
                     # An inbound peer may share its host with an unknown client, whose messages
                     # should stay suppressed. Reset the address only for outbound connections.
-                    self._forget_logged(connection.peer.name, connection.address * connection.is_outbound)
-                self._check_connection(connection, now, claim)
+                    self._reset_log_suppression(
+                        connection.peer.name, connection.address * connection.is_outbound
+                    )
+                self._close_if_stalled_or_outdated(connection, now, claim)
                 conn = self._send_conns.get(connection.peer.member)
                 if pings and (connection.is_outbound or conn is connection):
                     connection.ping()  # One ping and its pong show both ends to be alive.
 
-    def _check_connection(self, connection: PeerConnection, now: float, claim: PeerIdentity) -> None:
+    def _close_if_stalled_or_outdated(
+        self, connection: PeerConnection, now: float, claim: PeerIdentity
+    ) -> None:
         local, name = connection.local, connection.peer.name
         if now - connection.last_byte_at > IDLE_TIMEOUT_S:
             self._log_once(
@@ -657,7 +661,7 @@ class PeerTransport:
         self._logged[cause, source] = None
         log.warning("%s", text)
 
-    def _forget_logged(self, *source: str) -> None:
+    def _reset_log_suppression(self, *source: str) -> None:
         """Allow messages about `source` to be logged again, once its connection is stable."""
         for key in [key for key in self._logged if key[1] in source]:
             del self._logged[key]

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from lb.config.schema import Config
 from lb.errors import error_reason
 from lb.ipc.worker_config import acme_cert_paths
-from lb.storage.atomic_file import Disk, NotDurableError
+from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 
 log = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ _cached_account = lru_cache(maxsize=SEEDS_MAX)(AcmeAccount)
 @lru_cache(maxsize=SEEDS_MAX)
 def _load_or_create_seed(directory: str) -> bytes:
     """Return the secret of a standalone instance, generating and storing it on first use."""
-    path, disk = Path(directory, "account.secret"), Disk()
+    path, disk = Path(directory, "account.secret"), AtomicFileIo()
     path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
     seed = disk.read(path)
     if not seed:

@@ -66,11 +66,11 @@ class SizeLimitedAdapter(HTTPAdapter):
         return response
 
 
-class UnavailableError(errors.Error):
+class CaUnavailableError(errors.Error):
     """The response reports a fault of the CA or a proxy in front of it, not of the order."""
 
 
-class RetryingNetwork(client.ClientNetwork):
+class RetryingAcmeHttpClient(client.ClientNetwork):
     """Retries requests after transient errors. `retried` is True if the last one was retried."""
 
     delays: tuple[float, ...] = RETRY_DELAYS_S
@@ -115,18 +115,18 @@ class RetryingNetwork(client.ClientNetwork):
             checked = super()._check_response(response, content_type)
         except errors.Error as error:
             if transient or response.ok:
-                raise UnavailableError(format_error(error)) from None
+                raise CaUnavailableError(format_error(error)) from None
             raise
         except (AttributeError, TypeError):  # The body is JSON, but no problem document.
-            kind = UnavailableError if transient else errors.Error
+            kind = CaUnavailableError if transient else errors.Error
             raise kind(format_error(errors.ClientError(response))) from None
         is_page = response.headers.get("Content-Type", "").startswith("text/html")
         if is_page and response.content.lstrip().startswith(b"<"):
-            raise UnavailableError("the CA returned a web page instead of an ACME response")
+            raise CaUnavailableError("the CA returned a web page instead of an ACME response")
         return checked
 
 
-class PollingClient(client.ClientV2):
+class CappedPollIntervalClient(client.ClientV2):
     """Keeps polling an order: the library would sleep for as long as Retry-After says."""
 
     @classmethod
@@ -155,7 +155,7 @@ def is_transient(error: Exception) -> bool:
 
 
 _TRANSIENT: Final = (
-    UnavailableError,
+    CaUnavailableError,
     errors.NonceError,
     errors.TimeoutError,
     exceptions.Timeout,
@@ -169,7 +169,7 @@ _TRANSIENT: Final = (
 def order_certificate(request: dict[str, Any]) -> dict[str, str]:
     """Place the order, and return the certificate, its chain and its key under `pem`."""
     signer = JWKEC(key=load_pem_private_key(request["account"].encode(), None))
-    net = RetryingNetwork(
+    net = RetryingAcmeHttpClient(
         signer,
         alg=ES256,
         verify_ssl=request["ca"] or True,
@@ -179,7 +179,7 @@ def order_certificate(request: dict[str, Any]) -> dict[str, str]:
     # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
     del net.session.adapters["http://"]
     net.session.mount("https://", SizeLimitedAdapter())
-    ca = PollingClient(PollingClient.get_directory(request["directory"], net), net)
+    ca = CappedPollIntervalClient(CappedPollIntervalClient.get_directory(request["directory"], net), net)
     _register_account(ca, signer, request)
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
@@ -192,19 +192,19 @@ def order_certificate(request: dict[str, Any]) -> dict[str, str]:
                 raise errors.Error(
                     "the CA does not offer the HTTP-01 challenge, the only type that Accord supports"
                 )
-            with _ignore_out_of_order(net):
+            with _ignore_order_state_errors(net):
                 ca.answer_challenge(http01[0], http01[0].response(signer))
     until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
     placed = ca.poll_authorizations(placed, until)
     net.delays = FINALIZE_DELAYS_S
-    with _ignore_out_of_order(net):
+    with _ignore_order_state_errors(net):
         ca.begin_finalization(placed)
     done = ca.poll_finalization(placed, until)
     return {"pem": f"{_validate_chain(done.fullchain_pem, key, request['name'])}{key.decode()}"}
 
 
 @contextmanager
-def _ignore_out_of_order(net: RetryingNetwork) -> Iterator[None]:
+def _ignore_order_state_errors(net: RetryingAcmeHttpClient) -> Iterator[None]:
     """Ignore the CA's error that a step is out of order. The next poll shows the real state."""
     try:
         yield

@@ -36,7 +36,7 @@ from lb.errors import OperatorError, error_reason
 from lb.ipc.worker_config import acme_cert_paths
 from lb.registry import AcquireLock, Actor, Lock, ReleaseLock
 from lb.registry.locks import acme_lock_name
-from lb.storage.atomic_file import Disk, NotDurableError
+from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.json_types import JsonDict
 
@@ -187,7 +187,7 @@ class AcmeManager:
         for name, each in self._failures.items():
             self._failures[name] = replace(each, count=min(each.count, RELOAD_FAILURES_MAX))
 
-    async def on_peer_query(self, _: object, params: JsonDict) -> JsonDict:
+    async def share_certificate_with_peer(self, _: object, params: JsonDict) -> JsonDict:
         """
         Handle a peer's query: return a hostname's certificate and key (encrypted) and refusal.
         """
@@ -222,7 +222,7 @@ class AcmeManager:
 
     async def _obtain_certificate(self, name: str, account: AcmeAccount) -> None:
         """Copy the certificate from another member, or order it while holding the cluster lock."""
-        if await self._sync_with_peers(name, account) or not self._ready():
+        if await self._copy_from_peers_or_defer(name, account) or not self._ready():
             return
         if self._config().cluster is None:
             await self._place_order(name, account)
@@ -240,23 +240,23 @@ class AcmeManager:
         try:
             reply = await self._cluster.propose(take)
         except PROPOSAL_ERRORS as error:
-            await self._order_without_lock(name, account, error.message)
+            await self._order_without_lock_if_urgent(name, account, error.message)
             return
         held = reply.locks.get(lock)
         if reply.refusal is not None or held is None:
             if not is_locked_for_order(held, self._wall_clock()):  # If it is, copy its result next time.
                 reason = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
-                await self._order_without_lock(name, account, reason)
+                await self._order_without_lock_if_urgent(name, account, reason)
             return
         try:
-            if not await self._sync_with_peers(name, account):
+            if not await self._copy_from_peers_or_defer(name, account):
                 await self._place_order(name, account)
         finally:
             release = ReleaseLock(lock=lock, token=held.token, by=by, at=self._wall_clock())
             with suppress(*PROPOSAL_ERRORS):  # The lock expires anyway.
                 await asyncio.shield(self._cluster.propose(release))
 
-    async def _order_without_lock(self, name: str, account: AcmeAccount, reason: str) -> None:
+    async def _order_without_lock_if_urgent(self, name: str, account: AcmeAccount, reason: str) -> None:
         """Order without the cluster lock if there is no time left to wait for it."""
         if self._can_skip_lock(name):
             log.warning(
@@ -270,10 +270,10 @@ class AcmeManager:
     def _can_skip_lock(self, name: str) -> bool:
         """Return whether the order is too urgent to wait for the cluster lock."""
         if (pair := self._usable_cert(name)) is None:
-            return self._wait_expired(name)
+            return self._has_waited_too_long(name)
         return needs_renewal(pair, self._wall_clock(), URGENT_FRACTION)
 
-    def _wait_expired(self, name: str) -> bool:
+    def _has_waited_too_long(self, name: str) -> bool:
         """Return whether `LOCK_WAIT_S` has passed since the first call for this hostname."""
         return self._clock() - self._waiting_since.setdefault(name, self._clock()) > LOCK_WAIT_S
 
@@ -290,7 +290,7 @@ class AcmeManager:
         left = failure.at + failure.backoff_s(self._usable_cert(name)) - self._wall_clock()
         return min(left, RECHECK_S if failure.transient else BACKOFF_RECHECK_S)
 
-    async def _sync_with_peers(self, name: str, account: AcmeAccount) -> bool:
+    async def _copy_from_peers_or_defer(self, name: str, account: AcmeAccount) -> bool:
         """
         Query the other members, and return True if no order should be placed now.
 
@@ -325,7 +325,7 @@ class AcmeManager:
                 name,
                 " and ".join(unable),
             )
-        return bool(unable) and not self._wait_expired(name)
+        return bool(unable) and not self._has_waited_too_long(name)
 
     async def _place_order(self, name: str, account: AcmeAccount) -> None:
         acme, files = self._config().acme, self._cert_paths().get(name)
@@ -343,7 +343,7 @@ class AcmeManager:
         }
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
-            pem = _issuer_comment(acme.directory) + (await _run_order_process(request)).encode()
+            pem = _ca_url_comment_line(acme.directory) + (await _run_order_process(request)).encode()
             if not await self._install_certificate(name, pem) and self._is_configured(name, acme.directory):
                 raise OperatorError(
                     "the issued certificate is expired or about to expire; check the system clock"
@@ -381,7 +381,7 @@ class AcmeManager:
     async def _install_certificate(self, name: str, pem: bytes) -> bool:
         """Store and serve a certificate and its key. Return False if an order is still needed."""
         files, ca = self._cert_paths().get(name), self._config().acme.directory
-        if files is None or not pem.startswith(_issuer_comment(ca)):
+        if files is None or not pem.startswith(_ca_url_comment_line(ca)):
             return False
         await asyncio.to_thread(_write_cert_and_key, *files, pem)
         await self._certificates.poll_files()
@@ -413,7 +413,7 @@ class AcmeManager:
         """Return the certificate served for a hostname, if the configured CA issued it."""
         files, ca = self._cert_paths().get(name), self._config().acme.directory
         pair = self._certificates.served_cert(files) if files else None
-        return pair if pair and pair.pem.startswith(_issuer_comment(ca)) else None
+        return pair if pair and pair.pem.startswith(_ca_url_comment_line(ca)) else None
 
     def _last_failure(self, name: str) -> OrderFailure | None:
         """Return the hostname's last failure at the configured CA, if any."""
@@ -422,7 +422,7 @@ class AcmeManager:
         return failure if failure is not None and failure.ca == asked else None
 
 
-def _issuer_comment(ca: str) -> bytes:
+def _ca_url_comment_line(ca: str) -> bytes:
     """Return the comment line that records the issuing CA at the top of a certificate file."""
     return f"# {ca}\n".encode()
 
@@ -460,12 +460,12 @@ def _reserve_disk_space(*files: str) -> None:
     """Reserve disk space before ordering, because CAs also rate-limit issued certificates."""
     for path in map(Path, files):
         path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
-        Disk().write(Disk().temp_path(path), bytes(RESERVED_BYTES))
+        AtomicFileIo().write(AtomicFileIo().temp_path(path), bytes(RESERVED_BYTES))
 
 
 def _write_cert_and_key(cert: str, key: str, pem: bytes) -> None:
     """Replace the key, then the certificate. A reader in between sees a mismatched pair."""
     chain, mark, secret = pem.partition(b"-----BEGIN PRIVATE KEY-----")
     Path(cert).parent.mkdir(DIRECTORY_MODE, exist_ok=True)
-    Disk().replace(Path(key), mark + secret)
-    Disk().replace(Path(cert), chain)
+    AtomicFileIo().replace(Path(key), mark + secret)
+    AtomicFileIo().replace(Path(cert), chain)

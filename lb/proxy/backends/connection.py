@@ -124,7 +124,7 @@ class BackendExchange(ClientExchange):
         """Report a failed attempt. It passes through the response filters to `fail_attempt`."""
 
     @abstractmethod
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         """Enable TCP keepalive on both sides, to detect a dead peer during long silences."""
 
     @abstractmethod
@@ -132,7 +132,7 @@ class BackendExchange(ClientExchange):
         """Pin a connection that carried NTLM or Negotiate authentication to this client."""
 
 
-def timeout_extension(exchange: BackendExchange, head: ResponseHead | None, pause: float) -> float:
+def grant_streaming_extension(exchange: BackendExchange, head: ResponseHead | None, pause: float) -> float:
     """
     Return the seconds by which to extend an expired response timeout, or 0.
 
@@ -156,7 +156,7 @@ def timeout_extension(exchange: BackendExchange, head: ResponseHead | None, paus
         return 0.0
     extension = max(0.0, min(exchange.tunnel_timeout_s, limit) - pause)
     if extension:
-        exchange.enable_tcp_keepalive()
+        exchange.ensure_dead_peer_detection()
     return extension
 
 
@@ -199,7 +199,7 @@ class BackendStream(ABC):
         return None
 
     @property
-    def has_got_goaway(self) -> bool:
+    def got_goaway_after_response(self) -> bool:
         """Whether the connection has delivered a response and then received GOAWAY."""
         return False
 
@@ -216,7 +216,7 @@ class BackendStream(ABC):
         """Send tunnel data."""
 
     @abstractmethod
-    def suspend_timeout(self) -> None:
+    def suspend_response_timeout(self) -> None:
         """Suspend the response timeout, because the client has been sent 100 Continue."""
 
     @abstractmethod
@@ -224,7 +224,7 @@ class BackendStream(ABC):
         """Half-close the request side. Reading continues, without timeout extensions."""
 
     @abstractmethod
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         """Enable TCP keepalive, to detect a dead backend."""
 
     @abstractmethod

@@ -12,7 +12,7 @@ from lb.model import FAILING, Drain, Endpoint, Health, State, endpoint_authority
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
-from lb.telemetry.local_counters import LocalCounters, SlotCache
+from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
 
 
@@ -58,10 +58,10 @@ class LiveEndpoint:
         "weight",
     )
 
-    responses: LocalCounters[int]  # attempts by status class, with the time to first byte
-    ejections: SlotCache[str]
-    errors: SlotCache[str]
-    retries: SlotCache[str]
+    responses: BufferedResponseStats[int]  # attempts by status class, with the time to first byte
+    ejections: CounterSlotsByLabel[str]
+    errors: CounterSlotsByLabel[str]
+    retries: CounterSlotsByLabel[str]
 
     def __init__(self, endpoint: Endpoint, pool: Pool) -> None:
         self.key = endpoint.key
@@ -92,13 +92,15 @@ class LiveEndpoint:
         self.has_metrics = True
         labels = {"upstream": upstream, "backend": self.key}
         total = "lb_backend_requests_total"
-        classes = SlotCache(lambda n: meters.counter(total, **labels, code=f"{n}xx"), (2, 5))
-        self.responses = LocalCounters(
+        classes = CounterSlotsByLabel(lambda n: meters.counter(total, **labels, code=f"{n}xx"), (2, 5))
+        self.responses = BufferedResponseStats(
             meters, classes, meters.histogram("lb_backend_first_byte_seconds", **labels)
         )
 
-        def counters(name: str, label: str, *preallocated: str) -> SlotCache[str]:
-            return SlotCache(lambda key: meters.counter(name, **labels, **{label: key}), preallocated)
+        def counters(name: str, label: str, *preallocated: str) -> CounterSlotsByLabel[str]:
+            return CounterSlotsByLabel(
+                lambda key: meters.counter(name, **labels, **{label: key}), preallocated
+            )
 
         self.errors = counters("lb_backend_errors_total", "kind", "connect", "reset", "timeout")
         self.retries = counters("lb_retries_total", "reason")
@@ -148,7 +150,7 @@ class LiveEndpoint:
         """Whether the endpoint is active and is not failing its health checks."""
         return self.state is State.ACTIVE and self.health not in FAILING
 
-    def cancel_drain(self) -> None:
+    def cancel_drain_timers(self) -> None:
         """Cancel the drain timers."""
         self.force_drain_at = self.soft_drain_at = NEVER
 

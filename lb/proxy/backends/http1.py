@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.retry import Failure
 from lb.errors import BackendError
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.fast_parser import parse_response, try_fast_response
+from lb.http1.fast_parser import fast_parse_response_if_compiled, parse_response
 from lb.http1.forwarding import build_request_headers, encode_last_chunk
 from lb.http1.framing import (
     BodyReader,
     BytesLike,
-    CloseDelimitedBody,
+    ContentLengthReader,
     FramingError,
-    LengthBody,
+    UntilCloseReader,
     encode_chunk,
     response_body_reader,
 )
@@ -34,7 +34,7 @@ from lb.proxy.backends.connection import (
     BackendExchange,
     BackendStream,
     PoolKey,
-    timeout_extension,
+    grant_streaming_extension,
 )
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
 from lb.proxy.bodies.splice_download import DOWNLOAD_SPLICE_MIN, SPLICES_MAX, Splice
@@ -171,16 +171,18 @@ class BackendConnection(BackendStream):
             # that the backend has stopped reading.
             error = None if ended and isinstance(error, BrokenPipeError) else error
         phase, exchange = self._phase, self._exchange
-        stale = self.was_pooled and phase is _HEAD and not self._buffer and not self._is_past_close_race()
+        stale = (
+            self.was_pooled and phase is _HEAD and not self._buffer and not self._is_past_idle_close_race()
+        )
         if stale or (self.was_pooled and phase is _IDLE):
-            self.pool.record_idle_close(self)
+            self.pool.record_backend_idle_close(self)
         self._phase = _CLOSED
         self._exchange = None
         self.deadline = NEVER
         self.pool.on_connection_lost(self)
         if error is not None and isinstance(error, TlsAlertError):
             responded = self.was_pooled or self.request_count > 1 or phase is _BODY or bool(self._buffer)
-            failure = self.pool.report_alert(error, responded=responded)
+            failure = self.pool.log_and_classify_alert(error, responded=responded)
             if exchange is not None and not stale:
                 exchange.on_backend_failure(failure, str(error))
                 return
@@ -202,7 +204,7 @@ class BackendConnection(BackendStream):
         """The TLS alert with which the backend ended the connection, or None."""
         return self._transport.alert_error if isinstance(self._transport, TlsTransport) else None
 
-    def _is_past_close_race(self) -> bool:
+    def _is_past_idle_close_race(self) -> bool:
         """Whether the request was sent too long ago to have crossed an idle close."""
         return self._request_done and monotonic() - self._written_at > CLOSE_RACE_S
 
@@ -277,7 +279,7 @@ class BackendConnection(BackendStream):
                 self._unacked = unacked
                 self.deadline = now + self.pool.response_timeout
                 return
-        if extension := self._extend_timeout(self._head if phase is _BODY else None):
+        if extension := self._extend_timeout_if_streaming(self._head if phase is _BODY else None):
             self.deadline = now + extension
             return
         self.deadline = NEVER
@@ -286,10 +288,10 @@ class BackendConnection(BackendStream):
             timeout_name = "response_header" if phase is _HEAD else "stall"
             exchange.on_backend_failure(Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired")
 
-    def _extend_timeout(self, head: ResponseHead | None) -> float:
+    def _extend_timeout_if_streaming(self, head: ResponseHead | None) -> float:
         """Return the seconds by which to extend the timeout of an event stream or long poll."""
         exchange = self._exchange
-        extension = 0.0 if exchange is None else timeout_extension(exchange, head, self._stall_s)
+        extension = 0.0 if exchange is None else grant_streaming_extension(exchange, head, self._stall_s)
         if head is not None:
             self._stall_s += extension
         return extension
@@ -314,7 +316,7 @@ class BackendConnection(BackendStream):
         complete, payload = True, _EMPTY
         if body is not None:
             self._chunked = fields.chunked
-            payload = self._frame_body(body.initial_data(), body)
+            payload = self._frame_body(body.data_to_send_with_head(), body)
             # With Expect: 100-continue, the backend must respond before the body is sent.
             complete = body.is_last_chunk or fields.expects_continue
         if fields.auth_scheme:
@@ -368,7 +370,7 @@ class BackendConnection(BackendStream):
         self._unacked = UNKNOWN
         self._transport.write(data)
 
-    def suspend_timeout(self) -> None:
+    def suspend_response_timeout(self) -> None:
         self._request_done = False
         self._reset_response_timer()
 
@@ -389,7 +391,7 @@ class BackendConnection(BackendStream):
         else:
             self.pool.release(self, now)
 
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         set_tcp_keepalive(self._transport)
 
     def pause_reading(self) -> None:
@@ -403,7 +405,7 @@ class BackendConnection(BackendStream):
     def resume_reading(self) -> None:
         if self._paused:
             self._paused = False
-            if self._splice is None and not self._begin_splice():
+            if self._splice is None and not self._try_start_splice():
                 self._transport.resume_reading()
         self.deadline = monotonic() + self._stall_s
         self._reset_response_timer()
@@ -424,7 +426,7 @@ class BackendConnection(BackendStream):
         head = self._head
         if head is None or not data.startswith(head.raw):
             try:
-                head = self._read_head(data)
+                head = self._try_parse_head(data)
             except BackendError as error:
                 if (normalised := convert_lf_to_crlf(data)) is not data:
                     return self._process_head(normalised)
@@ -443,9 +445,9 @@ class BackendConnection(BackendStream):
         self._handle_final_response(exchange, head, memoryview(data)[size:] if large else data[size:])
         return b""
 
-    def _read_head(self, data: bytes) -> ResponseHead | None:
+    def _try_parse_head(self, data: bytes) -> ResponseHead | None:
         """Parse new response headers. Return None if incomplete; raise BackendError if invalid."""
-        head = None if self._buffer else try_fast_response(data, self._head)
+        head = None if self._buffer else fast_parse_response_if_compiled(data, self._head)
         if head is None or len(head.raw) > RESPONSE_HEAD_BYTES_MAX:
             seen = len(self._buffer)
             end = data.find(END_OF_HEAD, max(seen - 3, 0))
@@ -457,7 +459,9 @@ class BackendConnection(BackendStream):
             head = parse_response(data[: end + 4], self._head)
         self._head = head if len(head.raw) <= HEAD_CACHED_MAX else None
         if self._head is None:
-            self._extend_timeout(head)  # Decide now, since these headers are too large to retain.
+            self._extend_timeout_if_streaming(
+                head
+            )  # Decide now, since these headers are too large to retain.
         return head
 
     def _handle_final_response(self, exchange: BackendExchange, head: ResponseHead, rest: BytesLike) -> None:
@@ -510,7 +514,7 @@ class BackendConnection(BackendStream):
         """Forward a 1xx response or start a tunnel. Return the bytes that remain to be parsed."""
         if head.status == 101 and exchange.upgrade and head.fields.upgrade == exchange.upgrade:
             self.expires = 0.0
-            self._body = CloseDelimitedBody()
+            self._body = UntilCloseReader()
             self._phase = _BODY
             self._stall_s = NEVER  # The tunnel has its own idle timeout.
             self.deadline = NEVER
@@ -539,16 +543,20 @@ class BackendConnection(BackendStream):
             exchange.on_response_data(payload)
         if rest is not None:
             self._finish_response(rest, now)
-        elif isinstance(body, LengthBody) and body.remaining >= DOWNLOAD_SPLICE_MIN and not self._paused:
-            self._begin_splice()
+        elif (
+            isinstance(body, ContentLengthReader)
+            and body.remaining >= DOWNLOAD_SPLICE_MIN
+            and not self._paused
+        ):
+            self._try_start_splice()
 
-    def _begin_splice(self) -> bool:
+    def _try_start_splice(self) -> bool:
         """Try to relay the rest of a large body with splice(2). Return True if that started."""
         exchange, body, transport = self._exchange, self._body, self._transport
         if (
             exchange is None
             or self._phase is not _BODY
-            or not isinstance(body, LengthBody)
+            or not isinstance(body, ContentLengthReader)
             or body.remaining < DOWNLOAD_SPLICE_MIN
             # After a failed write, this class must read the remaining data.
             or not self._request_done
@@ -571,7 +579,7 @@ class BackendConnection(BackendStream):
         """Account for bytes that were spliced from the backend to the client."""
         exchange, body = self._exchange, self._body
         assert exchange is not None, "internal error: splicing a response without a request"
-        assert isinstance(body, LengthBody), "internal error: splicing a body of unknown length"
+        assert isinstance(body, ContentLengthReader), "internal error: splicing a body of unknown length"
         body.remaining -= size
         self.deadline = monotonic() + self._stall_s
         exchange.on_response_spliced(size)

@@ -11,14 +11,14 @@ from lb.balance.retry import Failure
 from lb.errors import InternalError
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http1 import BackendConnection
-from lb.proxy.backends.pool import CONNECTS_MAX, PendingConnect, Pool, format_connect_error
+from lb.proxy.backends.pool import CONNECTS_MAX, ConnectionWaiter, Pool, format_connect_error
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 
 KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0
 
 
-class Http1ConnectAttempt(PendingConnect):
+class Http1ConnectAttempt(ConnectionWaiter):
     """A pending connection. If its request stops waiting, the connection goes to the pool."""
 
     __slots__ = ("_connection", "_pool", "_pool_key", "_started", "_task", "deadline")
@@ -58,7 +58,9 @@ class Http1ConnectAttempt(PendingConnect):
             if exchange is None:
                 self._pool.release(connection, monotonic())
             elif (alert := connection.tls_alert) is not None:
-                exchange.on_connect_failed(self._pool.report_alert(alert, responded=False), str(alert))
+                exchange.on_connect_failed(
+                    self._pool.log_and_classify_alert(alert, responded=False), str(alert)
+                )
             elif connection.closed:
                 exchange.on_connect_failed(
                     Failure.CLOSED,
@@ -68,7 +70,7 @@ class Http1ConnectAttempt(PendingConnect):
             else:
                 exchange.on_connected(connection, monotonic() - self._started)
         else:
-            detail, failure = format_connect_error(error), self._pool.classify_error(error)
+            detail, failure = format_connect_error(error), self._pool.classify_connect_error(error)
             if exchange is not None:
                 exchange.on_connect_failed(failure, detail)
             if not isinstance(error, OSError):
@@ -128,10 +130,10 @@ class Http1Pool(Pool):
     def _discard_stale(self, connection: BackendConnection, now: float) -> None:
         """Close an unusable connection. If it has not timed out, the backend ended it early."""
         if now < connection.deadline:
-            self.record_idle_close(connection)
+            self.record_backend_idle_close(connection)
         connection.close()
 
-    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
+    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> ConnectionWaiter | None:
         if len(self._connecting) >= CONNECTS_MAX:
             return None
         connecting = Http1ConnectAttempt(self, exchange, self.connect_timeout, pool_key)
@@ -146,7 +148,7 @@ class Http1Pool(Pool):
             or connection.closed
             or now >= connection.expires
             or connection.request_count >= KEEPALIVE_REQUESTS_MAX
-            or (len(self._idle) >= self._idle_max and not self._evict_oldest_for(connection))
+            or (len(self._idle) >= self._idle_max and not self._evict_oldest_if_keyed(connection))
         ):
             connection.close()
             return
@@ -163,7 +165,7 @@ class Http1Pool(Pool):
         connection.mark_idle(now, now + seconds)
         self._idle.append(connection)
 
-    def release_pinned(self, connection: BackendConnection, now: float) -> bool:
+    def park_pinned_connection(self, connection: BackendConnection, now: float) -> bool:
         """Reserve an authenticated connection for its client. If False, it has been closed."""
         if self._closing or connection.closed or not connection.expires:
             connection.close()
@@ -181,7 +183,7 @@ class Http1Pool(Pool):
             connection.close()
         return False
 
-    def _evict_oldest_for(self, connection: BackendConnection) -> bool:
+    def _evict_oldest_if_keyed(self, connection: BackendConnection) -> bool:
         """
         Evict the oldest idle connection if `connection` is specific to a client or SNI name.
 
@@ -209,8 +211,8 @@ class Http1Pool(Pool):
                 self._last_request_counts[connection] = connection.request_count
                 self._idle.append(connection)
 
-    def _expire_connections(self) -> None:
-        super()._expire_connections()
+    def _discard_after_settings_change(self) -> None:
+        super()._discard_after_settings_change()
         for connection in self._all:
             connection.expires = 0.0
 
@@ -228,7 +230,7 @@ class Http1Pool(Pool):
         self._all.add(connection)
         self._deadlines.watch(connection)
 
-    def record_idle_close(self, connection: BackendConnection) -> None:
+    def record_backend_idle_close(self, connection: BackendConnection) -> None:
         """Update the keep-alive timeout estimate after the backend closed an idle connection."""
         if not connection.pinned:  # Pinned connections stay idle for as long as their clients do.
             now = monotonic()
@@ -245,4 +247,4 @@ class Http1Pool(Pool):
 
     def create_protocol(self, pool_key: PoolKey) -> BackendConnection:
         """Create the asyncio protocol for a new connection."""
-        return BackendConnection(self, monotonic() + self.connection_lifetime(), pool_key)
+        return BackendConnection(self, monotonic() + self.jittered_connection_lifetime(), pool_key)

@@ -21,7 +21,7 @@ from lb.http.local_reply import BODILESS, Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import build_request_headers
-from lb.http1.framing import BytesLike, ChunkedBody
+from lb.http1.framing import BytesLike, ChunkedDecoder
 from lb.http2 import events as happened
 from lb.http2 import grpc
 from lb.http2 import settings as engines
@@ -32,14 +32,14 @@ from lb.http2.sender import H2ClosedError
 from lb.http2.stream import QUEUED_MAX
 from lb.http2.translate import (
     Fields,
+    forwardable_underscore_headers,
     request_to_h2,
     response_from_h2,
     trailers_to_fields,
     trailers_to_lines,
-    underscore_headers,
 )
 from lb.net.tls import HTTP2
-from lb.proxy.backends.connection import BackendExchange, BackendStream, timeout_extension
+from lb.proxy.backends.connection import BackendExchange, BackendStream, grant_streaming_extension
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.http2_socket import (
     BRIEF_PAUSE_S,
@@ -107,7 +107,7 @@ class Http2BackendConnection(Http2Socket):
         self.expires = expires  # No new streams are opened after this monotonic time.
         self.idle_since = NEVER  # when the connection became idle
         self.deadline = NEVER
-        self.head_max = pool.head_max(monotonic())  # the backend's header size limit, in bytes
+        self.head_max = pool.assumed_header_limit(monotonic())  # the backend's header size limit, in bytes
         self._advertised_head_max = 0  # the limit from its SETTINGS, or 0
         self._large_head_request: tuple[int, Http2BackendStream] | None = (
             None  # the last large-header request
@@ -165,7 +165,7 @@ class Http2BackendConnection(Http2Socket):
     def connection_lost(self, error: Exception | None) -> None:
         if isinstance(error, TlsAlertError):
             # No stream is opened before the backend's SETTINGS, so the pool fails waiting requests.
-            self.pool.report_alert(error, responded=self._streams_max >= 0)
+            self.pool.log_and_classify_alert(error, responded=self._streams_max >= 0)
             self._fail_connection(str(error))
         elif self._transport is not None:  # Otherwise connecting failed, and the caller reports it.
             self._fail_connection(
@@ -208,19 +208,19 @@ class Http2BackendConnection(Http2Socket):
             and not self.end_reason
             and now < self.presumed_dead_at
             and self._last_frame_at >= pool.silent_since
-            and (not self._resets.count or self._resets_left(now) > len(self.streams))
+            and (not self._resets.count or self._stream_resets_allowed(now) > len(self.streams))
             and len(self.streams) < pool.resets_max
             and not self.is_backlogged
             and self.engine.send_window > 0  # Otherwise a body would wait behind others' unread data.
             and (bool(self.streams) or self._is_socket_open())
         )
 
-    def is_exhausted(self, now: float) -> bool:
+    def is_worth_replacing(self, now: float) -> bool:
         """Whether this idle connection can take so little that a new one would serve better."""
         blocked = self._streams_max == 0 or self.engine.send_window <= 0
-        return blocked or self._resets_left(now) <= self._resets.count
+        return blocked or self._stream_resets_allowed(now) <= self._resets.count
 
-    def _resets_left(self, now: float) -> int:
+    def _stream_resets_allowed(self, now: float) -> int:
         return self._resets.remaining(self.pool.resets_max, self._streams_max, now)
 
     def _is_socket_open(self) -> bool:
@@ -244,7 +244,7 @@ class Http2BackendConnection(Http2Socket):
         return self.pool.stall_timeout
 
     @property
-    def has_got_goaway(self) -> bool:
+    def got_goaway_after_response(self) -> bool:
         """Whether the backend has sent both a response and a GOAWAY on this connection."""
         return self._got_goaway and self.head is not None
 
@@ -252,7 +252,7 @@ class Http2BackendConnection(Http2Socket):
         """Note that part of a request was sent."""
         self._unanswered_since = min(self._unanswered_since, now)
 
-    def record_abandoned(self) -> None:
+    def arm_presumed_dead_timer(self) -> None:
         """Note that a request was abandoned: see PRESUMED_DEAD_S."""
         self.presumed_dead_at = self._unanswered_since + PRESUMED_DEAD_S
 
@@ -269,7 +269,7 @@ class Http2BackendConnection(Http2Socket):
     def watch(self, stream: Http2BackendStream) -> None:
         self.pool.watch(stream)
 
-    def fail_soon(self, stream: Http2BackendStream) -> None:
+    def fail_stream_unprocessed_soon(self, stream: Http2BackendStream) -> None:
         """
         Fail a stream as unprocessed in the next loop iteration, after `send_request` has returned.
         """
@@ -341,7 +341,7 @@ class Http2BackendConnection(Http2Socket):
                     try:
                         stream.handle_event(event, now)
                     except (BackendError, ClientError) as error:
-                        stream.reject_response(error.message)
+                        stream.fail_invalid_response(error.message)
                 elif isinstance(event, happened.DataReceived):
                     self.release_window(event.stream_id, len(event.data))
             else:
@@ -353,7 +353,7 @@ class Http2BackendConnection(Http2Socket):
         if code == ErrorCode.ENHANCE_YOUR_CALM:
             self.on_enhance_your_calm(now)
         if code and (limit := self._resets.limit_after_goaway()):  # The error code varies by server.
-            self.pool.learn_resets_max(limit, now)
+            self.pool.lower_stream_reset_limit(limit, now)
 
     def _apply_settings(self, settings: Mapping[int, int], now: float) -> None:
         """Apply the backend's stream and header size limits."""
@@ -370,20 +370,20 @@ class Http2BackendConnection(Http2Socket):
 
     def _after_write(self) -> None:
         for stream in tuple(self.lagging):
-            stream.try_resume()
+            stream.resume_upload_if_drained()
 
     def _fail_connection(self, reason: str) -> None:
         """Close because the backend disconnected, stopped responding or violated the protocol."""
         if not self.end_reason:
             if not self.streams:
-                self.pool.record_idle_close(self)
+                self.pool.record_backend_idle_close(self)
             self._close_and_fail_streams(reason)
 
     def _close_and_fail_streams(self, reason: str) -> None:
         """Close the socket and fail all open streams."""
         self.end_reason = reason
         self.deadline = NEVER
-        self.engine.close_and_refund()
+        self.engine.close_and_release_window_budget()
         if self._transport.get_write_buffer_size():
             self._transport.abort()  # `close` would wait for a backend that may never read.
         else:
@@ -429,7 +429,7 @@ class Http2BackendStream(BackendStream):
         self._connection = connection
         self._exchange: BackendExchange | None = None
         self._head: ResponseHead | None = None  # the response headers, once received
-        self._body: ChunkedBody | None = None  # the response body, set with `_head`
+        self._body: ChunkedDecoder | None = None  # the response body, set with `_head`
         self._is_rpc = False  # a gRPC or Connect call
         self._request_done = False  # The whole request has been sent.
         self._written_at = 0.0  # when request data was last sent
@@ -459,7 +459,7 @@ class Http2BackendStream(BackendStream):
         fields.insert(3, (b":authority", host))
         self._is_rpc = grpc.may_be_streaming_rpc(head.fields.forwarded)
         if self._is_rpc:
-            fields += underscore_headers(head, fields, exchange.plugin_headers)
+            fields += forwardable_underscore_headers(head, fields, exchange.plugin_headers)
             self._response_s = self._stall_s = RPC_IDLE_S
         if len(head.raw) > HEAD_BYTES_SAFE:
             size = sum(len(name) + len(value) + 32 for name, value in fields)
@@ -471,7 +471,7 @@ class Http2BackendStream(BackendStream):
         try:
             self.id = connection.engine.send_request(fields, end_stream=body is None)
         except H2ClosedError:  # A GOAWAY has just arrived.
-            connection.fail_soon(self)
+            connection.fail_stream_unprocessed_soon(self)
             return
         connection.streams[self.id] = self
         self._written_at = now
@@ -485,9 +485,9 @@ class Http2BackendStream(BackendStream):
             if b"event-stream" not in block and exchange.can_read_ahead:
                 connection.engine.grow_windows(self.id)
             self.deadline = now + self._response_s
-            connection.write_soon()
+            connection.flush_frames_soon()
         else:
-            self.send_body(body.initial_data(), body)
+            self.send_body(body.data_to_send_with_head(), body)
             if head.fields.expects_continue:
                 self.deadline = NEVER  # The client is briefly waiting for 100 Continue.
 
@@ -504,15 +504,15 @@ class Http2BackendStream(BackendStream):
             if engine.queued_body_size(self.id) > QUEUED_MAX:
                 connection.write()
                 if engine.queued_body_size(self.id) > QUEUED_MAX:
-                    self._pause_writing()
+                    self._pause_request_body()
         except H2ClosedError:
             return  # The stream is closed; a StreamClosed event follows.
-        connection.write_soon()
+        connection.flush_frames_soon()
         self._written_at = monotonic()
         connection.mark_awaiting_reply(self._written_at)
         self._update_deadline()
 
-    def _pause_writing(self) -> None:
+    def _pause_request_body(self) -> None:
         if not self.write_paused:
             self.write_paused = True
             self._connection.lagging.add(self)
@@ -520,8 +520,8 @@ class Http2BackendStream(BackendStream):
                 self._exchange.pause_request()
 
     @property
-    def has_got_goaway(self) -> bool:
-        return self._connection.has_got_goaway
+    def got_goaway_after_response(self) -> bool:
+        return self._connection.got_goaway_after_response
 
     def wait_time(self, now: float) -> float:
         waited = now - self._written_at
@@ -535,19 +535,19 @@ class Http2BackendStream(BackendStream):
     def send_tunnel_data(self, data: bytes) -> None:
         """Do nothing: HTTP/2 streams are never used as tunnels."""
 
-    def suspend_timeout(self) -> None:
+    def suspend_response_timeout(self) -> None:
         self._request_done = False
         self._update_deadline()
 
     def half_close(self) -> None:
         # The request is complete, so the stream is already half-closed.
-        self._connection.record_abandoned()
+        self._connection.arm_presumed_dead_timer()
         self._stall_s = min(self._stall_s, self._connection.stall_timeout)
         if self.deadline != NEVER:
             timeout = self._stall_s if self.has_response else self._response_s
             self.deadline = min(self.deadline, monotonic() + timeout)
 
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         """Do nothing: the connection does its own liveness checks."""
 
     def pause_reading(self) -> None:
@@ -571,7 +571,7 @@ class Http2BackendStream(BackendStream):
         self._exchange = None
         self._release_window()
         if self.id in self._connection.streams:
-            self._connection.record_abandoned()
+            self._connection.arm_presumed_dead_timer()
             self._connection.reset_stream(self.id, ErrorCode.CANCEL)
 
     # Called by the connection.
@@ -632,7 +632,7 @@ class Http2BackendStream(BackendStream):
         connection.head = self._head = head
         if not self._is_rpc:
             exchange.mark_non_grpc_upstream()
-        self._body = body = ChunkedBody()  # Only stores trailers; END_STREAM ends the body.
+        self._body = body = ChunkedDecoder()  # Only stores trailers; END_STREAM ends the body.
         self.deadline = now + self._stall_s
         # Some servers (Hypercorn, Granian) end bodiless responses with an empty DATA frame.
         bodiless = end_stream or exchange.method == b"HEAD" or head.status in BODILESS
@@ -688,7 +688,7 @@ class Http2BackendStream(BackendStream):
         """Whether the final response headers have arrived."""
         return self._body is not None
 
-    def try_resume(self) -> None:
+    def resume_upload_if_drained(self) -> None:
         """After a write, resume the request body if its queue has drained."""
         if self._connection.engine.queued_body_size(self.id) < QUEUE_LOW:
             self.write_paused = False
@@ -709,7 +709,9 @@ class Http2BackendStream(BackendStream):
         """Time out the wait for the response headers or body, unless it may be extended."""
         timeout_name = "response_header" if self._body is None else "stall"
         exchange = self._exchange
-        extension = 0.0 if exchange is None else timeout_extension(exchange, self._head, self._stall_s)
+        extension = (
+            0.0 if exchange is None else grant_streaming_extension(exchange, self._head, self._stall_s)
+        )
         if extension:
             if self._head is not None:
                 self._stall_s += extension
@@ -720,7 +722,7 @@ class Http2BackendStream(BackendStream):
         if exchange is not None:
             exchange.on_backend_failure(Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired")
 
-    def reject_response(self, reason: str) -> None:
+    def fail_invalid_response(self, reason: str) -> None:
         """Cancel the stream because its response is invalid."""
         exchange = self._exchange
         self.close()

@@ -13,13 +13,13 @@ from lb.http2 import resets
 from lb.http2.settings import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http2 import Http2BackendConnection, Http2BackendStream
-from lb.proxy.backends.pool import CONNECTS_MAX, PendingConnect, Pool, format_connect_error
+from lb.proxy.backends.pool import CONNECTS_MAX, ConnectionWaiter, Pool, format_connect_error
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 
 LEARNED_LIMIT_TTL_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
 
 
-class StreamWaiter(PendingConnect):
+class StreamWaiter(ConnectionWaiter):
     """A request that is waiting for a new connection, or for a free stream on an existing one."""
 
     __slots__ = ("_pool", "deadline", "started")
@@ -97,7 +97,7 @@ class Http2Pool(Pool):
     ) -> BackendStream | None:
         return self.acquire(now)
 
-    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
+    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> ConnectionWaiter | None:
         if len(self._waiters) >= CONNECTS_MAX:
             return None
         waiter = StreamWaiter(self, exchange, self.connect_timeout)
@@ -142,9 +142,9 @@ class Http2Pool(Pool):
         """Create the asyncio protocol for a new connection."""
         if monotonic() >= self._resets_max_until:
             self.resets_max, self._resets_max_until = resets.RESETS_MAX, NEVER
-        return Http2BackendConnection(self, self._loop, monotonic() + self.connection_lifetime())
+        return Http2BackendConnection(self, self._loop, monotonic() + self.jittered_connection_lifetime())
 
-    def head_max(self, now: float) -> int:
+    def assumed_header_limit(self, now: float) -> int:
         """Return the request header size limit to assume unless the backend announces one."""
         size, until = self._head_max
         return size if now < until else HEAD_BYTES_MAX
@@ -155,7 +155,7 @@ class Http2Pool(Pool):
         for connection in self._connections:
             connection.learn_header_limit(size)
 
-    def learn_resets_max(self, count: int, now: float) -> None:
+    def lower_stream_reset_limit(self, count: int, now: float) -> None:
         """Lower the limit on resets, after the backend has closed a connection over them."""
         self.resets_max = min(self.resets_max, count)
         self._resets_max_until = now + LEARNED_LIMIT_TTL_S
@@ -172,7 +172,7 @@ class Http2Pool(Pool):
         if error is None:
             self._fail_all_waiters(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
         else:
-            self._fail_all_waiters(self.classify_error(error), format_connect_error(error))
+            self._fail_all_waiters(self.classify_connect_error(error), format_connect_error(error))
 
     def _remove_attempt(self, attempt: Http2ConnectAttempt) -> None:
         self._connecting.discard(attempt)
@@ -200,7 +200,7 @@ class Http2Pool(Pool):
         Start the idle timeout of a connection that has no streams, or close it if it is spent.
         """
         connection.idle_since = now
-        if self._closing or now >= connection.expires or connection.is_exhausted(now):
+        if self._closing or now >= connection.expires or connection.is_worth_replacing(now):
             connection.close()
         else:
             idle_s = min(self._idle_s, self._idle_estimator.max_idle_s(now))
@@ -211,7 +211,7 @@ class Http2Pool(Pool):
         if self._waiters:
             self._loop.call_soon(self._serve_waiters)
 
-    def record_idle_close(self, connection: Http2BackendConnection) -> None:
+    def record_backend_idle_close(self, connection: Http2BackendConnection) -> None:
         """Update the keep-alive timeout estimate after the backend closed an idle connection."""
         now = monotonic()
         self._idle_estimator.record_close(now - connection.idle_since, now)
@@ -251,7 +251,7 @@ class Http2Pool(Pool):
     def close_unused_connections(self) -> None:
         self.close_idle_connections()
 
-    def _expire_connections(self) -> None:
-        super()._expire_connections()
+    def _discard_after_settings_change(self) -> None:
+        super()._discard_after_settings_change()
         for connection in self._connections:
             connection.expires = 0.0

@@ -40,7 +40,7 @@ class PinnedConnections:
         self._close_pinned(upstream.name)
         if len(self._pinned) >= PINNED_MAX:
             self._close_pinned(next(iter(self._pinned)))
-        if connection.pool.release_pinned(connection, now):
+        if connection.pool.park_pinned_connection(connection, now):
             self._pinned[upstream.name] = endpoint, connection
 
     def acquire(

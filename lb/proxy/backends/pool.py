@@ -25,7 +25,7 @@ from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
 from lb.proxy.sockets import tls
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.support.host_port import split_host_port
-from lb.support.linux import is_local_exhaustion
+from lb.support.linux import is_local_resource_error
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ A = TypeVar("A", bound=tls.AppProtocol)
 _NO_POLICY: Final = Upstream("")  # placeholder until `configure` is called
 
 
-class PendingConnect:
+class ConnectionWaiter:
     """A request's pending wait for a connection. Setting `exchange` to None cancels the wait."""
 
     __slots__ = ("exchange",)
@@ -86,7 +86,7 @@ class Pool(ABC):
         send_proxy = "" if policy.proxy_protocol == "off" else policy.proxy_protocol
         if send_proxy != self.send_proxy:
             self.send_proxy = send_proxy
-            self._expire_connections()
+            self._discard_after_settings_change()
         self.is_keyed = bool(send_proxy) or self.sni_from_host
 
     def configure_tls(self, context: ssl.SSLContext, name: str, *, sni_from_host: bool = False) -> None:
@@ -100,9 +100,9 @@ class Pool(ABC):
         if context is not self._context or (name, sni_from_host) != (self._server_name, self.sni_from_host):
             self._context, self._server_name, self.sni_from_host = context, name, sni_from_host
             self.is_keyed = bool(self.send_proxy) or sni_from_host
-            self._expire_connections()
+            self._discard_after_settings_change()
 
-    def _expire_connections(self) -> None:
+    def _discard_after_settings_change(self) -> None:
         """Stop reusing the connections and TLS session that were made with the old settings."""
         self._session = None
         self.close_idle_connections()
@@ -141,7 +141,7 @@ class Pool(ABC):
         """
 
     @abstractmethod
-    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> PendingConnect | None:
+    def connect(self, exchange: BackendExchange, pool_key: PoolKey = DEFAULT_KEY) -> ConnectionWaiter | None:
         """Start connecting for `exchange`. Return None if `CONNECTS_MAX` are already pending."""
 
     # Called by the upstream.
@@ -183,36 +183,36 @@ class Pool(ABC):
         name = pool_key.server_name or self._server_name
         return tls.connect_tls(connect, factory, self._context, name, pool_key.proxy_header, self._session)
 
-    def classify_error(self, error: BaseException) -> Failure:
+    def classify_connect_error(self, error: BaseException) -> Failure:
         """Classify a connection error. Log TLS errors and local resource shortages."""
         if isinstance(error, tls.TlsError):
             expected = "the name in the Host header" if self.sni_from_host else self._server_name
-            self._warn(
+            self._warn_throttled(
                 f"{self._address} (expected: {expected})",
                 format_connect_error(error) + alert_hint(error.alert),
             )
             return Failure.TLS
-        if isinstance(error, OSError) and is_local_exhaustion(error, self._host):
-            self._warn(
+        if isinstance(error, OSError) and is_local_resource_error(error, self._host):
+            self._warn_throttled(
                 self._address, f"cannot open a connection from this instance: {format_connect_error(error)}"
             )
             return Failure.LIMITED
         return Failure.REFUSED
 
-    def report_alert(self, error: tls.TlsAlertError, *, responded: bool) -> Failure:
+    def log_and_classify_alert(self, error: tls.TlsAlertError, *, responded: bool) -> Failure:
         """
         Log a TLS alert that the backend sent after the handshake, and classify it.
 
         If the backend rejects the client certificate before it has `responded` on the connection,
         its handshake has failed. It has then processed no request, so any request may be retried.
         """
-        self._warn(self._address, str(error) + ("" if responded else alert_hint(error.alert)))
+        self._warn_throttled(self._address, str(error) + ("" if responded else alert_hint(error.alert)))
         if responded or error.alert not in CLIENT_CERT_ALERTS:
             return Failure.RESET
         self._session = None
         return Failure.TLS
 
-    def _warn(self, target: str, problem: str) -> None:
+    def _warn_throttled(self, target: str, problem: str) -> None:
         # With `sni_from_host`, the text includes names chosen by clients, which could flood the
         # log.
         if problem != self._last_warning and not self.sni_from_host:
@@ -221,7 +221,7 @@ class Pool(ABC):
             self._last_warning = problem
             log.warning("%s: %s", target, problem)
 
-    def connection_lifetime(self) -> float:
+    def jittered_connection_lifetime(self) -> float:
         """Return the maximum lifetime of a new connection in seconds, with jitter."""
         return LIFETIME_S * (1 + LIFETIME_JITTER * (2 * self._rng.random() - 1))
 

@@ -21,7 +21,7 @@ from typing import Final
 from lb.balance import Balancer, make_balancer
 from lb.balance.attribution import Fault
 from lb.balance.health import eligible_endpoints
-from lb.balance.missed_deadlines import MissedDeadlines
+from lb.balance.missed_deadlines import ClientDeadlineHistory
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
@@ -102,7 +102,7 @@ class LiveUpstream:
         self._queue: OrderedDict[QueuedRequest, None] = OrderedDict()
         self.policy = Upstream(name)
         self.budget = RetryBudget(self.policy.retries.budget)
-        self.missed_deadlines = MissedDeadlines()
+        self.missed_deadlines = ClientDeadlineHistory()
         self.active = 0
         self.in_plugins = 0  # requests with plugin hooks, which may not be in `active` yet
         self.panicking = False
@@ -156,7 +156,7 @@ class LiveUpstream:
             if known is None and (known := draining.get(identity)) is not None:
                 known.cold = True
             live = self._upsert_endpoint(known, endpoint)
-            self._sync_pool_protocol(live)
+            self._replace_pool_if_protocol_changed(live)
             live.pool.configure(policy)
             if endpoint.address.startswith(HTTPS):
                 context = self._tls_context(policy.tls, pem_data)
@@ -170,7 +170,7 @@ class LiveUpstream:
                 live.start_drain(now, policy.drain)
                 self._draining.add(live)
             else:
-                live.cancel_drain()
+                live.cancel_drain_timers()
                 self._draining.discard(live)
         self._saturated = {
             live for live in self._endpoints.values() if 0 < self._limit <= live.active_requests
@@ -204,12 +204,12 @@ class LiveUpstream:
             tried = self._saturated.union(tried) if tried else self._saturated
         return self.balancer.pick(tried, key, now)
 
-    def pick_ejected(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
+    def pick_ejected_as_fallback(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
         """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
         ejected = (live for live in self._ejected if live.can_serve and live.full_weight)
         return next((live for live in ejected if live not in tried and live not in self._saturated), None)
 
-    def pick_trial(self, now: float, *, safe: bool) -> LiveEndpoint | None:
+    def pick_ejected_for_trial(self, now: float, *, safe: bool) -> LiveEndpoint | None:
         """
         Return an ejected endpoint for a trial request, which decides whether it is restored.
 
@@ -290,11 +290,11 @@ class LiveUpstream:
         known = self._endpoints.get((live.key, live.address)) is live
         return known and live.can_serve and live.ejection is None
 
-    def endpoints_of(self, keys: Container[str]) -> list[LiveEndpoint]:
+    def endpoints_named(self, keys: Container[str]) -> list[LiveEndpoint]:
         """Return the endpoints that are in `keys` by their own name or their backend's key."""
         return [live for live in self._endpoints.values() if live.key in keys or live.name in keys]
 
-    def start_attempt(self, endpoint: LiveEndpoint) -> None:
+    def count_attempt_start(self, endpoint: LiveEndpoint) -> None:
         """Count the start of an attempt. Pair this with `end_attempt` or `end_failed_attempt`."""
         endpoint.in_flight += 1
         if not endpoint.has_metrics:
@@ -319,7 +319,7 @@ class LiveUpstream:
             mean = self._mean_latency_s or seconds
             self._mean_latency_s = mean + (seconds - mean) / LATENCY_WINDOW
         if self._saturated:
-            self._update_saturation(endpoint)
+            self._unsaturate_if_below_limit(endpoint)
 
     def end_failed_attempt(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
         """End a failed attempt. It temporarily still counts as load. See `failure_penalty`."""
@@ -328,17 +328,17 @@ class LiveUpstream:
         if self.balancer.observes and self._mean_latency_s:  # A penalty needs a baseline latency.
             self.balancer.observe(endpoint, max(seconds, endpoint.latency, self._mean_latency_s), now)
         if self._saturated:
-            self._update_saturation(endpoint)
+            self._unsaturate_if_below_limit(endpoint)
 
     def _expire_penalties(self, now: float) -> None:
         for live in tuple(self._penalised):
-            live.in_flight -= live.failure_penalty.release_expired(live.failure_streak, now)
+            live.in_flight -= live.failure_penalty.release_expired_slots(live.failure_streak, now)
             if self.balancer.counts:
                 self.balancer.on_request_end(live)
             if not live.failure_penalty.count:
                 self._penalised.discard(live)
 
-    def _update_saturation(self, endpoint: LiveEndpoint) -> None:
+    def _unsaturate_if_below_limit(self, endpoint: LiveEndpoint) -> None:
         if endpoint.active_requests < self._limit:
             self._saturated.discard(endpoint)
             if self._queue:
@@ -370,7 +370,7 @@ class LiveUpstream:
             endpoint = self.pick(exchange.excluded, entry.key, now)
             if endpoint is None:
                 return
-            self.start_attempt(endpoint)
+            self.count_attempt_start(endpoint)
             exchange.on_dequeued(endpoint, now)
 
     @property
@@ -543,7 +543,7 @@ class LiveUpstream:
         kind = Http2Pool if self.policy.protocol == HTTP2 else Http1Pool
         return kind(address, self._loop, self._deadlines, self._rng)
 
-    def _sync_pool_protocol(self, live: LiveEndpoint) -> None:
+    def _replace_pool_if_protocol_changed(self, live: LiveEndpoint) -> None:
         """Replace an endpoint's pool if the upstream's protocol has changed."""
         if isinstance(live.pool, Http2Pool) != (self.policy.protocol == HTTP2):
             live.pool.drain()

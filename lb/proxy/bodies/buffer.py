@@ -18,7 +18,7 @@ from lb.http1.framing import BodyReader, BytesLike
 from lb.http2 import grpc
 from lb.model import Buffer
 from lb.proxy.backends.connection import BackendStream
-from lb.proxy.bodies.buffer_store import BufferStore, ByteCounts
+from lb.proxy.bodies.buffer_store import BodyBufferQueue, ByteCounts
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.clients.client import Client
@@ -43,11 +43,11 @@ def maybe_buffer_request(
     if not limits.request or streams:
         return body
     store = create_buffer_store(
-        exchange, limits, limits.request, exchange.on_buffer_progress, replayable=True
+        exchange, limits, limits.request, exchange.on_buffer_disk_io_done, replayable=True
     )
     buffered_body = BufferedBody(exchange, head, store)
-    buffered_body.add(body.initial_data(), end_stream=False)
-    body.discard()  # Return the early bytes to the worker's memory budget.
+    buffered_body.add(body.data_to_send_with_head(), end_stream=False)
+    body.discard_replay_data()  # Return the early bytes to the worker's memory budget.
     return buffered_body
 
 
@@ -58,14 +58,14 @@ def create_buffer_store(
     on_progress: Callable[[], None],
     *,
     replayable: bool,
-) -> BufferStore:
+) -> BodyBufferQueue:
     """Return a store for one body. `on_progress` is called whenever a disk operation completes."""
 
     def on_read_error() -> None:
         detail = "cannot read the buffered data (upstream.buffer) back from disk"
         exchange.end_early(Reply(500, "our_error", detail))
 
-    return BufferStore(
+    return BodyBufferQueue(
         exchange.worker.buffers,
         ByteCounts(memory, limits.disk),
         on_progress,
@@ -81,7 +81,7 @@ class BufferedBody(RequestBody):
 
     collect_all = True
 
-    def __init__(self, exchange: FilterExchange, head: RequestHead, store: BufferStore) -> None:
+    def __init__(self, exchange: FilterExchange, head: RequestHead, store: BodyBufferQueue) -> None:
         super().__init__(head.fields, exchange.worker)
         self.collecting = True
         self._exchange = exchange
@@ -105,7 +105,7 @@ class BufferedBody(RequestBody):
         """Whether the bytes received so far can be replayed after being sent to a backend."""
         return self.replayable
 
-    def initial_data(self) -> bytes:
+    def data_to_send_with_head(self) -> bytes:
         """Return the bytes to send with the headers. `flush_to` sends the rest."""
         store = self._store
         if store.replayable:
@@ -120,7 +120,7 @@ class BufferedBody(RequestBody):
         self.is_last_chunk = self.complete and not store.remaining
         return b"".join(pieces)
 
-    def discard(self) -> None:
+    def discard_replay_data(self) -> None:
         self._store.discard_consumed()
 
     def close(self) -> None:
@@ -143,7 +143,7 @@ class BufferedBody(RequestBody):
         return not store.remaining and not backend.write_paused
 
 
-class BufferedResponse(ResponseFilter):
+class ResponseBufferFilter(ResponseFilter):
     """A response filter that buffers what the client cannot accept yet, to free the backend."""
 
     __slots__ = ("_client", "_ended", "_exchange", "_limits", "_paused", "_store")
@@ -152,7 +152,7 @@ class BufferedResponse(ResponseFilter):
         self._exchange = exchange
         self._client = client
         self._limits = limits
-        self._store: BufferStore | None = None
+        self._store: BodyBufferQueue | None = None
         self._ended = False  # The backend has sent the whole body.
         self._paused = True  # A plugin that waited may have left the backend paused.
 

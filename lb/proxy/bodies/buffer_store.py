@@ -109,7 +109,7 @@ class BufferBudget:
         self.submit, self.close = self._thread.submit, self._thread.close
         self._warned = False
 
-    def log_disk_error(self, error: OSError) -> None:
+    def log_first_disk_error(self, error: OSError) -> None:
         """Log the first disk failure."""
         if not self._warned:
             self._warned = True
@@ -120,7 +120,7 @@ class BufferBudget:
             )
 
 
-class BufferStore:
+class BodyBufferQueue:
     """
     A FIFO queue for the bytes of one message.
 
@@ -320,7 +320,7 @@ class BufferStore:
             return  # The file has been closed.
         self._busy = False
         if isinstance(result, OSError):
-            self._budget.log_disk_error(result)
+            self._budget.log_first_disk_error(result)
             self._on_read_error()
             return
         if self._read_wanted and offset == self._read_offset:  # Otherwise `rewind` was called meanwhile.
@@ -336,7 +336,7 @@ class BufferStore:
             return
         self._busy = False
         if isinstance(result, OSError):
-            self._budget.log_disk_error(result)
+            self._budget.log_first_disk_error(result)
             self._limits.disk = 0  # Keep the data in memory, and stop using the disk.
             self._unwritten.insert(0, data)
         else:

@@ -61,11 +61,11 @@ class ResponseFilter:
     def send_websocket_close(self) -> None:
         """Notify the backend that a tunnel is being closed."""
 
-    def needs_response(self) -> bool:
+    def needs_response_without_client(self) -> bool:
         """Whether this filter, as the first one, needs the response even if the client has gone."""
         return False
 
-    def outlive_client(self) -> bool:
+    def try_continue_without_client(self) -> bool:
         """Handle the client's disconnect. Return True if the request continues without it."""
         return False
 
@@ -75,7 +75,7 @@ class ResponseFilter:
         """Handle a slow client. Return True if this filter buffers the data that keeps arriving."""
         return False
 
-    def on_fetch_paused(self) -> None:
+    def on_interim_backpressure(self) -> None:
         """Handle a pause before the final response, because the client does not read 1xx ones."""
 
     def resume(self) -> bool:
@@ -152,7 +152,7 @@ class FilterExchange(QueuedExchange):
         """Discard the rest of the response. Outlier detection considers only its status."""
 
     @abstractmethod
-    def on_buffer_progress(self) -> None:
+    def on_buffer_disk_io_done(self) -> None:
         """Continue after request body data was written to or read from the disk buffer."""
 
     # Used by the cache and by static files, which stand in for a backend: see `LocalOrigin`.
@@ -211,11 +211,11 @@ class FilterExchange(QueuedExchange):
         """
         Return a request without a client that forwards `head` along the same route.
 
-        It runs no plugins and is not logged. Call `start_fork` on it to send it.
+        It runs no plugins and is not logged. Call `start_background_request` on it to send it.
         """
 
     @abstractmethod
-    def start_fork(self) -> None:
+    def start_background_request(self) -> None:
         """Send a request that `fork` returned, unless it has already ended."""
 
     @abstractmethod

@@ -71,23 +71,23 @@ class RequestBody:
         """Account for bytes that were spliced to the backend and so cannot be replayed."""
         self.complete = self.is_last_chunk = end_stream
         self.size += size
-        self.discard()
+        self.discard_replay_data()
 
     def is_done_buffering(self, started: float) -> bool:
         """Whether to stop gathering. `started` is the request's start, in monotonic time."""
-        return self.complete or self.is_too_large or monotonic() > started + COLLECT_TIMEOUT_S
+        return self.complete or self.exceeds_replay_limit or monotonic() > started + COLLECT_TIMEOUT_S
 
     @property
-    def is_too_large(self) -> bool:
+    def exceeds_replay_limit(self) -> bool:
         """Whether the body is too large to retain. The limit is lower when memory is short."""
         return self.size > (REPLAY_BYTES_MAX if self._worker.buffer_budget > 0 else LOW_MEMORY_BYTES_MAX)
 
     @property
     def stays_replayable(self) -> bool:
         """Whether the bytes received so far can be replayed after being sent to a backend."""
-        return self.replayable and not self.is_too_large
+        return self.replayable and not self.exceeds_replay_limit
 
-    def initial_data(self) -> BytesLike:
+    def data_to_send_with_head(self) -> BytesLike:
         """Return the bytes to send with the headers."""
         pieces = self._pieces
         data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
@@ -105,14 +105,14 @@ class RequestBody:
 
     def discard_if_too_large(self) -> None:
         """Stop retaining a body that has become too large, once it is being sent to a backend."""
-        if self.is_too_large:
-            self.discard()
+        if self.exceeds_replay_limit:
+            self.discard_replay_data()
 
     def close(self) -> None:
         """Release the body at the end of the request."""
-        self.discard()
+        self.discard_replay_data()
 
-    def discard(self) -> None:
+    def discard_replay_data(self) -> None:
         """Discard the retained bytes, which rules out a retry."""
         self.replayable = False
         self._pieces.clear()

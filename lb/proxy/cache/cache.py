@@ -12,12 +12,12 @@ from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.cache_ignore import IgnoredNames
+from lb.http.cache_ignore import CookieAndQueryFilter
 from lb.http.cache_policy import (
     CacheDefaults,
-    CacheRequest,
     IdentityKey,
-    parse_cache_request,
+    RequestCacheTraits,
+    parse_request_cache_traits,
     strip_conditionals,
     variant_key,
 )
@@ -37,7 +37,7 @@ from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore
 from lb.support.json_types import JsonDict
-from lb.telemetry.local_counters import SlotCache
+from lb.telemetry.local_counters import CounterSlotsByLabel
 
 if TYPE_CHECKING:
     from lb.model import Route
@@ -78,7 +78,7 @@ _EXPLANATIONS: Final = {
 }
 
 
-class WriteTimes:
+class UrlWriteTimes:
     """
     When each URL was last changed by an unsafe request. All workers of an instance share this.
     """
@@ -117,9 +117,9 @@ class WorkerCache:
         self._bytes = meters.gauge("lb_cache_bytes")
         self._evicted = meters.counter("lb_cache_evicted_total")
         self.purges = purges
-        self.writes = WriteTimes(table("lb.cache"))
+        self.writes = UrlWriteTimes(table("lb.cache"))
         self._workers = workers
-        self._parsed: dict[bytes, tuple[bytes, CacheRequest | None]] = {}
+        self._parsed: dict[bytes, tuple[bytes, RequestCacheTraits | None]] = {}
 
     def set_memory_limit(self, memory: int) -> None:
         """Limit the cache to this worker's share of `memory`, the instance's total in bytes."""
@@ -138,18 +138,18 @@ class WorkerCache:
 
     def view_for_route(
         self, route: Route, upstream: str, chain: PluginChain | None, routing_cookies: Collection[str]
-    ) -> CacheView | None:
+    ) -> RouteCacheView | None:
         """Return a route's view of the cache, or None. See `Plugin.routing_cookies` for the cookies."""
         if route.cache is None:
             return None
-        view = CacheView(self, self._meters, route.name, upstream, route.cache, routing_cookies)
+        view = RouteCacheView(self, self._meters, route.name, upstream, route.cache, routing_cookies)
         plugins = chain.plugins if chain is not None else ()
         view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
         return view
 
-    def parse_request(self, received: bytes, forwarded: bytes) -> CacheRequest | None:
+    def parse_request(self, received: bytes, forwarded: bytes) -> RequestCacheTraits | None:
         """
-        Return `parse_cache_request` for these headers, remembered because clients repeat them.
+        Return `parse_request_cache_traits` for these headers, remembered because clients repeat them.
         """
         cached = self._parsed.get(received)
         if cached is not None and cached[0] == forwarded:
@@ -157,14 +157,14 @@ class WorkerCache:
         if len(received) > REQUEST_BYTES_MAX:
             return None
         # For a gRPC call, an HTTP/2 backend connection adds metadata that is not in `forwarded`.
-        request = None if may_be_streaming_rpc(forwarded) else parse_cache_request(received, forwarded)
+        request = None if may_be_streaming_rpc(forwarded) else parse_request_cache_traits(received, forwarded)
         if len(forwarded) <= REQUEST_BYTES_MAX:
             if len(self._parsed) >= PARSED_REQUESTS_MAX:
                 self._parsed.clear()
             self._parsed[received] = forwarded, request
         return request
 
-    def check_valid(self, entry: CacheEntry) -> bool:
+    def validate_or_evict(self, entry: CacheEntry) -> bool:
         """Whether an entry is still valid. If a purge or a write has invalidated it, drop it."""
         purge_seq, last = self.purges.sequence, self.writes.last
         if entry.purge_seq == purge_seq and entry.last_write == last:
@@ -195,7 +195,7 @@ class WorkerCache:
         return False
 
 
-class CacheView:
+class RouteCacheView:
     """The cache as used by one route for one upstream, with that route's settings."""
 
     def __init__(
@@ -209,16 +209,16 @@ class CacheView:
     ) -> None:
         self.shared = cache
         self._view = meters.view
-        self._counters: SlotCache[str] = SlotCache(
+        self._counters: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda result: meters.counter("lb_cache_requests_total", route=route, result=result)
         )
-        self._background_counters: SlotCache[str] = SlotCache(
+        self._background_counters: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda result: meters.counter("lb_cache_background_fetches_total", route=route, result=result)
         )
         self.defaults = CacheDefaults(settings.default_ttl, settings.stale, settings.stale_if_error)
         cookies = (*settings.ignore_cookies, *routing_cookies)
-        self._ignored_cookies = IgnoredNames(cookies) if cookies else None
-        self._ignored_query = IgnoredNames(settings.ignore_query) if settings.ignore_query else None
+        self._ignored_cookies = CookieAndQueryFilter(cookies) if cookies else None
+        self._ignored_query = CookieAndQueryFilter(settings.ignore_query) if settings.ignore_query else None
         self.body_max = settings.body_max
         self.session_headers: list[bytes] = []  # response headers that make a response private
         self.too_large_reason = f"the response body exceeds route.{route}.cache.body_max"
@@ -272,7 +272,7 @@ class CacheView:
         """Return the reason why none of a key's entries serves a request."""
         if stale is not None:
             return "the cached response has expired, and the request waits for the backend"
-        entries = [each for each in tuple(slot.entries) if self.shared.check_valid(each)]
+        entries = [each for each in tuple(slot.entries) if self.shared.validate_or_evict(each)]
         if not entries:
             return "no response is cached for this request"
         allowed = [each for each in entries if each.allows_identity(identity)]
@@ -308,30 +308,30 @@ class CacheView:
             None if unchanged else (sent_host, head.target),
             request.key_headers, request.has_origin,
         )  # fmt: skip
-        identity = _identity_key(exchange, request, head)
+        identity = _client_identity_key(exchange, request, head)
         slot = self.shared.store.slots.get(key)
         entry = None
         if slot is not None:
             entry = slot.find_variant(identity, exchange.forwarded_header_lines() if slot.varies else b"")
-            if entry is not None and not self.shared.check_valid(entry):
+            if entry is not None and not self.shared.validate_or_evict(entry):
                 entry = None
         return key, identity, entry
 
     def _strip_ignored_cookies_and_query(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
         """Strip the forwarded request. Return the received headers and target, stripped likewise."""
         head, received, cookies = exchange.outgoing_head, exchange.head.fields.block, self._ignored_cookies
-        lines, target = head.fields.forwarded, self.key_target(head.target)
+        lines, target = head.fields.forwarded, self.strip_ignored_query(head.target)
         if cookies is not None:
             received, lines = cookies.remove_cookies(received), cookies.remove_cookies(lines)
         if lines is not head.fields.forwarded or target is not head.target:
             head = with_headers(head, lines)
             head.target = target
             exchange.replace_request_head(head)
-        return received, self.key_target(exchange.target)
+        return received, self.strip_ignored_query(exchange.target)
 
-    def key_target(self, target: bytes) -> bytes:
+    def strip_ignored_query(self, target: bytes) -> bytes:
         """Return a request target without the ignored query parameters."""
-        return target if self._ignored_query is None else self._ignored_query.remove_parameters(target)
+        return target if self._ignored_query is None else self._ignored_query.remove_query_params(target)
 
     def record_status(self, exchange: FilterExchange, result: str) -> None:
         """Record the request's cache status, such as "hit", for the access log and metrics."""
@@ -391,7 +391,7 @@ class CacheView:
         Return True if the request is served stale or waits for another request's fetch. Return
         False if it must go to a backend, in which case other requests may wait for it.
         """
-        slot, lines = self.shared.store.get_slot(key), exchange.forwarded_header_lines()
+        slot, lines = self.shared.store.get_or_create_slot(key), exchange.forwarded_header_lines()
         variant = _coalescing_key(slot, identity, lines)
         fetch = slot.fetches.get(variant)
         action = self._decide_miss(exchange, slot, fetch, identity, stale, now)
@@ -400,7 +400,7 @@ class CacheView:
             self.record_status(exchange, "pass")
             return False
         if stale is not None and action in (MissAction.SERVE_STALE, MissAction.REFRESH):
-            if action is MissAction.REFRESH and self.admit_background(exchange, abandoned=False):
+            if action is MissAction.REFRESH and self.admit_background_fetch(exchange, abandoned=False):
                 fetch = slot.fetches[variant] = PendingFetch(variant)
                 self.fetch_in_background(exchange, slot, fetch, identity, stale)
             self._serve_entry(exchange, stale, "stale")
@@ -424,7 +424,7 @@ class CacheView:
         is_pinned = exchange.has_connection_auth or bool(exchange.outgoing_head.fields.auth_scheme)
         return not is_pinned and self.shared.background.has_room(abandoned=abandoned)
 
-    def admit_background(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
+    def admit_background_fetch(self, exchange: FilterExchange, *, abandoned: bool) -> bool:
         """Return whether a request may cause a background fetch, and count the fetch if so."""
         if not self._may_fetch_in_background(exchange, abandoned=abandoned):
             return False
@@ -439,7 +439,7 @@ class CacheView:
         identity: IdentityKey,
         stale: CacheEntry | None,
     ) -> None:
-        """Repeat a request as a GET for the full response. Call `admit_background` first."""
+        """Repeat a request as a GET for the full response. Call `admit_background_fetch` first."""
         head = exchange.outgoing_head
         head = with_headers(head, strip_range_headers(strip_conditionals(head.fields.forwarded)))
         head.method = b"GET"
@@ -447,7 +447,7 @@ class CacheView:
         fork.cache = BACKGROUND
         fill = CacheFill(self, fork, slot, fetch, identity, stale, fork.started)
         fork.set_filters(fill, BackgroundSink(self.shared.background, fork, fill.is_recording))
-        fork.worker.loop.call_soon(fork.start_fork)  # The client gets its response first.
+        fork.worker.loop.call_soon(fork.start_background_request)  # The client gets its response first.
 
     def finish_fetch(self, slot: CacheSlot, fetch: PendingFetch | None) -> None:
         """End a fetch and wake its waiters, whether or not the response was stored."""
@@ -466,7 +466,9 @@ def _coalescing_key(slot: CacheSlot, identity: IdentityKey, lines: bytes) -> tup
     return (b"\0" if identity is None else identity, *values)  # Only the same identity can share it.
 
 
-def _identity_key(exchange: FilterExchange, request: CacheRequest, head: RequestHead) -> IdentityKey:
+def _client_identity_key(
+    exchange: FilterExchange, request: RequestCacheTraits, head: RequestHead
+) -> IdentityKey:
     """
     Return the request's identity (see `IdentityKey`). Credentials count even if a plugin strips
     them.

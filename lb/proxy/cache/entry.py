@@ -12,10 +12,16 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http.cache_policy import Freshness, IdentityKey, revalidation_headers, variant_key
-from lb.http.conditional import OK, Conditions, derive_response_head, evaluate_conditions, request_conditions
+from lb.http.conditional import (
+    OK,
+    ConditionalHeaders,
+    evaluate_conditions,
+    partial_or_conditional_head,
+    request_conditions,
+)
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
-from lb.http1.framing import BytesLike, LengthBody
+from lb.http1.framing import BytesLike, ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 
@@ -33,7 +39,7 @@ TAG_BYTES: Final = 128  # approximate memory overhead per tag
 COPIED_TAIL: Final = 3 * CHUNK_BYTES
 
 _ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
-_COMPLETE_BODY: Final = LengthBody(0)
+_COMPLETE_BODY: Final = ContentLengthReader(0)
 ResponseRange = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
 
 
@@ -107,7 +113,7 @@ class CacheEntry(LocalOrigin):
         self.tag_lines = b""  # the tag headers, which only trusted proxies receive
         # A revalidation was denied, so the entry is served stale only if the backend fails.
         self.disputed = False
-        self.last_write = -1.0  # `WriteTimes.last` at the last validity check
+        self.last_write = -1.0  # `UrlWriteTimes.last` at the last validity check
         self.readers: dict[EntryReader, None] = {}  # clients that get it piece by piece
         self.progressed_at = 0.0  # when one of them last took a piece
         self.abandoned_at = 0.0  # when one of them last left early; 0 after one has finished
@@ -120,7 +126,7 @@ class CacheEntry(LocalOrigin):
         self._age = -1
         self._head: ResponseHead | None = None
         self._via = self._head_tags = b""
-        # Memoises the last result of `select_response`, since many requests have identical headers.
+        # Memoises the last result of `select_head_and_range`, since many requests have identical headers.
         self._memo: tuple[ResponseHead, bytes, bytes, ResponseRange] | None = None
 
     def set_body(self, body: bytes) -> None:
@@ -151,7 +157,7 @@ class CacheEntry(LocalOrigin):
         return self.ttl(now) + self.freshness.stale_if_error > 0 or self.is_usable_while_revalidating(now)
 
     @property
-    def validators(self) -> bytes:
+    def conditional_header_lines(self) -> bytes:
         """The conditional headers for revalidation, or b"" if the entry has no validator."""
         return revalidation_headers(self.lines)
 
@@ -167,7 +173,9 @@ class CacheEntry(LocalOrigin):
             self._age, self._via, self._head_tags = age, via, tags
         return head
 
-    def select_response(self, exchange: BackendExchange, request: RequestHead, now: float) -> ResponseRange:
+    def select_head_and_range(
+        self, exchange: BackendExchange, request: RequestHead, now: float
+    ) -> ResponseRange:
         """Apply the conditions and the range of `request`, which is the forwarded request."""
         tags = self.tag_lines if exchange.client_info.trusted else b""
         full, block = self.build_head(exchange.worker.via, now, tags), request.fields.forwarded
@@ -177,7 +185,7 @@ class CacheEntry(LocalOrigin):
         part = None
         if self.status == OK:
             unchanged = request is exchange.head and request.fields.plain
-            wanted = request_conditions(request.fields) if unchanged else Conditions(block)
+            wanted = request_conditions(request.fields) if unchanged else ConditionalHeaders(block)
             part = self._apply_conditions(request.method, wanted, full)
         part = part or (full, 0, len(self.body))
         if len(block) <= MEMO_BYTES_MAX:
@@ -185,7 +193,7 @@ class CacheEntry(LocalOrigin):
         return part
 
     def _apply_conditions(
-        self, method: bytes, wanted: Conditions, full: ResponseHead
+        self, method: bytes, wanted: ConditionalHeaders, full: ResponseHead
     ) -> ResponseRange | None:
         """Evaluate preconditions and Range. Return None if the full response is to be sent."""
         selection = evaluate_conditions(
@@ -193,7 +201,7 @@ class CacheEntry(LocalOrigin):
         )
         if selection.status == OK:
             return None
-        return derive_response_head(full, selection), selection.start, selection.end
+        return partial_or_conditional_head(full, selection), selection.start, selection.end
 
     # The `LocalOrigin` interface.
 
@@ -207,7 +215,7 @@ class CacheEntry(LocalOrigin):
         now: float,
     ) -> None:
         """Serve the whole response synchronously."""
-        response, at, end = self.select_response(exchange, head, now)
+        response, at, end = self.select_head_and_range(exchange, head, now)
         if at == end or head.method != b"GET":
             exchange.on_response_head(response, None, b"", now)
         elif end - at == len(self.body):
@@ -293,7 +301,7 @@ class CachedBodyStream(LocalOrigin):
     ) -> None:
         entry, self._entry = self._entry, None
         assert entry is not None, "internal error: a cached response was served twice"
-        response, at, end = entry.select_response(exchange, head, now)
+        response, at, end = entry.select_head_and_range(exchange, head, now)
         if head.method != b"GET" or at == end:
             exchange.on_response_head(response, None, b"", now)
             exchange.on_response_end(now, reusable=False)
@@ -302,7 +310,7 @@ class CachedBodyStream(LocalOrigin):
         if first < end:
             self._reader = EntryReader(self._store, exchange, entry, first, end)
         self._exchange = exchange
-        exchange.on_response_head(response, LengthBody(end - first), entry.body[at:first], now)
+        exchange.on_response_head(response, ContentLengthReader(end - first), entry.body[at:first], now)
         self._send_chunks()
 
     def pause_reading(self) -> None:

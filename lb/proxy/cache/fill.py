@@ -13,25 +13,25 @@ from lb.http.cache_policy import (
     Freshness,
     IdentityKey,
     cache_tag_lines,
-    check_storable,
+    content_range_total,
     effective_vary,
-    full_length,
+    freshness_or_no_store_reason,
     headers_to_store,
     invalidated_targets,
-    is_inconclusive_304,
+    is_304_without_cache_headers,
     merge_304_headers,
     parse_cache_tags,
     strip_cache_tags,
     strip_conditionals,
     variant_key,
-    varies_by_conditions,
+    varies_by_conditional_headers,
 )
 from lb.http.conditional import NOT_MODIFIED, OK, PARTIAL_CONTENT
 from lb.http.local_reply import Reply
 from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead, header_values
-from lb.http1.framing import BodyReader, BytesLike, LengthBody
-from lb.http1.parser import modify_request
+from lb.http1.framing import BodyReader, BytesLike, ContentLengthReader
+from lb.http1.parser import copy_request_with_changes
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.cache.background import BackgroundSink
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader
@@ -39,7 +39,7 @@ from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader
 if TYPE_CHECKING:
     import asyncio
 
-    from lb.proxy.cache.cache import CacheView
+    from lb.proxy.cache.cache import RouteCacheView
     from lb.proxy.cache.coalescing import PendingFetch
     from lb.proxy.cache.store import CacheSlot
 
@@ -104,7 +104,7 @@ class CacheFill(ResponseFilter):
 
     def __init__(
         self,
-        cache: CacheView,
+        cache: RouteCacheView,
         exchange: FilterExchange,
         slot: CacheSlot,
         fetch: PendingFetch | None,
@@ -115,7 +115,7 @@ class CacheFill(ResponseFilter):
         self._cache = cache
         self._exchange = exchange
         self._request = exchange.outgoing_head  # This request includes the client's own conditional headers.
-        if stale is not None and stale.validators:
+        if stale is not None and stale.conditional_header_lines:
             exchange.replace_request_head(_revalidation_request(self._request, stale))
         self._lines = exchange.forwarded_header_lines()
         self._slot = slot
@@ -144,22 +144,29 @@ class CacheFill(ResponseFilter):
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         stale, exchange, self._state = self._stale, self._exchange, _FORWARDING
         # A 304 with X-Accel-Redirect names a file, so it does not confirm the stored body.
-        if stale is not None and head.status == 304 and stale.validators and not head.fields.accel_redirect:
+        if (
+            stale is not None
+            and head.status == 304
+            and stale.conditional_header_lines
+            and not head.fields.accel_redirect
+        ):
             self._serve_entry(self._refresh_entry(stale, head, now), "revalidated", now)
         elif self._is_failure_status(head.status) and self._can_serve_stale(now):
             assert stale is not None, "internal error: no stale response is cached"
             self._slot.reason = f"status {head.status}"
-            self._record_failure(now)
+            self._record_backend_failure(now)
             self._serve_entry(stale, "stale", now)
             if not exchange.is_finished and body is not None and not body.would_complete(b""):
                 exchange.discard_response(now)  # Do not wait for an error body that may stall.
                 self.send_end(now)
         else:
             if head.status in PARTIAL_STATUSES:
-                self._record_status("miss" if self._handle_206_or_304(head, now) else "pass")
+                self._record_cache_status("miss" if self._handle_206_or_304(head, now) else "pass")
             else:
-                self._start_if_cacheable(head, now, until_close=body is not None and body.until_close)
-                self._record_status("pass" if self._entry is None else "miss")
+                self._start_recording_if_cacheable(
+                    head, now, until_close=body is not None and body.until_close
+                )
+                self._record_cache_status("pass" if self._entry is None else "miss")
             if self._entry is None:
                 exchange.remove_filter(self)
             else:
@@ -175,7 +182,7 @@ class CacheFill(ResponseFilter):
             self._buffer_body(data)
         if self._write_paused:
             self._read_ahead.append(data)
-            if self._entry is not None and not self._may_read_ahead():
+            if self._entry is not None and not self._grant_read_ahead_or_throttle():
                 self._exchange.pause_backend()
         else:
             self.next_filter.send_data(data)
@@ -187,7 +194,7 @@ class CacheFill(ResponseFilter):
             entry.stored_at = monotonic()
             store, size = self._cache.shared.store, len(entry.body)
             unsent = sum(map(len, self._read_ahead))
-            if unsent and store.fits_protected_share(entry.size - self._pinned):
+            if unsent and store.fits_slow_reader_quota(entry.size - self._pinned):
                 self._read_ahead.clear()
             else:
                 unsent = 0  # The client gets the rest from `_read_ahead`, and does not pin the entry.
@@ -195,7 +202,7 @@ class CacheFill(ResponseFilter):
             self._remove_matched_entry()
             if not store.insert(entry):
                 self._mark_uncacheable(CACHE_FULL, now)
-            self._send_rest_from_entry(entry, size - unsent, size)
+            self._open_reader_for_rest(entry, size - unsent, size)
         self._finish_fetch()
         if self._has_unsent:
             self._ended = True
@@ -210,21 +217,21 @@ class CacheFill(ResponseFilter):
             return
         self._state = _FORWARDING
         now, stale, exchange = monotonic(), self._stale, self._exchange
-        self._record_failure(now)
+        self._record_backend_failure(now)
         if stale is not None and reply.status >= 500 and self._can_serve_stale(now):
             self._stale = None
             self._serve_entry(stale, "stale", now)
             if not exchange.is_finished:  # A plugin may have ended it.
                 self.send_end(now)
         else:
-            self._record_status("miss")
+            self._record_cache_status("miss")
             self.next_filter.send_reply(reply)
 
     def fail_attempt(self, failure: Failure, detail: str) -> None:
         if (
             self._entry is not None and not self._exchange.client_half_closed
         ):  # The backend truncated the body.
-            self._record_failure(monotonic())
+            self._record_backend_failure(monotonic())
         self.next_filter.fail_attempt(failure, detail)
 
     # The client's departure.
@@ -233,17 +240,19 @@ class CacheFill(ResponseFilter):
         """Whether a cacheable response is arriving."""
         return self._entry is not None
 
-    def needs_response(self) -> bool:
+    def needs_response_without_client(self) -> bool:
         if self._state is _WAITING:
             return self._fetch is not None  # Otherwise the response is not expected to be cacheable.
         # If a plugin holds or has replaced the response, the request could still be retried.
         return self._entry is not None and not self._exchange.awaiting_response
 
-    def outlive_client(self) -> bool:
+    def try_continue_without_client(self) -> bool:
         exchange, fetches = self._exchange, self._cache.shared.background
-        if exchange in fetches.exchanges or not (exchange.has_backend and self.needs_response()):
+        if exchange in fetches.exchanges or not (
+            exchange.has_backend and self.needs_response_without_client()
+        ):
             return False
-        if not self._cache.admit_background(exchange, abandoned=True):
+        if not self._cache.admit_background_fetch(exchange, abandoned=True):
             return False
         exchange.detach_client()
         exchange.set_filters(self, BackgroundSink(fetches, exchange, self.is_recording))
@@ -259,10 +268,10 @@ class CacheFill(ResponseFilter):
     def pause(self) -> bool:
         self._write_paused = True
         if self._entry is not None:
-            return self._may_read_ahead()
+            return self._grant_read_ahead_or_throttle()
         return self._state is _REPLACED or self._ended
 
-    def on_fetch_paused(self) -> None:
+    def on_interim_backpressure(self) -> None:
         if self._fetch is not None:
             self._finish_fetch()  # The waiters must not depend on a client that does not read.
 
@@ -289,7 +298,7 @@ class CacheFill(ResponseFilter):
         """Whether the client has yet to get something that is already here."""
         return bool(self._read_ahead) or (self._reader is not None and not self._reader.done)
 
-    def _may_read_ahead(self) -> bool:
+    def _grant_read_ahead_or_throttle(self) -> bool:
         """
         Decide whether the recording continues at the backend's pace while the client is behind.
 
@@ -298,10 +307,10 @@ class CacheFill(ResponseFilter):
         """
         store = self._cache.shared.store
         self._set_pinned_bytes(self._buffered)
-        if store.fits_protected_share(0):
+        if store.fits_slow_reader_quota(0):
             self._granted = self._buffered
             return True
-        if (self._throttled and self._timer is None) or not store.evict_stalled():
+        if (self._throttled and self._timer is None) or not store.evict_stalled_readers():
             self._mark_uncacheable(TOO_SLOW, monotonic(), FAILURE_PASS_S)
         elif not self._throttled:
             self._throttled = True
@@ -326,7 +335,7 @@ class CacheFill(ResponseFilter):
         while self._reader is not None and not self._write_paused and (piece := self._reader.next_chunk()):
             self.next_filter.send_data(piece)
 
-    def _send_rest_from_entry(self, entry: CacheEntry, at: int, end: int) -> None:
+    def _open_reader_for_rest(self, entry: CacheEntry, at: int, end: int) -> None:
         """Send bytes `at` to `end` from an entry, which stays pinned until they are sent."""
         if at < end:
             self._reader = EntryReader(self._cache.shared.store, self._exchange, entry, at, end)
@@ -350,13 +359,17 @@ class CacheFill(ResponseFilter):
         """Whether the stale entry may be served if the backend fails (stale-if-error)."""
         stale = self._stale
         # It may have been purged meanwhile.
-        return stale is not None and stale.is_usable_on_error(now) and self._cache.shared.check_valid(stale)
+        return (
+            stale is not None
+            and stale.is_usable_on_error(now)
+            and self._cache.shared.validate_or_evict(stale)
+        )
 
     def _is_failure_status(self, status: int) -> bool:
         """Whether a status means that the backend cannot serve the resource at the moment."""
         return status >= 500 or (status == TOO_MANY_REQUESTS and self._exchange.cache == BACKGROUND)
 
-    def _record_status(self, status: str) -> None:
+    def _record_cache_status(self, status: str) -> None:
         if self._exchange.cache != BACKGROUND:
             self._cache.record_status(self._exchange, status)
 
@@ -368,17 +381,17 @@ class CacheFill(ResponseFilter):
         """
         cache, stale, lines = self._cache, self._stale, head.fields.forwarded
         if stale is not None and head.status == PARTIAL_CONTENT and _has_other_validator(stale, lines):
-            self._supersede_stale(OK)
+            self._remove_or_dispute_stale(OK)
             stale = None
         if self._fetch is None:
             return False
         if head.status in (PARTIAL_CONTENT, NOT_MODIFIED) and self._exchange.cache != BACKGROUND:
-            if reason := self._full_uncacheable_reason(head, now):
+            if reason := self._full_response_uncacheable_reason(head, now):
                 self._mark_uncacheable(reason, now)
                 return False
-            if stale is not None and not cache.shared.check_valid(stale):
+            if stale is not None and not cache.shared.validate_or_evict(stale):
                 stale = None  # A 304 must not bring back a response that was purged meanwhile.
-            if cache.admit_background(self._exchange, abandoned=False):
+            if cache.admit_background_fetch(self._exchange, abandoned=False):
                 fetch, self._fetch = self._fetch, None
                 cache.fetch_in_background(self._exchange, self._slot, fetch, self._identity, stale)
                 return True
@@ -386,19 +399,19 @@ class CacheFill(ResponseFilter):
         self._finish_fetch()
         return False
 
-    def _full_uncacheable_reason(self, head: ResponseHead, now: float) -> str:
+    def _full_response_uncacheable_reason(self, head: ResponseHead, now: float) -> str:
         """Return why a 206 or 304 shows that the full response is not cacheable, or "" if it may be."""
         lines = head.fields.forwarded
-        if full_length(lines) > self._cache.body_max:
+        if content_range_total(lines) > self._cache.body_max:
             return self._cache.too_large_reason
-        if varies_by_conditions(lines):
+        if varies_by_conditional_headers(lines):
             return "Vary lists Range or a precondition"
-        if self._identity is not None and is_inconclusive_304(head.status, lines):
+        if self._identity is not None and is_304_without_cache_headers(head.status, lines):
             return ""
-        freshness = self._check_headers(OK, lines, now)
+        freshness = self._freshness_from_headers(OK, lines, now)
         return freshness if isinstance(freshness, str) else ""
 
-    def _supersede_stale(self, status: int) -> None:
+    def _remove_or_dispute_stale(self, status: int) -> None:
         """
         Update the stale entry after a response that does not replace it.
 
@@ -432,16 +445,16 @@ class CacheFill(ResponseFilter):
         fields.forwarded += b"\r\nCache-Status: " + cache_status
         return ResponseHead(head.raw, head.minor, head.status, head.text, fields)
 
-    def _start_if_cacheable(self, head: ResponseHead, now: float, *, until_close: bool) -> None:
+    def _start_recording_if_cacheable(self, head: ResponseHead, now: float, *, until_close: bool) -> None:
         """Start recording if the response is cacheable, and wake the waiters that cannot use it."""
         slot, exchange, lines = self._slot, self._exchange, head.fields.forwarded
         freshness = (
             "the response has neither Content-Length nor chunked encoding"
             if until_close
-            else self._check_cacheable(head, now)
+            else self._freshness_or_uncacheable_reason(head, now)
         )
         if isinstance(freshness, str):
-            self._supersede_stale(head.status)
+            self._remove_or_dispute_stale(head.status)
             # One client's bad request must not disable coalescing for a URL that was cacheable.
             is_exception = self._stale is not None and self._identity is not None
             brief = head.status >= 500 or (is_exception and head.status not in CACHEABLE_STATUSES)
@@ -466,22 +479,24 @@ class CacheFill(ResponseFilter):
         entry.variant = variant_key(entry.vary, self._lines)
         entry.identity = self._identity
 
-    def _check_cacheable(self, head: ResponseHead, now: float) -> Freshness | str:
+    def _freshness_or_uncacheable_reason(self, head: ResponseHead, now: float) -> Freshness | str:
         """Return the response's freshness information, or the reason why it is not cacheable."""
         cache = self._cache
         if is_event_stream(head):
             return "the response is an event stream"
         if head.fields.length > cache.body_max:
             return cache.too_large_reason
-        return self._check_headers(head.status, head.fields.forwarded, now)
+        return self._freshness_from_headers(head.status, head.fields.forwarded, now)
 
-    def _check_headers(self, status: int, lines: bytes, now: float) -> Freshness | str:
+    def _freshness_from_headers(self, status: int, lines: bytes, now: float) -> Freshness | str:
         cache = self._cache
         for name in cache.session_headers:
             if header_values(lines, name):
                 return f"the {name.decode()} header identifies a session"
         wall = self._exchange.worker.wall_offset + now
-        return check_storable(status, lines, cache.defaults, personal=self._identity is None, now=wall)
+        return freshness_or_no_store_reason(
+            status, lines, cache.defaults, personal=self._identity is None, now=wall
+        )
 
     def _mark_cacheable(self, freshness: Freshness) -> None:
         """Enable coalescing again for the requests that may share such a response."""
@@ -501,7 +516,7 @@ class CacheFill(ResponseFilter):
             self._slot.pass_until = now + pass_s
         self._finish_fetch()
 
-    def _record_failure(self, now: float) -> None:
+    def _record_backend_failure(self, now: float) -> None:
         self._slot.failed_until = now + FAILURE_PASS_S
         self._suspend_coalescing(now)
         self._finish_fetch()
@@ -547,7 +562,7 @@ class CacheFill(ResponseFilter):
         """
         cache = self._cache
         lines = merge_304_headers(stale.lines + stale.tag_lines, head.fields.forwarded)
-        freshness = self._check_headers(stale.status, lines, now)
+        freshness = self._freshness_from_headers(stale.status, lines, now)
         stored_head = stale.status, stale.text, headers_to_store(lines)
         new = CacheEntry(
             self._slot, stored_head, stale.body, stale.freshness, self._fetched_at, self._purge_seq
@@ -557,7 +572,7 @@ class CacheFill(ResponseFilter):
         new.tag_lines = cache_tag_lines(lines)
         new.set_body(stale.body)
         if isinstance(freshness, str):
-            self._supersede_stale(stale.status)
+            self._remove_or_dispute_stale(stale.status)
             self._mark_uncacheable(freshness, now)
         else:
             new.freshness, new.stored_at = freshness, monotonic()
@@ -570,15 +585,15 @@ class CacheFill(ResponseFilter):
     def _serve_entry(self, entry: CacheEntry, status: str, now: float) -> None:
         """Send a cached response in place of the backend's. `status` is the cache status."""
         self._state = _REPLACED
-        self._record_status(status)
+        self._record_cache_status(status)
         request = self._request
-        response, at, end = entry.select_response(self._exchange, request, now)
+        response, at, end = entry.select_head_and_range(self._exchange, request, now)
         if at == end or request.method != b"GET":
             self.next_filter.send_head(response, None, b"", now)
             return
         first = min(at + CHUNK_BYTES, end)
-        self._send_rest_from_entry(entry, first, end)
-        self.next_filter.send_head(response, LengthBody(end - first), entry.body[at:first], now)
+        self._open_reader_for_rest(entry, first, end)
+        self.next_filter.send_head(response, ContentLengthReader(end - first), entry.body[at:first], now)
         self._send_buffered()
 
     def _finish_fetch(self) -> None:
@@ -592,7 +607,7 @@ class WriteInvalidator(ResponseFilter):
     __slots__ = ("_cache", "_exchange")
     __deletable__ = ("_exchange",)  # For mypyc.
 
-    def __init__(self, cache: CacheView, exchange: FilterExchange) -> None:
+    def __init__(self, cache: RouteCacheView, exchange: FilterExchange) -> None:
         self._cache = cache
         self._exchange = exchange
 
@@ -601,7 +616,7 @@ class WriteInvalidator(ResponseFilter):
         if 200 <= head.status < 400:
             host = exchange.client_info.host or exchange.host
             for changed in invalidated_targets(host, exchange.target, head.fields.forwarded):
-                self._cache.shared.writes.record_write(host, self._cache.key_target(changed), now)
+                self._cache.shared.writes.record_write(host, self._cache.strip_ignored_query(changed), now)
         exchange.remove_filter(self)
         self.next_filter.send_head(head, body, payload, now)
 
@@ -621,10 +636,10 @@ def _has_other_validator(stale: CacheEntry, lines: bytes) -> bool:
 def _revalidation_request(head: RequestHead, stale: CacheEntry) -> RequestHead:
     """Return a conditional request that revalidates `stale`, without the client's conditions."""
     fields = head.fields
-    return modify_request(
+    return copy_request_with_changes(
         head,
         target=head.target,
-        forwarded=strip_conditionals(fields.forwarded) + stale.validators,
+        forwarded=strip_conditionals(fields.forwarded) + stale.conditional_header_lines,
         host=fields.host,
         length=fields.length,
         chunked=fields.chunked,

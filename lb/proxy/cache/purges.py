@@ -2,7 +2,7 @@
 Tracks which cached responses have been invalidated by `lb cache purge`.
 
 A purge is a write to the cluster, and reaches a worker in a config snapshot. The worker
-acknowledges the snapshot after `apply_history` returns, and the operator is then told that no
+acknowledges the snapshot after `apply_new_purges` returns, and the operator is then told that no
 worker serves the purged responses. To uphold that guarantee, a cache (using `server.config.purges`)
 must:
 
@@ -74,7 +74,7 @@ class PurgeLog:
         self._known: frozenset[PurgeRow] = frozenset()
         self._purges: deque[tuple[int, PurgeScope]] = deque(maxlen=PURGES_MAX)
 
-    def apply_history(self, rows: Iterable[Iterable[object]]) -> None:
+    def apply_new_purges(self, rows: Iterable[Iterable[object]]) -> None:
         """Apply the new entries in a snapshot's purge history, which is ordered oldest first."""
         history = [tuple(row) for row in rows]
         new = [row for row in history if row not in self._known]

@@ -30,7 +30,7 @@ STALLED_S = 1.0
 RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
 
 # Route, upstream, scheme, X-Forwarded-Host and the target as it was received; the forwarded Host
-# and target, if they differ from those; `CacheRequest.key_headers` and `CacheRequest.has_origin`.
+# and target, if they differ from those; `RequestCacheTraits.key_headers` and `RequestCacheTraits.has_origin`.
 CacheKey = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
 
 
@@ -91,7 +91,7 @@ class CacheStore:
         self._empty: OrderedDict[CacheKey, CacheSlot] = OrderedDict()
         self._empty_bytes = 0
 
-    def get_slot(self, key: CacheKey) -> CacheSlot:
+    def get_or_create_slot(self, key: CacheKey) -> CacheSlot:
         """
         Return the `CacheSlot` for a key, creating it if necessary. Call `release_slot` after using
         it.
@@ -124,7 +124,7 @@ class CacheStore:
         """
         Store an entry, replacing the same variant. Return False if there is not enough memory.
         """
-        slot = entry.slot = self.get_slot(entry.slot.key)  # The original may have been evicted.
+        slot = entry.slot = self.get_or_create_slot(entry.slot.key)  # The original may have been evicted.
         for other in [each for each in slot.entries if _is_replaced_by(each, entry)]:
             self.remove(other)
         if len(slot.entries) >= VARIANTS_MAX:
@@ -142,7 +142,7 @@ class CacheStore:
         """Remove an entry from the cache. Its memory stays counted while it has readers."""
         if entry in self._order:
             del self._order[entry]
-            self._release_if_unused(entry)
+            self._uncount_memory_if_unused(entry)
             entry.slot.entries.remove(entry)
             self.release_slot(entry.slot)
 
@@ -150,7 +150,7 @@ class CacheStore:
         """Reserve `size` bytes, evicting entries if necessary. Return False on failure."""
         if size > self.bytes_max:
             return False
-        if self.bytes + size > self.bytes_max and not self.evict_stalled():
+        if self.bytes + size > self.bytes_max and not self.evict_stalled_readers():
             return False  # An eviction would hand the rest of the cache to slow readers too.
         turns = 2 * len(self._order)
         while self.bytes + size > self.bytes_max and turns and self._order:
@@ -167,7 +167,7 @@ class CacheStore:
         self.bytes += size
         return True
 
-    def fits_protected_share(self, size: int) -> bool:
+    def fits_slow_reader_quota(self, size: int) -> bool:
         """Whether `size` pinned bytes would stay within the protected share."""
         return self.pinned + size <= self.bytes_max // 2
 
@@ -179,7 +179,7 @@ class CacheStore:
     def pin(self, entry: CacheEntry, reader: EntryReader) -> None:
         """Keep an entry in memory, and counted, until `unpin` or until the reader is aborted."""
         if not entry.readers:
-            if not self.fits_protected_share(entry.size):
+            if not self.fits_slow_reader_quota(entry.size):
                 self._unprotected[entry] = None
             self.pinned += entry.size
             if not entry.counted:  # It could not be stored, but it occupies memory all the same.
@@ -199,9 +199,9 @@ class CacheStore:
         if not entry.readers:
             self.pinned -= entry.size
             self._unprotected.pop(entry, None)
-            self._release_if_unused(entry)
+            self._uncount_memory_if_unused(entry)
 
-    def evict_stalled(self) -> bool:
+    def evict_stalled_readers(self) -> bool:
         """
         While the cache is `overpinned`, evict unprotected entries whose readers have all stalled.
 
@@ -221,7 +221,7 @@ class CacheStore:
             self.remove(entry)
         return not self.overpinned
 
-    def _release_if_unused(self, entry: CacheEntry) -> None:
+    def _uncount_memory_if_unused(self, entry: CacheEntry) -> None:
         """Stop counting an entry's memory once it is neither stored nor being read."""
         if entry.counted and not entry.readers and entry not in self._order:
             entry.counted = False

@@ -80,7 +80,7 @@ class Client(ABC):
     write_paused: bool  # Writing is paused because the client reads too slowly.
     pinned: PinnedConnections | None  # backend connections on which this client has authenticated
     deadline: float
-    _watching_pause: bool  # Call the exchange's `on_client_pause` if the body pauses.
+    _watching_pause: bool  # Call the exchange's `on_request_body_idle` if the body pauses.
     _rate_deadline: float  # monotonic time at which the body falls below `limits.body_rate`
 
     @property
@@ -126,7 +126,7 @@ class Client(ABC):
         return None
 
     @abstractmethod
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         """Enable TCP keepalive, to detect a client that disappears without closing."""
 
     @abstractmethod
@@ -165,7 +165,7 @@ class Client(ABC):
 
     @abstractmethod
     def watch_body_pause(self) -> None:
-        """Call the exchange's `on_client_pause` if the body pauses for `BODY_PAUSE_S`."""
+        """Call the exchange's `on_request_body_idle` if the body pauses for `BODY_PAUSE_S`."""
 
     @abstractmethod
     def start_tunnel(self) -> None:
@@ -186,7 +186,7 @@ class Client(ABC):
         outcome = "too_large" if error.status in (413, 414, 431) else "client_error"
         hint = f" ({error.hint})" if error.hint else ""
         if error.hint.startswith("limits."):
-            hint = f" ({self.config_key(error.hint)})"
+            hint = f" ({self.listener_setting_path(error.hint)})"
             self.count_limit_hit(error.hint.removeprefix("limits."))
         return Reply(error.status, outcome, error.message + hint)
 
@@ -206,7 +206,7 @@ class Client(ABC):
         else:
             self._rate_deadline = NEVER
 
-    def _extend_rate_deadline(self, size: int) -> None:
+    def _extend_body_rate_deadline(self, size: int) -> None:
         """Extend the rate deadline for the bytes received, to at most `RATE_GRACE_S` from now."""
         earned = self._rate_deadline + size / self.listener.limits.body_rate
         self._rate_deadline = min(earned, monotonic() + RATE_GRACE_S)
@@ -216,12 +216,17 @@ class Client(ABC):
         """Fail a request whose body has stalled or is slower than `limits.body_rate`."""
         if now >= self._rate_deadline:
             self.count_limit_hit("body_rate")
-            detail = f"the request body is arriving more slowly than {self.config_key('limits.body_rate')}"
+            detail = (
+                "the request body is arriving more slowly than "
+                f"{self.listener_setting_path('limits.body_rate')}"
+            )
             exchange.on_client_timeout("client_slow", detail)
         else:
-            detail = f"{self.config_key('timeouts.stall')} expired while waiting for the request body"
+            detail = (
+                f"{self.listener_setting_path('timeouts.stall')} expired while waiting for the request body"
+            )
             exchange.on_client_timeout("client_timeout", detail)
 
-    def config_key(self, key: str) -> str:
+    def listener_setting_path(self, key: str) -> str:
         """Return the full config key for a setting of the client's listener."""
         return f"listener.{self.listener.name}.{key}"

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Final
 
 from lb.support.log_throttle import LogThrottle
-from lb.telemetry.local_counters import SlotCache
+from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
 
 log = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ CLIENT_FAULTS: Final = frozenset(
 REJECTED_MAX: Final = 1024  # over-limit clients that get a response; the rest are just closed
 
 
-class ConnectionLimits:
+class ConnectionCounters:
     """
     Counts one listener's connections in one worker.
 
@@ -57,17 +57,17 @@ class ConnectionLimits:
         self._by_network: dict[str, int] = {}
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         name = "lb_connections_refused_total"
-        self._refused: SlotCache[str] = SlotCache(
+        self._refused: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda reason: meters.counter(name, listener=listener, reason=reason)
         )
-        self.limits: SlotCache[str] = SlotCache(
+        self.limits: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda limit: meters.counter("lb_limit_rejections_total", listener=listener, limit=limit)
         )
         self.streams = meters.counter("lb_http2_streams_total", listener=listener)
-        self._resets: SlotCache[str] = SlotCache(
+        self._resets: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda reason: meters.counter("lb_http2_resets_total", listener=listener, reason=reason)
         )
-        self._goaways: SlotCache[str] = SlotCache(
+        self._goaways: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda reason: meters.counter("lb_http2_goaways_total", listener=listener, reason=reason)
         )
 
@@ -82,7 +82,7 @@ class ConnectionLimits:
         self._view[self._accepted] += self._newly_accepted
         self._newly_accepted = 0
 
-    def count_rejected(self, limit: str) -> None:
+    def count_over_limit_connection(self, limit: str) -> None:
         """Count a refused connection that stays open to receive an error response."""
         self.rejected += 1
         self._view[self._refused["limit" if limit == "connections" else limit]] += 1
@@ -92,7 +92,7 @@ class ConnectionLimits:
         """Count a rejection by a limit. `limit` is its config key under `limits`."""
         self._view[self.limits[limit]] += 1
 
-    def try_add_client(self, network: str, limit: int) -> bool:
+    def try_add_network_connection(self, network: str, limit: int) -> bool:
         """Count a connection from `network`, or return False if it already has `limit`."""
         count = self._by_network.get(network, 0)
         if count >= limit:
@@ -100,7 +100,7 @@ class ConnectionLimits:
         self._by_network[network] = count + 1
         return True
 
-    def remove_client(self, network: str) -> None:
+    def remove_network_connection(self, network: str) -> None:
         """Count the closing of a connection from `network`."""
         remaining = self._by_network[network] - 1
         if remaining:
@@ -113,7 +113,7 @@ class ConnectionLimits:
         """The number of networks with open connections, if a per-client limit is set."""
         return len(self._by_network)
 
-    def count_reset(self, reason: str) -> None:
+    def count_stream_reset(self, reason: str) -> None:
         """Count an HTTP/2 stream that either side reset."""
         self._view[self._resets[reason]] += 1
 
@@ -123,7 +123,7 @@ class ConnectionLimits:
         if reason in CLIENT_FAULTS:
             self._log_refusal(reason, address, f"HTTP/2: {reason.replace('_', ' ')}", monotonic())
 
-    def count_refused(self, reason: str, address: str, detail: str, now: float) -> None:
+    def count_dropped_connection(self, reason: str, address: str, detail: str, now: float) -> None:
         """Count a connection closed without a response, and log each reason once a minute."""
         self._view[self._refused[reason]] += 1
         self._log_refusal(reason, address, detail, now)

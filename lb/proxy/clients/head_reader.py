@@ -17,7 +17,7 @@ READ_BUFFER: Final = memoryview(bytearray(256 * 1024))
 HEAD_BUFFER: Final = READ_BUFFER[: 4 * 1024]
 
 
-class HeadFirstReader:
+class SmallFirstReadProtocol:
     """
     A buffered protocol that limits the first read of each request to the size of `HEAD_BUFFER`.
     """

@@ -29,7 +29,7 @@ from lb.errors import ClientError
 from lb.http.client_info import direct_client
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.fast_parser import parse_request, try_fast_request
+from lb.http1.fast_parser import fast_parse_request_if_compiled, parse_request
 from lb.http1.forwarding import (
     CHUNKED,
     CONTINUE,
@@ -44,9 +44,9 @@ from lb.http1.forwarding import (
 from lb.http1.framing import (
     BodyReader,
     BytesLike,
-    CloseDelimitedBody,
+    ContentLengthReader,
     FramingError,
-    LengthBody,
+    UntilCloseReader,
     encode_chunk,
     request_body_reader,
 )
@@ -61,8 +61,8 @@ from lb.proxy.bodies.tunnel import set_tcp_keepalive
 from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_client_info, build_proxy_header, peer_address
 from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
-from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionLimits
-from lb.proxy.clients.head_reader import HeadFirstReader
+from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionCounters
+from lb.proxy.clients.head_reader import SmallFirstReadProtocol
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
 from lb.proxy.sockets.send_progress import (
@@ -166,7 +166,7 @@ class ClientConnection(Client):
         "write_all",
     )  # fmt: skip
 
-    connection_limits: ConnectionLimits
+    connection_limits: ConnectionCounters
 
     def __init__(self, server: Http1Server, listener: Listener, address: str) -> None:
         self._server = server
@@ -181,7 +181,9 @@ class ClientConnection(Client):
         self._body: BodyReader | None = None
         self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
-        self._splice_enabled = False  # The client has sent a large body, so `HeadFirstReader` reads from it.
+        self._splice_enabled = (
+            False  # The client has sent a large body, so `SmallFirstReadProtocol` reads from it.
+        )
         self._read_paused = False  # The exchange paused reading because the backend is slow.
         self._watching_pause = False
         self._linger_until = NEVER
@@ -277,7 +279,7 @@ class ClientConnection(Client):
         elif phase is not _CLOSED:
             self._buffer = self._buffer + data if self._buffer else data
             if phase is _PIPELINED or self.write_paused:
-                self._pause_transport()
+                self._pause_and_poll_disconnect()
             else:
                 self._process_head()
 
@@ -287,7 +289,7 @@ class ClientConnection(Client):
             # The client has either disconnected, or half-closed (like `nc -N`) and still wants the
             # response.
             self._half_closed = True
-            if self._is_request_queued():
+            if self._is_in_upstream_queue():
                 self._abort_exchange()
                 return False
             if not self.write_paused:
@@ -341,7 +343,7 @@ class ClientConnection(Client):
             self._abort_if_stalled(now)
         elif phase is _HEAD:
             self._reject_request(
-                Reply(408, "client_timeout", self.config_key("timeouts.header") + " expired")
+                Reply(408, "client_timeout", self.listener_setting_path("timeouts.header") + " expired")
             )
         elif phase is _IDLE:
             self.deadline = now + DISCONNECT_POLL_S
@@ -350,7 +352,7 @@ class ClientConnection(Client):
             self._poll_disconnect(now)
         elif self._watching_pause and self.exchange is not None:
             self.on_continue_sent()
-            self.exchange.on_client_pause()
+            self.exchange.on_request_body_idle()
         elif self.exchange is not None:
             self.fail_slow_body(self.exchange, now)
 
@@ -433,7 +435,7 @@ class ClientConnection(Client):
         self.write(data)
         return len(data)
 
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         set_tcp_keepalive(self._transport)
 
     def close_after_response(self) -> None:
@@ -452,7 +454,7 @@ class ClientConnection(Client):
     def pause_reading(self) -> None:
         if not self._read_paused and self._phase is _BODY:
             self._read_paused = True
-            self._pause_transport()  # The backend's timeout applies while reading is paused.
+            self._pause_and_poll_disconnect()  # The backend's timeout applies while reading is paused.
 
     def resume_reading(self) -> None:
         if self._read_paused:
@@ -471,7 +473,7 @@ class ClientConnection(Client):
         # Otherwise the response promised keep-alive.
         if self._last_request or self._half_closed or phase is _BODY:
             self._flush_and_close(linger=phase is _BODY or bool(self._buffer))
-            if isinstance(self._body, CloseDelimitedBody):  # Further tunnel data has no receiver.
+            if isinstance(self._body, UntilCloseReader):  # Further tunnel data has no receiver.
                 self._linger_until = self.deadline
             return
         self._phase = _IDLE
@@ -500,8 +502,8 @@ class ClientConnection(Client):
         return build_proxy_header(self._transport, self.proxy_addresses, version, address)
 
     def start_tunnel(self) -> None:
-        self._body = CloseDelimitedBody()
-        self.enable_tcp_keepalive()
+        self._body = UntilCloseReader()
+        self.ensure_dead_peer_detection()
         if self._buffer:
             # Data that the event loop reads in the meantime is appended to the buffer.
             self._worker.loop.call_soon(self._start_tunnel_relay)
@@ -536,7 +538,7 @@ class ClientConnection(Client):
         """Register another object's deadline on behalf of this connection."""
         self._worker.deadlines.watch(other)
 
-    def unwatch(self, other: HasDeadline) -> None:
+    def unwatch_deadline(self, other: HasDeadline) -> None:
         self._worker.deadlines.unwatch(other)
 
     def set_listener(self, listener: Listener) -> None:
@@ -616,11 +618,11 @@ class ClientConnection(Client):
         """
         previous = self._head
         if previous is not None:
-            return try_fast_request(buffer, previous, self._line_max, self._fields_max)
+            return fast_parse_request_if_compiled(buffer, previous, self._line_max, self._fields_max)
         listener, previous = self._worker.last_first_request
         if listener is not self.listener:
             previous = None
-        head = try_fast_request(buffer, previous, self._line_max, self._fields_max)
+        head = fast_parse_request_if_compiled(buffer, previous, self._line_max, self._fields_max)
         if head is not None and previous is not None and head.fields is previous.fields:
             head.fields = head.fields.copy()  # Values derived from them belong to the other client.
             head.fields.names = previous.fields.names
@@ -668,7 +670,7 @@ class ClientConnection(Client):
             if fields.length >= UPLOAD_SPLICE_MIN and not self._splice_enabled and not self._is_tls():
                 self._splice_enabled = True
                 # duck-typed
-                self._transport.set_protocol(HeadFirstReader(self))  # type: ignore[arg-type]
+                self._transport.set_protocol(SmallFirstReadProtocol(self))  # type: ignore[arg-type]
             if fields.chunked or len(rest) < fields.length:  # Otherwise the body is complete.
                 self._start_body_timers()
             if fields.expects_continue and head.minor:
@@ -695,11 +697,11 @@ class ClientConnection(Client):
         """Enforce the size limits and the timeout on incomplete request headers."""
         limits = self.listener.limits
         if len(buffer) > limits.request_line and buffer.find(b"\r\n", 0, limits.request_line) < 0:
-            setting = self.config_key("limits.request_line")
+            setting = self.listener_setting_path("limits.request_line")
             self.count_limit_hit("request_line")
             self._reject_request(Reply(414, "too_large", f"the request line exceeds {setting}"), buffer)
         elif len(buffer) > limits.header_size:
-            setting = self.config_key("limits.header_size")
+            setting = self.listener_setting_path("limits.header_size")
             self.count_limit_hit("header_size")
             self._reject_request(Reply(431, "too_large", f"the request headers exceed {setting}"), buffer)
         elif buffer:
@@ -726,7 +728,7 @@ class ClientConnection(Client):
         self._update_body_deadline(len(payload), end_stream=rest is not None)
         if rest:
             self._buffer = bytes(rest)
-            self._pause_transport()
+            self._pause_and_poll_disconnect()
         exchange.on_request_data(payload, end_stream=rest is not None)
 
     def splice_body(self) -> None:
@@ -734,7 +736,7 @@ class ClientConnection(Client):
         body, exchange = self._body, self.exchange
         if exchange is None or self._phase is not _BODY or self._read_paused:
             return
-        if not isinstance(body, LengthBody) or body.remaining < UPLOAD_SPLICE_MIN:
+        if not isinstance(body, ContentLengthReader) or body.remaining < UPLOAD_SPLICE_MIN:
             return
         backend = exchange.backend_splice_target()
         if backend is None:
@@ -760,9 +762,9 @@ class ClientConnection(Client):
         elif not self._read_paused and not self.write_paused:
             self.deadline = self._stall_deadline()
             if self._rate_deadline != NEVER:
-                self._extend_rate_deadline(size)
+                self._extend_body_rate_deadline(size)
 
-    def _pause_transport(self) -> None:
+    def _pause_and_poll_disconnect(self) -> None:
         """
         Pause reading. The event loop then cannot see a disconnect, so `_poll_disconnect` polls for
         it.
@@ -775,9 +777,7 @@ class ClientConnection(Client):
         """Poll for a disconnect or half-close while reading is paused."""
         events = self._poll_socket(select.POLLRDHUP)
         disconnected = events and events[0][1] & ~select.POLLRDHUP
-        is_tunnel = isinstance(
-            self._body, CloseDelimitedBody
-        )  # In a tunnel, a half-close is not a disconnect.
+        is_tunnel = isinstance(self._body, UntilCloseReader)  # In a tunnel, a half-close is not a disconnect.
         if not disconnected and not self._half_closed and (is_tunnel or not events):
             self.deadline = now + DISCONNECT_POLL_S
         elif not disconnected and self._phase is _BODY and self._is_tls():
@@ -785,7 +785,7 @@ class ClientConnection(Client):
             # this reads no more than the socket buffer holds.
             self._transport.resume_reading()
             self.deadline = now + self.listener.timeouts.stall
-        elif disconnected or self._is_request_queued() or not self._is_request_fully_sent():
+        elif disconnected or self._is_in_upstream_queue() or not self._socket_holds_remaining_body():
             self._abort_exchange()
             self._transport.abort()
         elif self._phase is _PIPELINED and self.exchange is not None:
@@ -802,14 +802,14 @@ class ClientConnection(Client):
         poll.register(self._transport.get_extra_info("socket").fileno(), kind)
         return poll.poll(0)
 
-    def _is_request_queued(self) -> bool:
+    def _is_in_upstream_queue(self) -> bool:
         """Whether the request is still queued, so that no backend is working on it."""
         return self.exchange is not None and self.exchange.is_queued
 
     def _is_tls(self) -> bool:
         return isinstance(self._transport, TlsTransport)
 
-    def _is_request_fully_sent(self) -> bool:
+    def _socket_holds_remaining_body(self) -> bool:
         """Whether a half-closed client left the rest of its request in the socket buffer."""
         if self._phase is not _BODY:
             return True

@@ -32,13 +32,18 @@ from lb.http2.events import (
     TrailersReceived,
 )
 from lb.http2.flow_control import INITIAL_WINDOW, WINDOW_BUDGET_BYTES, WORKER_BUDGET
-from lb.http2.memory_budget import PROGRESS_BYTES_MIN, SHARE_BYTES_MAX, UNCOUNTED_BYTES_MAX, MemoryAccount
+from lb.http2.memory_budget import (
+    PROGRESS_BYTES_MIN,
+    SHARE_BYTES_MAX,
+    UNCOUNTED_BYTES_MAX,
+    ConnectionMemoryAccount,
+)
 from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError, headers_memory_size
 from lb.http2.translate import Fields, lines_to_fields, request_from_h2
 from lb.model import Listener
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.clients.addresses import build_proxy_header
-from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, ConnectionLimits
+from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, ConnectionCounters
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
@@ -86,7 +91,7 @@ class Http2Server(Http1Server):
         """Handle the closing of a client connection."""
 
 
-class ClientMemoryAccount(MemoryAccount):
+class ClientMemoryAccount(ConnectionMemoryAccount):
     """Connects one client's connection to the worker's memory budget."""
 
     __slots__ = ("connection",)
@@ -179,7 +184,7 @@ class Http2Connection(Http2Socket):
         self.worker = server.worker
         self.address = http1.address
         self.listener: Listener = http1.listener
-        self.connection_limits: ConnectionLimits = http1.connection_limits
+        self.connection_limits: ConnectionCounters = http1.connection_limits
         self.network = http1.network
         self.rejection: Reply | None = http1.rejection
         self.proxy_addresses: ProxyAddresses | None = http1.proxy_addresses
@@ -270,13 +275,13 @@ class Http2Connection(Http2Socket):
             if events:
                 self._handle_events(self._drop_cancelled_requests(events, now), now)
                 if self.header_bytes or self.body_bytes:
-                    self._free_shed_requests()
+                    self._enforce_memory_budget()
         elif not self._partial_frame:
             self._partial_frame = True
             self._last_frame_at = now
             self.deadline = min(self.deadline, now + self.listener.timeouts.header)
 
-    def _free_shed_requests(self) -> None:
+    def _enforce_memory_budget(self) -> None:
         """Enforce the budget, and end shed requests before another connection is read."""
         for account in self._report_memory():
             if isinstance(account, ClientMemoryAccount) and account.connection is not None:
@@ -291,9 +296,9 @@ class Http2Connection(Http2Socket):
         self.worker.deadlines.unwatch(self)
         self.server.on_connection_closed(self)
         self._abort_exchanges("client_closed")
-        self.engine.close_and_refund()
+        self.engine.close_and_release_window_budget()
         self._account.connection = None
-        self.worker.budget.report_usage(self._account, 0, monotonic())
+        self.worker.budget.report_usage_and_enforce(self._account, 0, monotonic())
 
     def pause_writing(self) -> None:
         self.write_paused = True
@@ -351,7 +356,7 @@ class Http2Connection(Http2Socket):
                 break
             if isinstance(event, RequestReceived) and event.stream_id in codes:
                 self.worker.view[self.connection_limits.streams] += 1
-                self.connection_limits.count_reset(engines.error_code_label(codes[event.stream_id]))
+                self.connection_limits.count_stream_reset(engines.error_code_label(codes[event.stream_id]))
                 self._limit_client_resets(1.0, now)
             else:
                 remaining.append(event)
@@ -368,15 +373,15 @@ class Http2Connection(Http2Socket):
                     self.release_window(event.stream_id, len(event.data))
                 elif self._waiting and stream in self._waiting:
                     self._waiting[stream][1].append(event)
-                    self.adjust_buffered(len(event.data))
+                    self.adjust_buffered_upload_bytes(len(event.data))
                     size = len(event.data) + 3 * OBJECT_BYTES
                     stream.set_memory_charge(stream.header_bytes, stream.body_bytes + size)
                 else:
                     stream.on_data(event.data, end_stream=event.end_stream)
             else:
-                self._handle_rare_event(event, now)
+                self._handle_trailers_or_control_event(event, now)
 
-    def _handle_rare_event(self, event: Event, now: float) -> None:
+    def _handle_trailers_or_control_event(self, event: Event, now: float) -> None:
         if isinstance(event, TrailersReceived):
             if (stream := self.streams.get(event.stream_id)) in self._waiting:
                 self._waiting[stream][1].append(event)
@@ -433,7 +438,7 @@ class Http2Connection(Http2Socket):
     def _is_within_memory_share(self, unsent: int) -> bool:
         """Whether more responses may be read while the budget is tight."""
         # A client that has paused one download must still get its other responses.
-        flows = self.engine.can_send_now and not self.write_paused
+        flows = self.engine.can_send_new_body and not self.write_paused
         return unsent < (SHARE_BYTES_MAX if flows else self.worker.budget.fair_share)
 
     def _remove_stream(self, stream_id: int, code: int, now: float) -> None:
@@ -443,9 +448,9 @@ class Http2Connection(Http2Socket):
             return
         self.lagging.discard(stream)
         if code:
-            self.connection_limits.count_reset(engines.error_code_label(code))
+            self.connection_limits.count_stream_reset(engines.error_code_label(code))
         if stream in self._waiting:
-            self._replay_events(self._waiting.pop(stream)[1], now)
+            self._process_deferred_events(self._waiting.pop(stream)[1], now)
         # However the client made the stream end, a backend may have worked for nothing.
         elapsed = (
             RAPID_RESET_S if stream.exchange is None or stream.is_shed else now - stream.exchange.started
@@ -470,7 +475,7 @@ class Http2Connection(Http2Socket):
         self._calm_goaway_sent = True
         with suppress(H2ClosedError):  # The connection is ending already.
             self.engine.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
-        self.write_soon()
+        self.flush_frames_soon()
 
     def _charge_flood_tokens(self, cost: float, now: float) -> None:
         """Charge `cost` tokens for unproductive input, and close if the bucket is empty."""
@@ -493,7 +498,7 @@ class Http2Connection(Http2Socket):
     def watch(self, stream: HasDeadline) -> None:
         self.worker.deadlines.watch(stream)
 
-    def unwatch(self, stream: HasDeadline) -> None:
+    def unwatch_stream_deadline(self, stream: HasDeadline) -> None:
         self.worker.deadlines.unwatch(stream)
 
     def parse_head(self, fields: HttpFields, *, end_stream: bool) -> RequestHead:
@@ -505,14 +510,14 @@ class Http2Connection(Http2Socket):
             if len(head.raw) > limits.header_size:
                 raise ClientError(431, "the request headers are too large", "limits.header_size")
             if head.fields.host != self._host:
-                self._validate_host(head.fields.host or b"")
+                self._reject_misdirected_host(head.fields.host or b"")
             if len(head.raw) <= HEAD_CACHED_MAX:  # Idle connections would retain large ones.
                 self._head, self._fields, self._head_end_stream = head, fields, end_stream
             else:
                 self._head, self._fields = None, ()
         return head
 
-    def _validate_host(self, host: bytes) -> None:
+    def _reject_misdirected_host(self, host: bytes) -> None:
         """Raise a 421 if a browser coalesced this host onto the wrong TLS connection."""
         transport = self._transport.get_extra_info("tls")
         tls = self.server.tls_of(self.listener)
@@ -537,7 +542,7 @@ class Http2Connection(Http2Socket):
             self._response_key = key
         return self._response
 
-    def adjust_buffered(self, size: int) -> None:
+    def adjust_buffered_upload_bytes(self, size: int) -> None:
         """
         Adjust the buffered request bytes by `size`, which may be negative.
 
@@ -549,19 +554,19 @@ class Http2Connection(Http2Socket):
         engine = self.engine
         # Blocked streams may be waiting for a flowing one, which must never wait for them.
         grows = self.worker.buffer_budget > 0 or any(
-            each.is_forwarding_body for each in self.streams.values()
+            each.is_forwarding_request_body for each in self.streams.values()
         )
         engine.exempt_bytes = min(self._read_paused, self._exempt_max if grows else engine.exempt_bytes)
         engine.update_connection_window()
-        self.write_soon()
+        self.flush_frames_soon()
 
     def on_response_done(self, stream: Http2Stream) -> None:
         """Note that a response is complete, so its stream can close once it is written."""
         if stream.id in self.streams:
             self.lagging.add(stream)
-            self.write_soon()
+            self.flush_frames_soon()
 
-    def schedule_reset(self, stream: Http2Stream) -> None:
+    def schedule_unfinished_upload_reset(self, stream: Http2Stream) -> None:
         """
         Schedule RST_STREAM for a stream whose response is sent but whose request is unfinished.
 
@@ -602,29 +607,29 @@ class Http2Connection(Http2Socket):
             return 0 if self.end_reason == "memory" else size
         return size + self.header_bytes + self.body_bytes + len(self.lagging) * STREAM_BYTES
 
-    def _report_memory(self) -> list[MemoryAccount]:
+    def _report_memory(self) -> list[ConnectionMemoryAccount]:
         """Report current memory use to the budget; return the accounts that it shed."""
         size = self._memory_used()
         if size <= UNCOUNTED_BYTES_MAX and not self._account.held:
             return []
-        return self.worker.budget.report_usage(self._account, size, monotonic())
+        return self.worker.budget.report_usage_and_enforce(self._account, size, monotonic())
 
     def recount_memory(self) -> int:
         """Return the bytes of memory that are held for this client, after updating each stream."""
         if self.body_bytes:
             for stream in self.streams.values():
-                stream.update_body_charge()
+                stream.update_body_memory_charge()
         if self.worker.budget.under_pressure:
-            self.engine.compact_queues()
+            self.engine.free_sent_queue_bytes()
         if self.throttled or self._waiting:
-            self.write_soon()  # Other clients may have freed memory.
+            self.flush_frames_soon()  # Other clients may have freed memory.
         return self._memory_used()
 
     def transferred_bytes(self) -> int:
         """Return about how many body bytes the client has acknowledged or backends have taken."""
         if self._transport.is_closing():
             return 0
-        unacked = self.engine.backlog_bytes + unacked_bytes(self._transport)
+        unacked = self.engine.unwritten_frame_bytes + unacked_bytes(self._transport)
         # A new client has had no time to acknowledge anything, so its first bytes are trusted.
         sent = self.engine.sent
         return max(sent - unacked, min(sent, PROGRESS_BYTES_MIN)) + self.forwarded
@@ -656,7 +661,7 @@ class Http2Connection(Http2Socket):
             if not self.end_reason:
                 self.connection_limits.count_goaway("memory", self.info.address)
             self.end_reason = "memory"
-            self.engine.discard()
+            self.engine.close_and_drop_buffers()
             self._transport.abort()
 
     def _stream_memory(self, stream: Http2Stream) -> int:
@@ -677,7 +682,7 @@ class Http2Connection(Http2Socket):
         self.throttled = tight and not self._is_within_memory_share(unsent)
         if self.throttled:
             for stream in tuple(self.streams.values()):
-                stream.throttle()
+                stream.throttle_response()
 
     # Writing.
 
@@ -691,14 +696,14 @@ class Http2Connection(Http2Socket):
         if self.lagging and not self.write_paused:
             # If space is short, the responses that have sent the least go first.
             for stream in sorted(self.lagging, key=_sent_bytes):
-                if stream.try_resume():
+                if stream.try_resume_response():
                     self._throttle_responses()
             if not self._write_scheduled:  # Otherwise the end of a response may still be unwritten.
                 now = monotonic()
                 for stream in tuple(self.lagging):
-                    stream.finish_after_write(now)
-        if self._holding_requests and self._are_all_requests_waiting():
-            self._loop.call_later(SETTLE_S, self._close_if_all_waiting)
+                    stream.schedule_reset_or_send_timeout(now)
+        if self._holding_requests and self._all_requests_received_unstarted():
+            self._loop.call_later(SETTLE_S, self._close_if_no_request_started)
 
     def _start_waiting_requests(self) -> None:
         while (
@@ -709,21 +714,23 @@ class Http2Connection(Http2Socket):
             stream.set_memory_charge(0, 0)
             if not stream.is_shed:
                 stream.start_request(fields, now)
-            self._replay_events(deferred, now)
+            self._process_deferred_events(deferred, now)
 
-    def _close_if_all_waiting(self) -> None:
-        if self._holding_requests and self._are_all_requests_waiting():
+    def _close_if_no_request_started(self) -> None:
+        if self._holding_requests and self._all_requests_received_unstarted():
             self.terminate("drain")
 
-    def _are_all_requests_waiting(self) -> bool:
+    def _all_requests_received_unstarted(self) -> bool:
         """Whether all open requests are fully received and none has been started."""
         streams, waiting = self.engine.streams, self._waiting
         return len(self.streams) == len(waiting) and all(each.remote_closed for each in streams.values())
 
-    def _replay_events(self, events: list[Event], now: float) -> None:
+    def _process_deferred_events(self, events: list[Event], now: float) -> None:
         """Process the events that arrived while a request was waiting to start."""
         if events:
-            self.adjust_buffered(-sum(len(each.data) for each in events if isinstance(each, DataReceived)))
+            self.adjust_buffered_upload_bytes(
+                -sum(len(each.data) for each in events if isinstance(each, DataReceived))
+            )
             self._handle_events(events, now)
 
     def _abort_if_stalled(self, now: float) -> None:
@@ -801,7 +808,7 @@ class Http2Connection(Http2Socket):
             if not self.streams or now >= self._draining_since + GOAWAY_DELAY_S:
                 self._notice_sent_at = now
                 with suppress(H2ClosedError):  # The connection is already closed.
-                    self.engine.send_shutdown_notice()
+                    self.engine.send_advisory_goaway()
                 self.write()
         elif now >= self._notice_sent_at + GOAWAY_DELAY_S and not self.streams:
             self.terminate("drain")
@@ -848,7 +855,7 @@ class Http2Connection(Http2Socket):
         streams, self.streams = self.streams, {}
         self.lagging.clear()
         self._waiting.clear()
-        self.engine.discard()
+        self.engine.close_and_drop_buffers()
         for stream in streams.values():
             exchange, stream.exchange = stream.exchange, None
             stream.on_closed()

@@ -13,7 +13,7 @@ from lb.errors import ClientError, InternalError
 from lb.http.local_reply import Reply
 from lb.http.message import RequestFields, RequestHead, ResponseHead, header_values
 from lb.http1.framing import BodyReader, BytesLike
-from lb.http1.parser import connection_auth_scheme
+from lb.http1.parser import connection_bound_auth_scheme
 from lb.http2 import grpc
 from lb.http2.codes import ErrorCode
 from lb.http2.memory_budget import PROGRESS_BYTES_MIN
@@ -87,7 +87,7 @@ class Http2Stream(Client):
         return self._trailers
 
     @property
-    def is_forwarding_body(self) -> bool:
+    def is_forwarding_request_body(self) -> bool:
         """Whether a backend is consuming the request body as it arrives."""
         exchange = self.exchange
         return not (self._request_done or self._read_paused) and exchange is not None and exchange.has_backend
@@ -110,7 +110,7 @@ class Http2Stream(Client):
             self._connection.body_bytes += body_bytes - self.body_bytes
             self.header_bytes, self.body_bytes = header_bytes, body_bytes
 
-    def update_body_charge(self) -> None:
+    def update_body_memory_charge(self) -> None:
         """Update the charge for the request body, which its exchange frees without notice."""
         exchange = self.exchange
         if exchange is not None:
@@ -118,8 +118,8 @@ class Http2Stream(Client):
             held = exchange.buffered_body_bytes + exchange.unsent_body_bytes
             self.set_memory_charge(self.header_bytes, max(held, self._unacked))
 
-    def throttle(self) -> None:
-        """Read no more of the response until `try_resume` finds that the connection has room."""
+    def throttle_response(self) -> None:
+        """Read no more of the response until `try_resume_response` finds that the connection has room."""
         if not self.write_paused and self.exchange is not None and not self._is_caught_up():
             self._pause_writing()
 
@@ -179,17 +179,17 @@ class Http2Stream(Client):
         elif not self._read_paused and not self.write_paused:
             self.deadline = self._stall_deadline()
             if self._rate_deadline != NEVER:
-                self._extend_rate_deadline(len(payload))
+                self._extend_body_rate_deadline(len(payload))
         exchange.on_request_data(payload, end_stream=end_stream)
         if self._read_paused:
             self._unacked += len(payload)
-            self._connection.adjust_buffered(len(payload))
+            self._connection.adjust_buffered_upload_bytes(len(payload))
         else:
             if exchange.has_backend:
                 self._connection.forwarded += len(payload)
             # Grow the window only for a body that is being forwarded.
             self._connection.release_window(self.id, len(payload), flows=exchange.has_backend)
-        self.update_body_charge()
+        self.update_body_memory_charge()
 
     def on_trailers(self, fields: HttpFields) -> None:
         """Store the request trailers and end the body."""
@@ -205,15 +205,15 @@ class Http2Stream(Client):
     def on_closed(self) -> None:
         """Clean up after the stream has closed, and abort its exchange if it is still running."""
         self.deadline = NEVER
-        self._connection.unwatch(self)
+        self._connection.unwatch_stream_deadline(self)
         self._release_window()
-        self._drop_request()
+        self._free_request_memory()
         self.write_paused = False
         exchange, self.exchange = self.exchange, None
         if exchange is not None:
             exchange.on_client_disconnect()
 
-    def try_resume(self) -> bool:
+    def try_resume_response(self) -> bool:
         """Resume the response if the client has caught up with it; return whether it has."""
         connection = self._connection
         if not self.write_paused or self.is_shed:
@@ -232,13 +232,13 @@ class Http2Stream(Client):
             self.exchange.resume_response()
         return True
 
-    def finish_after_write(self, now: float) -> None:
+    def schedule_reset_or_send_timeout(self, now: float) -> None:
         """After a write, schedule the reset of an answered stream, or time its unsent rest."""
         if not self._response_done or self.write_paused:
             return
         queued = self._connection.engine.queued_body_size(self.id)
         if not queued:
-            self._connection.schedule_reset(self)  # The rest of the request is not needed.
+            self._connection.schedule_unfinished_upload_reset(self)  # The rest of the request is not needed.
         elif self.deadline == NEVER:
             self._start_send_timeout(now)
 
@@ -268,14 +268,14 @@ class Http2Stream(Client):
         exchange = self.exchange
         if self.write_paused or exchange is None:
             if self._is_stalled():
-                self._reset(ErrorCode.CANCEL)
+                self._send_rst_stream(ErrorCode.CANCEL)
             else:
                 self._start_send_timeout(now)
         elif self._read_paused or self._request_done:
             return
         elif self._watching_pause:
             self.on_continue_sent()
-            exchange.on_client_pause()
+            exchange.on_request_body_idle()
         else:
             self.fail_slow_body(exchange, now)
 
@@ -295,26 +295,26 @@ class Http2Stream(Client):
             self._connection.engine.send_informational_response(self.id, fields)
         except H2ClosedError:
             return 0  # The stream is closed; a StreamClosed event follows.
-        self._connection.write_soon()
+        self._connection.flush_frames_soon()
         return sum(len(name) + len(value) for name, value in fields)
 
     def send_head(
         self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: BytesLike
     ) -> int:
         if head.status == 401 and _wants_connection_auth(head):
-            self._reset(ErrorCode.HTTP_1_1_REQUIRED)  # Other requests share this connection.
+            self._send_rst_stream(ErrorCode.HTTP_1_1_REQUIRED)  # Other requests share this connection.
             return 0
         connection = self._connection
         fields, size = connection.response_fields(head)
         self._body = body
         if self.body_bytes:
-            self.update_body_charge()
+            self.update_body_memory_charge()
         self._response_done = body is None
         try:
             connection.engine.send_response(self.id, fields, end_stream=body is None)
         except H2ClosedError:
             return 0
-        connection.write_soon()
+        connection.flush_frames_soon()
         return size + self.send_data(payload) if payload else size
 
     def send_data(self, payload: BytesLike) -> int:
@@ -331,7 +331,7 @@ class Http2Stream(Client):
             if queued > QUEUED_MAX and not self.write_paused:
                 self._pause_writing()
         else:
-            connection.write_soon()
+            connection.flush_frames_soon()
         return len(payload)
 
     def _pause_writing(self) -> None:
@@ -354,7 +354,7 @@ class Http2Stream(Client):
                 self._connection.engine.end_stream(self.id)
         except H2ClosedError:
             return 0
-        self._connection.write_soon()
+        self._connection.flush_frames_soon()
         return len(lines)
 
     def send_reply(self, reply: Reply, method: bytes) -> int:
@@ -379,13 +379,13 @@ class Http2Stream(Client):
                 connection.engine.send_data(self.id, body, end_stream=True)
         except H2ClosedError:
             return 0
-        connection.write_soon()
+        connection.flush_frames_soon()
         return len(data)
 
     def send_upgrade(self, head: ResponseHead) -> int:
         raise InternalError("internal error: an HTTP/2 request cannot switch protocols")
 
-    def enable_tcp_keepalive(self) -> None:
+    def ensure_dead_peer_detection(self) -> None:
         """Do nothing: the connection sends its own PING frames."""
 
     def close_after_response(self) -> None:
@@ -398,14 +398,14 @@ class Http2Stream(Client):
         if not self.write_paused:
             self.deadline = NEVER  # The deadline was for the request body.
         self._release_window()
-        self._drop_request()
+        self._free_request_memory()
         self._connection.on_response_done(self)
 
     def abort(self) -> None:
         self.exchange = None
         self._release_window()
         is_grpc_call = grpc.is_grpc(self._request)
-        self._drop_request()
+        self._free_request_memory()
         if self._response_done:
             return
         if is_grpc_call:
@@ -420,7 +420,7 @@ class Http2Stream(Client):
                 return
             self._connection.on_response_done(self)
         else:
-            self._reset(ErrorCode.INTERNAL_ERROR)
+            self._send_rst_stream(ErrorCode.INTERNAL_ERROR)
 
     # Called by the exchange: the request.
 
@@ -466,7 +466,7 @@ class Http2Stream(Client):
 
     # Internal helpers.
 
-    def _drop_request(self) -> None:
+    def _free_request_memory(self) -> None:
         """Free the request: the stream may stay open for long if its response is not read."""
         self._request = None
         self._trailers = b""
@@ -479,10 +479,10 @@ class Http2Stream(Client):
         if unacked:
             if flows:
                 self._connection.forwarded += unacked
-            self._connection.adjust_buffered(-unacked)
+            self._connection.adjust_buffered_upload_bytes(-unacked)
             self._connection.release_window(self.id, unacked, flows=flows)
 
-    def _reset(self, code: int) -> None:
+    def _send_rst_stream(self, code: int) -> None:
         self._response_done = True
         if self.id in self._connection.streams:
             self._connection.reset_stream(self.id, code)
@@ -499,4 +499,4 @@ class Http2Stream(Client):
 
 def _wants_connection_auth(head: ResponseHead) -> bool:
     """Whether WWW-Authenticate asks for connection-based authentication (RFC 4559 6)."""
-    return any(map(connection_auth_scheme, header_values(head.fields.block, b"www-authenticate")))
+    return any(map(connection_bound_auth_scheme, header_values(head.fields.block, b"www-authenticate")))

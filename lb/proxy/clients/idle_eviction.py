@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from lb.net.admission import FairQueue
+from lb.net.admission import PerNetworkQueue
 from lb.net.ip import UNIX, client_network
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.http1 import ClientConnection
@@ -51,7 +51,7 @@ def evict_idle_connections(watched: Iterable[HasDeadline], listener: str, wanted
     for evicted in range(min(wanted, EVICTIONS_PER_TICK)):
         if unused:
             connection = unused.pop()
-        elif idle.max_count >= threshold:
+        elif idle.largest_network_size >= threshold:
             connection = idle.pop()
         else:
             return evicted > 0
@@ -80,8 +80,8 @@ def _idle_connections(watched: Iterable[HasDeadline], listener: str) -> list[Evi
     return sorted(candidates, key=lambda each: each[2].deadline)
 
 
-def _group_by_network(candidates: list[EvictionCandidate], *, used: bool) -> FairQueue[IdleConnection]:
-    groups: FairQueue[IdleConnection] = FairQueue()
+def _group_by_network(candidates: list[EvictionCandidate], *, used: bool) -> PerNetworkQueue[IdleConnection]:
+    groups: PerNetworkQueue[IdleConnection] = PerNetworkQueue()
     for was_used, address, connection in candidates:
         if was_used is used:
             groups.add(connection, address if address == UNIX else client_network(address))

@@ -61,7 +61,7 @@ class ProxyHeaderReader:
         elif not client.listener.proxy_protocol:
             # A trusted proxy carries many clients and identifies them per request, so it is exempt
             # from the per-client limit.
-            self._hand_off(None, UNIX if address in self._trust else address)
+            self._switch_to_next_protocol(None, UNIX if address in self._trust else address)
         elif address not in self._trust:
             self._reject_connection("proxy_untrusted", "the address is not in trusted_proxies")
         else:
@@ -78,7 +78,9 @@ class ProxyHeaderReader:
         if header is not None:
             self._buffer = self._buffer[header.size :]
             addresses = header.addresses
-            self._hand_off(addresses, self._address if addresses is None else addresses.source[0])
+            self._switch_to_next_protocol(
+                addresses, self._address if addresses is None else addresses.source[0]
+            )
 
     def eof_received(self) -> bool:
         return False  # The transport closes itself and then calls connection_lost().
@@ -106,10 +108,10 @@ class ProxyHeaderReader:
 
     def _reject_connection(self, reason: str, detail: str) -> None:
         self._cancel_timeout()
-        self._client.connection_limits.count_refused(reason, self._address, detail, monotonic())
+        self._client.connection_limits.count_dropped_connection(reason, self._address, detail, monotonic())
         self._transport.abort()
 
-    def _hand_off(self, addresses: ProxyAddresses | None, address: str) -> None:
+    def _switch_to_next_protocol(self, addresses: ProxyAddresses | None, address: str) -> None:
         """Apply the per-client limit, and hand the socket to the next protocol."""
         self._cancel_timeout()
         client, transport = self._client, self._transport
@@ -125,11 +127,11 @@ class ProxyHeaderReader:
     def _apply_client_limit(self, address: str) -> None:
         client = self._client
         network = client_network(address)
-        if client.connection_limits.try_add_client(network, self._per_client_max):
+        if client.connection_limits.try_add_network_connection(network, self._per_client_max):
             client.network = network
             return
         client.connection_limits.open -= 1
-        client.connection_limits.count_rejected("connections_per_client")
+        client.connection_limits.count_over_limit_connection("connections_per_client")
         setting = f"listener.{client.listener.name}.limits.connections_per_client"
         limit = client.listener.limits.connections_per_client
         detail = f"too many connections from your address: {setting} is {limit}"
@@ -138,4 +140,4 @@ class ProxyHeaderReader:
     def _cancel_timeout(self) -> None:
         """Cancel the PROXY header timeout."""
         self.deadline = NEVER
-        self._client.unwatch(self)
+        self._client.unwatch_deadline(self)

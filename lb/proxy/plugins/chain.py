@@ -20,7 +20,7 @@ from typing import Any, Final
 from lb.http.local_reply import Reply
 from lb.net.ip import client_network
 from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
-from lb.plugin.loader import PLUGIN_FAILURES, format_error, traceback_line
+from lb.plugin.loader import PLUGIN_FAILURES, format_error, innermost_line_number_in_file
 from lb.plugin.message_state import RequestState
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter
@@ -125,7 +125,7 @@ class LoadedPlugin:
         return one and self.last_success > -ERRORS_WITHIN_S and not isinstance(error, TimeoutError)
 
     def _log_failure(self, hook: str, error: BaseException, request_id: str) -> None:
-        line = traceback_line(error, self.file)
+        line = innermost_line_number_in_file(error, self.file)
         location = f"{self.file}:{line}" if line else self.file
         self._log.error(
             "plugin %s (%s) failed in %s at %s, request %s: %s",
@@ -215,7 +215,7 @@ class PluginChain:
                 if not loaded.fail_open:
                     on_request.append((_make_reject_hook(loaded), loaded, at))
                 if hasattr(plugin, "on_finish"):
-                    on_finish.append((_make_disabled_finish_hook(loaded), loaded, at))
+                    on_finish.append((_finish_hook_for_earlier_requests(loaded), loaded, at))
                 continue
             if hasattr(plugin, "on_request"):
                 on_request.append((plugin.on_request, loaded, at))
@@ -315,7 +315,7 @@ def _make_reject_hook(loaded: LoadedPlugin) -> RequestHook:
     return refuse
 
 
-def _make_disabled_finish_hook(loaded: LoadedPlugin) -> Callable[[Request, Result], None]:
+def _finish_hook_for_earlier_requests(loaded: LoadedPlugin) -> Callable[[Request, Result], None]:
     """Wrap `on_finish` so that it runs only for requests begun before the plugin was disabled."""
     plugin: Any = loaded.plugin
     since = loaded.disabled_until - DISABLED_S

@@ -24,10 +24,10 @@ from lb.http.header_lists import remove_cookies
 from lb.http.local_reply import REASONS, Reply, has_body, reply_body
 from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_values
 from lb.http1.framing import BodyReader, BytesLike
-from lb.http1.parser import modify_request
+from lb.http1.parser import copy_request_with_changes
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Request, Response, Result, Transform, Try
-from lb.plugin.loader import PLUGIN_FAILURES, await_guarded
+from lb.plugin.loader import PLUGIN_FAILURES, await_catching_system_exit
 from lb.plugin.message_state import RequestState, ResponseState
 from lb.proxy.bodies.filters import ResponseFilter
 from lb.proxy.exchange import Exchange
@@ -64,7 +64,7 @@ def run_request_plugins(
     if chain.stripped_headers or chain.cookies:
         _strip_plugin_only_headers(req, exchange, chain)
     outcome = chain.run_request_hooks(req)
-    if outcome is not None or chain.has_late_hooks or not _is_unmodified(req, exchange):
+    if outcome is not None or chain.has_late_hooks or not _can_forward_unchanged(req, exchange):
         hooked = exchange.hooks = PluginHooks(exchange, chain, req)
         hooked.begin(outcome, key, fallback)
     elif fallback is not None:
@@ -73,7 +73,7 @@ def run_request_plugins(
         exchange.dispatch(key)
 
 
-def replay_request_changes(
+def apply_dry_run_changes(
     exchange: Exchange, chain: PluginChain, headers: dict[str, list[str]], target: str, host: str
 ) -> tuple[str, ...]:
     """
@@ -92,7 +92,7 @@ def replay_request_changes(
         req.rewrite(target)
     if host:
         req.set_host(host)
-    if _is_unmodified(req, exchange) and not chain.has_late_hooks:
+    if _can_forward_unchanged(req, exchange) and not chain.has_late_hooks:
         return ()
     exchange.replace_request_head(_apply_request_changes(exchange.head, req))
     return req.headers.claimed
@@ -115,14 +115,14 @@ def _strip_private_cookies(req: Request, names: Collection[bytes]) -> None:
         req.headers.remove("cookie")
 
 
-def _is_unmodified(req: RequestState, exchange: Exchange) -> bool:
+def _can_forward_unchanged(req: RequestState, exchange: Exchange) -> bool:
     headers = req._headers
     if req.touched or headers is None:
         return not req.touched
     if headers.changed:
         return False
     # The names of headers that plugins claimed are still needed if a client could smuggle them in
-    # by another spelling or in trailers. See `underscore_headers` and `filter_request_trailers`.
+    # by another spelling or in trailers. See `forwardable_underscore_headers` and `filter_request_trailers`.
     upstream = exchange.upstream
     passes = upstream is not None and upstream.policy.underscores_in_headers
     passes = passes or bool(exchange.head.fields.trailer)
@@ -169,7 +169,7 @@ class PluginHooks(ResponseFilter):
     def begin(self, outcome: HookResult, key: bytes, fallback: Reply | None) -> None:
         """Continue from `outcome`, the result of the first pass over the `on_request` hooks."""
         self._dispatch_args = key, fallback
-        if outcome is None and fallback is None and _is_unmodified(self._req, self._exchange):
+        if outcome is None and fallback is None and _can_forward_unchanged(self._req, self._exchange):
             self._exchange.request_filter = None
             self._exchange.dispatch(key)
         else:
@@ -214,7 +214,7 @@ class PluginHooks(ResponseFilter):
         preferred, now = None, monotonic()
         excluded: Sequence[LiveEndpoint] = ()
         if upstream is not None:
-            excluded = upstream.endpoints_of(req.forbidden) if req.forbidden else ()
+            excluded = upstream.endpoints_named(req.forbidden) if req.forbidden else ()
             if req.preferred:
                 preferred = upstream.pick_preferred(req.preferred, excluded, key, now)
         exchange.dispatch(key, preferred, excluded, now)
@@ -381,7 +381,7 @@ class PluginHooks(ResponseFilter):
             since = began - self._exchange.started
             self._tries += (Try(backend, cause, since, now - began),)
 
-    def cancel_pending(self) -> None:
+    def cancel_pending_hook(self) -> None:
         """Cancel any pending hook, just before the request is counted and logged."""
         self._take_early_body()
         if self._hook_timer is not None:
@@ -475,7 +475,7 @@ class PluginHooks(ResponseFilter):
         if hook == "on_response":
             self._deferred = [] if self._deferred is None else self._deferred
             self._exchange.pause_backend()
-        future = loop.create_task(await_guarded(work))
+        future = loop.create_task(await_catching_system_exit(work))
         if isinstance(work, Coroutine):
             # Avoid a "never awaited" warning if the task is cancelled before it starts.
             future.add_done_callback(lambda _: work.close())
@@ -554,7 +554,7 @@ def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:
     changed = headers is not None and headers.changed
     if not (changed or req.new_target or req.new_host) and length == fields.length:
         return head
-    return modify_request(
+    return copy_request_with_changes(
         head,
         target=req.new_target or head.target,
         forwarded=headers.forwarded if headers is not None else fields.forwarded,

@@ -24,17 +24,17 @@ from lb.plugin.loader import (
     PLUGIN_FAILURES,
     PluginError,
     build_config,
-    call_guarded,
-    find_extensions,
+    call_raising_plugin_error,
+    find_balancers_or_health_checks,
     format_error,
     load_module,
     load_plugin_class,
-    unload_modules,
+    unload_unused_plugin_modules,
 )
 from lb.proxy.plugins.chain import DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, LoadedPlugin, PluginChain
 from lb.proxy.sockets.deadlines import NEVER
-from lb.support.safe_open import set_public_only_files
-from lb.telemetry.local_counters import SlotCache
+from lb.support.safe_open import require_world_readable_files
+from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
 
 EVENTS_MAX: Final = 100  # Counters per plugin.
@@ -63,7 +63,7 @@ class WorkerContext:
         self._host = host
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: set[asyncio.TimerHandle] = set()
-        self._counts: SlotCache[str] = SlotCache(
+        self._counts: CounterSlotsByLabel[str] = CounterSlotsByLabel(
             lambda event: host.meters.counter("lb_plugin_events_total", plugin=name, event=event)
         )
         self._stopped = False
@@ -98,7 +98,7 @@ class WorkerContext:
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
         """Call `call` periodically. The period is at least `PERIOD_MIN` seconds."""
-        self._schedule(max(seconds, PERIOD_MIN), call)
+        self._schedule_periodic(max(seconds, PERIOD_MIN), call)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. Raise RuntimeError beyond `TASKS_MAX` tasks."""
@@ -119,13 +119,13 @@ class WorkerContext:
         for task in self._tasks:
             task.cancel()
 
-    def _schedule(self, period: float, call: Callable[[], None]) -> None:
+    def _schedule_periodic(self, period: float, call: Callable[[], None]) -> None:
         timer: asyncio.TimerHandle
 
         def run() -> None:
             self._timers.discard(timer)
             if not self._stopped:
-                self._schedule(period, call)
+                self._schedule_periodic(period, call)
                 self._call_guarded("a timer", call)
 
         timer = self._host.loop.call_later(period, run)
@@ -188,7 +188,7 @@ class PluginHost:
         according to `on_error` until a retry succeeds.
         """
         self._config = config
-        set_public_only_files(config.public_only)
+        require_world_readable_files(config.public_only)
         self.node = config.node
         self.instances = config.instances
         self._code = {each.name: each for each in config.code}
@@ -215,7 +215,7 @@ class PluginHost:
         self.balancers = dict(self._load_extensions("balancer"))
         modules = {f"{MODULE_PREFIX}{each.stem}_{each.digest}" for each in config.code}
         self.stop_unused()
-        self._gc_due |= unload_modules(modules)
+        self._gc_due |= unload_unused_plugin_modules(modules)
 
     def _activate_plugins(self, plugins: dict[PluginUse, LoadedPlugin]) -> None:
         """Use `plugins` for new requests, and retire the existing chains."""
@@ -342,7 +342,7 @@ class PluginHost:
             self._disabled.discard(loaded)
             self._update_disabled_gauge(loaded.name)
         try:
-            call_guarded(loaded.plugin.stop, f"plugin {loaded.name}", loaded.file)
+            call_raising_plugin_error(loaded.plugin.stop, f"plugin {loaded.name}", loaded.file)
         except PluginError as error:
             log.error("stop() of %s", error.message)
 
@@ -371,9 +371,9 @@ class PluginHost:
         plugin: Plugin[Any] | None = None
         began = monotonic()
         try:
-            cls = load_plugin_class(self._code_entry(code), use.plugin)
+            cls = load_plugin_class(self._plugin_code_dict(code), use.plugin)
             plugin = cls(build_config(cls, json.loads(use.settings)), context)
-            call_guarded(plugin.start, f"plugin {use.plugin}", code.file)
+            call_raising_plugin_error(plugin.start, f"plugin {use.plugin}", code.file)
         except (PluginError, *PLUGIN_FAILURES) as error:
             context.stop()  # Cancel any timers and tasks that it has started.
             broken = previous or _FailedPlugin(None, context)
@@ -387,7 +387,7 @@ class PluginHost:
                 broken.session_headers = plugin.session_headers
                 broken.routing_cookies = plugin.routing_cookies
                 with suppress(PluginError):  # `stop` may fail after an incomplete start.
-                    call_guarded(plugin.stop, f"plugin {use.plugin}", code.file)
+                    call_raising_plugin_error(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
         if previous is not None:
             log.warning("plugin %s (%s) started after a retry", use.plugin, use.place)
@@ -425,7 +425,7 @@ class PluginHost:
         slot = self.meters.gauge("lb_plugin_off", plugin=name)
         self.meters.view[slot] = sum(loaded.name == name for loaded in self._disabled)
 
-    def _code_entry(self, code: PluginCode) -> dict[str, str]:
+    def _plugin_code_dict(self, code: PluginCode) -> dict[str, str]:
         entry = {"file": code.file, "digest": code.digest, "stem": code.stem}
         if code.entry:
             return {**entry, "entry": code.entry}
@@ -438,7 +438,14 @@ class PluginHost:
             if kind != category or not own:
                 continue
             try:
-                found.append((own, find_extensions(load_module(self._code_entry(code)), category)[own]))
+                found.append(
+                    (
+                        own,
+                        find_balancers_or_health_checks(load_module(self._plugin_code_dict(code)), category)[
+                            own
+                        ],
+                    )
+                )
             except (PluginError, KeyError) as error:
                 log.error("%s %s cannot be loaded: %s", category.replace("_", " "), own, error)
         return found

@@ -49,7 +49,7 @@ class Http2Socket(ABC):
         self._write_scheduled = False  # A write is scheduled.
         self._in_after_write = False  # `_after_write` is running.
 
-    def write_soon(self) -> None:
+    def flush_frames_soon(self) -> None:
         """Schedule a write, so that frames from several streams are sent together."""
         if not self._write_scheduled:
             self._write_scheduled = True
@@ -58,12 +58,12 @@ class Http2Socket(ABC):
     def write(self) -> None:
         """Write pending frames until none are left or writing is paused."""
         if self._in_after_write:  # Avoid recursion: each resumed stream would resume the next.
-            self.write_soon()
+            self.flush_frames_soon()
             return
         self._write_scheduled = False
         engine, transport = self.engine, self._transport
         size = self._write_size
-        had_backlog = engine.backlog_bytes > BACKLOG_MAX
+        had_backlog = engine.unwritten_frame_bytes > BACKLOG_MAX
         while not self.end_reason:
             data = b"" if self.write_paused else engine.data_to_send(size)
             if data:
@@ -83,7 +83,7 @@ class Http2Socket(ABC):
     @property
     def is_backlogged(self) -> bool:
         """Whether so many frames wait for the peer that reading from it is paused."""
-        return self.write_paused and self.engine.backlog_bytes > BACKLOG_MAX
+        return self.write_paused and self.engine.unwritten_frame_bytes > BACKLOG_MAX
 
     def _pause_reading_if_backlogged(self) -> None:
         """Read no frames that need replies while earlier replies cannot be written."""
@@ -101,13 +101,13 @@ class Http2Socket(ABC):
         """
         if size and not self.end_reason:
             self.engine.acknowledge_received_data(size, stream_id, may_grow=flows)
-            self.write_soon()
+            self.flush_frames_soon()
 
     def reset_stream(self, stream_id: int, code: int) -> None:
         """Send RST_STREAM with the error `code` on stream `stream_id`."""
         if not self.end_reason:
             self.engine.reset_stream(stream_id, code)
-            self.write_soon()
+            self.flush_frames_soon()
 
     def size_window_from_rtt(self, event: Event, now: float) -> None:
         """Set the maximum window from the round-trip time of the SETTINGS acknowledgement."""

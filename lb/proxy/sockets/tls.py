@@ -20,7 +20,7 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from lb.http.client_info import ClientCertificate
-from lb.net.tls import received_alert
+from lb.net.tls import alert_name_from_error
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.read_after_reset import read_remaining
 
@@ -300,7 +300,7 @@ class TlsTransport(asyncio.Transport):
         return self._tls.getpeercert() or {}
 
     @property
-    def certificate_der(self) -> bytes:
+    def peer_certificate_der(self) -> bytes:
         """The peer's certificate in DER format, or b"" if there is none."""
         return self._tls.getpeercert(binary_form=True) or b""
 
@@ -374,7 +374,7 @@ class TlsTransport(asyncio.Transport):
     def _close_on_error(self, error: ssl.SSLError) -> None:
         """Close after a fatal TLS error, because no later data can be trusted."""
         self._flush()
-        alert = received_alert(error)
+        alert = alert_name_from_error(error)
         self._error = TlsAlertError(alert) if alert else ConnectionResetError(format_tls_error(error))
         self._phase = _CLOSED
         self._raw.close()
@@ -400,7 +400,7 @@ class _HandshakeWaiter:
     def on_handshake_failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
         if not self._future.done():
             failure = TlsError(format_tls_error(error))
-            failure.alert = received_alert(error)
+            failure.alert = alert_name_from_error(error)
             self._future.set_exception(failure)
         return b""
 
@@ -456,7 +456,7 @@ def format_tls_error(error: Exception | None) -> str:
             return f"certificate verification failed: {error.verify_message.rstrip('.')}"
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER"):
             return "the peer does not use TLS; you may need http:// instead of https://"
-        case ssl.SSLError() if alert := received_alert(error):
+        case ssl.SSLError() if alert := alert_name_from_error(error):
             return f"the peer sent the TLS alert {alert}"
         case ssl.SSLError():
             return f"TLS: {(error.reason or str(error)).replace('_', ' ').lower()}"

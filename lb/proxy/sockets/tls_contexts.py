@@ -29,7 +29,7 @@ from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
 from lb.proxy.worker_state import WorkerState
 from lb.support.log_throttle import LogThrottle
-from lb.telemetry.local_counters import SlotCache
+from lb.telemetry.local_counters import CounterSlotsByLabel
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class ServerTls:
         self._requests_client_cert = False  # whether client certificates are requested
         self.handshake_s = 0.0
         name = "lb_tls_handshakes_total"
-        self._counts: SlotCache[tuple[str, str]] = SlotCache(
+        self._counts: CounterSlotsByLabel[tuple[str, str]] = CounterSlotsByLabel(
             lambda key: worker.meters.counter(name, listener=listener, result=key[0], version=key[1])
         )
 
@@ -127,7 +127,7 @@ class ServerTls:
             self._replace_base_context()  # Force a full handshake, in which the client can present a new one.
             return "the client certificate of the resumed TLS session has expired"
         transport.client_certificate = ClientCertificate(
-            transport.certificate_der,
+            transport.peer_certificate_der,
             format_subject_dn(fields.get("subject", ())),
             format_sans(fields.get("subjectAltName", ())),
             pass_der=self._policy is not None and self._policy.pass_client_cert,
@@ -188,7 +188,7 @@ class ServerTls:
         tls.context = context or self._default
 
 
-def suppress_sni_errors() -> None:
+def suppress_sni_decode_tracebacks() -> None:
     """
     Prevent clients from flooding the log with invalid SNI names.
 

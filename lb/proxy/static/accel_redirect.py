@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
-from lb.http.accel_redirect import merge_response_heads, redirect_path
-from lb.http.conditional import OK, Selection, request_conditions
-from lb.http.file_guards import FileGuards, FileRequest
+from lb.http.accel_redirect import merge_response_heads, parse_accel_redirect_path
+from lb.http.conditional import OK, StatusAndRange, request_conditions
+from lb.http.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead
 from lb.http.routing import host_matches, normalise_host, path_matches
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import HTML_SUFFIX
-from lb.http.value_patterns import RequestValues
+from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Route
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
@@ -38,7 +38,7 @@ class InternalRoute:
 
     __slots__ = ("cache", "guards", "mount", "route")
 
-    def __init__(self, route: Route, cache: FileCache, guards: FileGuards) -> None:
+    def __init__(self, route: Route, cache: FileCache, guards: FileAccessChecker) -> None:
         self.route = route
         self.cache = cache
         self.guards = guards
@@ -52,7 +52,7 @@ class InternalRoute:
         )
 
 
-class AccelRedirects:
+class AccelRedirectTargets:
     """The internal routes to which a route's backends may redirect, most specific first."""
 
     __slots__ = ("_log_throttle", "enabled", "routes")
@@ -76,7 +76,7 @@ class AccelFilter(ResponseFilter):
 
     __slots__ = ("_backend_head", "_exchange", "_redirects")
 
-    def __init__(self, exchange: FilterExchange, redirects: AccelRedirects, head: ResponseHead) -> None:
+    def __init__(self, exchange: FilterExchange, redirects: AccelRedirectTargets, head: ResponseHead) -> None:
         self._exchange = exchange
         self._redirects = redirects
         self._backend_head = head
@@ -105,7 +105,7 @@ class AccelFilter(ResponseFilter):
                 " in x_accel_redirect on the route to this backend"
             )
             return
-        path = redirect_path(self._backend_head.fields.forwarded)
+        path = parse_accel_redirect_path(self._backend_head.fields.forwarded)
         if path is None:
             self._refuse_redirect('the value must be one absolute path without ".."')
             return
@@ -133,7 +133,7 @@ class AccelFilter(ResponseFilter):
                 self._send_result(route, path, result)
 
         found = cache.get_cached(name, now)
-        if isinstance(found, CachedFile) and cache.is_current(found, self._variant_of(found), now):
+        if isinstance(found, CachedFile) and cache.is_current(found, self._best_encoding_variant(found), now):
             on_done(found)
         elif not cache.look_up(name, on_done):
             self._send_reply(route, BUSY)
@@ -144,27 +144,32 @@ class AccelFilter(ResponseFilter):
         # The backend has authorised one name, so NAME.html is no substitute for it.
         elif not isinstance(result, CachedFile) or result.original.suffix == HTML_SUFFIX:
             self._send_not_found(route, path, "does not exist, or is one of Accord's own files")
-        elif (guard := self._find_guard(route, path, result.original)) is not None:
+        elif (guard := self._find_protecting_route(route, path, result.original)) is not None:
             self._send_not_found(route, path, f"is protected by route {guard.name}")
         else:
-            variant = self._variant_of(result)
-            if variant is not result.original and self._find_guard(route, path, variant) is not None:
+            variant = self._best_encoding_variant(result)
+            if (
+                variant is not result.original
+                and self._find_protecting_route(route, path, variant) is not None
+            ):
                 variant = result.original
             self._send_file(route.cache, variant)
 
-    def _variant_of(self, entry: CachedFile) -> Representation:
+    def _best_encoding_variant(self, entry: CachedFile) -> Representation:
         return choose_variant(entry, self._exchange.head.fields.block)
 
-    def _find_guard(self, route: InternalRoute, path: str, variant: Representation) -> Route | None:
+    def _find_protecting_route(
+        self, route: InternalRoute, path: str, variant: Representation
+    ) -> Route | None:
         head = self._exchange.head
-        values = RequestValues(head.fields.block, head.target)
-        request = FileRequest(normalise_host(head.fields.host), path, "GET", values.get)
-        return route.guards.find_guard(request, variant.name, variant.real_path, variant.suffix)
+        values = HeaderCookieQueryLookup(head.fields.block, head.target)
+        request = RoutingInputs(normalise_host(head.fields.host), path, "GET", values.get)
+        return route.guards.find_forbidding_route(request, variant.name, variant.real_path, variant.suffix)
 
     def _send_file(self, cache: FileCache, variant: Representation) -> None:
         exchange = self._exchange
         head = merge_response_heads(self._backend_head, variant.head)
-        selection = Selection(head.status, 0, variant.size)
+        selection = StatusAndRange(head.status, 0, variant.size)
         # The preconditions of other methods were about the backend's resource, not about the file.
         if head.status == OK and exchange.method in (b"GET", b"HEAD"):
             selection = variant.select(exchange.method, request_conditions(exchange.head.fields))

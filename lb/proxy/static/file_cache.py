@@ -23,14 +23,14 @@ from typing import Final
 from lb.http.conditional import (
     NOT_MODIFIED,
     OK,
-    Conditions,
-    Selection,
-    derive_response_head,
+    ConditionalHeaders,
+    StatusAndRange,
     evaluate_conditions,
+    partial_or_conditional_head,
 )
 from lb.http.local_reply import REASONS
 from lb.http.message import build_response_head
-from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_bundler_output, mime_type
+from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_hidden_site_asset, mime_type
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
 from lb.proxy.static.precompressed import COMPARED_BYTES_MAX, decompresses_to_original
@@ -114,10 +114,10 @@ class Representation:
         tag = b"\r\nETag: " + etag if etag else b""
         text = b"%d %b" % (self.status, REASONS[self.status])
         self.head = build_response_head(self.status, text, self.lines + tag, self.size, has_date=False)
-        self.head_304 = derive_response_head(self.head, Selection(NOT_MODIFIED, 0, 0))
-        self.full_selection = Selection(self.status, 0, self.size)
+        self.head_304 = partial_or_conditional_head(self.head, StatusAndRange(NOT_MODIFIED, 0, 0))
+        self.full_selection = StatusAndRange(self.status, 0, self.size)
 
-    def select(self, method: bytes, conditions: Conditions) -> Selection:
+    def select(self, method: bytes, conditions: ConditionalHeaders) -> StatusAndRange:
         """Evaluate a request's preconditions and Range header."""
         return evaluate_conditions(
             method,
@@ -289,7 +289,11 @@ class FileCache:
     def log_dotfile_hint(self, name: str) -> None:
         """Log a hint, at most once a minute, if a requested dotfile exists and looks like an asset."""
         now = monotonic()
-        if now < self._next_dotfile_check or self.disk.pending >= THREADS_MAX or not is_bundler_output(name):
+        if (
+            now < self._next_dotfile_check
+            or self.disk.pending >= THREADS_MAX
+            or not is_hidden_site_asset(name)
+        ):
             return
         self._next_dotfile_check = now + _RECHECK_S
 
@@ -338,13 +342,13 @@ class FileCache:
     # The following methods run in disk threads.
 
     def _look_up_blocking(self, name: str) -> LookupResult:
-        found = self._resolve_name(name)
+        found = self._load_file_index_or_html(name)
         if isinstance(found, CachedFile):
             for variant in found.variants.values():
                 variant.suffix = variant.path[len(self._full_path(name)) :]
         return found
 
-    def _resolve_name(self, name: str) -> LookupResult:
+    def _load_file_index_or_html(self, name: str) -> LookupResult:
         if not name or name.endswith("/"):
             return self._try_load(name + INDEX) or self._first_missing_component(name + INDEX)
         if (entry := self._try_load(name)) is not None:
@@ -376,7 +380,7 @@ class FileCache:
             try:
                 copy = self._open(name + suffix)
                 variant = self._load_variant(copy, name, coding, suffix)
-                same = self._compare_precompressed(coding, copy, variant.stamp, file, first.stamp)
+                same = self._precompressed_matches_original(coding, copy, variant.stamp, file, first.stamp)
             except OSError:
                 unused[path] = file_stamp(path)
                 continue
@@ -402,7 +406,7 @@ class FileCache:
     def _full_path(self, name: str) -> str:
         return os.path.join(self.settings.folder, name)
 
-    def _compare_precompressed(
+    def _precompressed_matches_original(
         self, coding: str, copy: OpenFile, copy_stamp: FileStamp, file: OpenFile, stamp: FileStamp
     ) -> bool | None:
         """Return `decompresses_to_original` for these files, remembered while both are unchanged."""
@@ -432,7 +436,7 @@ class FileCache:
         if modified:
             lines += f"\r\nLast-Modified: {modified}"
         lines += "\r\nAccept-Ranges: bytes"
-        if self._is_mutable_page(name):
+        if self._needs_no_cache_header(name):
             lines += "\r\nCache-Control: no-cache"
         elif settings.cache_control:
             lines += f"\r\nCache-Control: {settings.cache_control}"
@@ -456,7 +460,7 @@ class FileCache:
         )
         return variant
 
-    def _is_mutable_page(self, name: str) -> bool:
+    def _needs_no_cache_header(self, name: str) -> bool:
         """Whether the file is a page that any release may change, even if assets are immutable."""
         settings = self.settings
         return name == settings.missing or (

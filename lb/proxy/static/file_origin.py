@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
-from lb.http1.framing import LengthBody
+from lb.http1.framing import ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.splice_upload import socket_fd
@@ -65,7 +65,7 @@ class FileOrigin(LocalOrigin):
         now: float,
     ) -> None:
         self._exchange = exchange
-        exchange.on_response_head(self._head, LengthBody(self._end - self._at), b"", now)
+        exchange.on_response_head(self._head, ContentLengthReader(self._end - self._at), b"", now)
         self._send_more()
 
     def pause_reading(self) -> None:
@@ -80,7 +80,7 @@ class FileOrigin(LocalOrigin):
 
     def close(self) -> None:
         self._exchange = None
-        self._stop_waiting()
+        self._stop_watching_socket()
 
     def _send_more(self) -> None:
         """Send as much as possible, choosing between sendfile(2) and copying each time."""
@@ -136,7 +136,7 @@ class FileOrigin(LocalOrigin):
         for _ in range(ROUNDS_MAX):
             size = min(SENDFILE_BYTES, self._end - self._at)
             if not self._is_in_page_cache(size):
-                self._read_ahead(size)
+                self._warm_page_cache(size)
                 return
             sent = self._call_sendfile(exchange, client, size)
             if sent < 0:
@@ -180,7 +180,7 @@ class FileOrigin(LocalOrigin):
             self._file.cached_until[at] = now + WARM_S
         return True
 
-    def _read_ahead(self, size: int) -> None:
+    def _warm_page_cache(self, size: int) -> None:
         """Read the next `size` bytes into the page cache in a thread."""
         fd, at = self._file.fd, self._at
 
@@ -211,7 +211,7 @@ class FileOrigin(LocalOrigin):
             if ready and self._at < self._end:
                 protocol.pause_writing()  # Repeated on progress, to restart the timeout.
                 return
-            self._stop_waiting()
+            self._stop_watching_socket()
             protocol.resume_writing()  # This resumes sending, if there is more.
             if self._at == self._end:
                 self._end_response()
@@ -225,7 +225,7 @@ class FileOrigin(LocalOrigin):
         self._loop.add_writer(self._socket, on_writable)
         protocol.pause_writing()
 
-    def _stop_waiting(self) -> None:
+    def _stop_watching_socket(self) -> None:
         if self._socket >= 0:
             self._loop.remove_writer(self._socket)
             os.close(self._socket)

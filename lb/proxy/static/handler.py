@@ -11,13 +11,13 @@ from time import monotonic
 from typing import Final
 
 from lb.http.conditional import OK, UNCONDITIONAL, request_conditions
-from lb.http.file_guards import FileGuards, FileRequest
+from lb.http.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.local_reply import Reply
 from lb.http.message import header_values
 from lb.http.routing import normalise_host
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import add_trailing_slash, wants_fallback_page
-from lb.http.value_patterns import RequestValues
+from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import (
     ENTRIES_MAX,
@@ -39,7 +39,7 @@ class StaticHandler:
 
     __slots__ = ("_allowed", "_cache", "_fallback", "_guards", "_mount", "_names")
 
-    def __init__(self, cache: FileCache, mount: Mount, guards: FileGuards | None) -> None:
+    def __init__(self, cache: FileCache, mount: Mount, guards: FileAccessChecker | None) -> None:
         self._guards = guards
         self._allowed: dict[tuple[bytes, bytes | None, bytes, str, str], bool] = {}
         self._cache = cache
@@ -173,7 +173,9 @@ class StaticHandler:
         send_file_response(exchange, self._cache, variant, variant.head, selection, now)
         return True
 
-    def _is_allowed(self, guards: FileGuards, exchange: FilterExchange, variant: Representation) -> bool:
+    def _is_allowed(
+        self, guards: FileAccessChecker, exchange: FilterExchange, variant: Representation
+    ) -> bool:
         """Whether this request may access the file, which another route may protect."""
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
@@ -181,9 +183,9 @@ class StaticHandler:
         allowed = self._allowed.get(key)
         if allowed is not None:
             return allowed
-        headers = RequestValues(head.fields.block, head.target)
-        guard = guards.find_guard(
-            FileRequest(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get),
+        headers = HeaderCookieQueryLookup(head.fields.block, head.target)
+        guard = guards.find_forbidding_route(
+            RoutingInputs(normalise_host(host), path.decode("ascii"), head.method.decode(), headers.get),
             variant.name,
             variant.real_path,
             variant.suffix,

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from lb.http.conditional import NOT_MODIFIED, PARTIAL_CONTENT, Selection, derive_response_head
+from lb.http.conditional import NOT_MODIFIED, PARTIAL_CONTENT, StatusAndRange, partial_or_conditional_head
 from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead, header_values
-from lb.http.static_paths import accepted_encodings
-from lb.http1.framing import LengthBody
+from lb.http.static_paths import accepted_precompressed_encodings
+from lb.http1.framing import ContentLengthReader
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import CachedFile, FileCache, Representation
 from lb.proxy.static.file_origin import FileOrigin
 
 NOT_FOUND: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
 BUSY: Final = Reply(503, "resource_limited", "too many requests are waiting for disk I/O in this directory")
-_COMPLETE_BODY: Final = LengthBody(0)  # used when the whole body is passed with the headers
+_COMPLETE_BODY: Final = ContentLengthReader(0)  # used when the whole body is passed with the headers
 
 
 def error_reply(error: OSError) -> Reply:
@@ -28,7 +28,7 @@ def error_reply(error: OSError) -> Reply:
 def choose_variant(entry: CachedFile, block: bytes) -> Representation:
     """Return the best variant for the Accept-Encoding header in a request's header `block`."""
     if len(entry.variants) > 1:
-        for coding in accepted_encodings(header_values(block, b"accept-encoding")):
+        for coding in accepted_precompressed_encodings(header_values(block, b"accept-encoding")):
             if coding in entry.variants:
                 return entry.variants[coding]
     return entry.original
@@ -39,16 +39,16 @@ def send_file_response(
     cache: FileCache,
     variant: Representation,
     head: ResponseHead,
-    selection: Selection,
+    selection: StatusAndRange,
     now: float,
 ) -> None:
     """Send what the preconditions and Range selected. `head` is the head for the whole file."""
     status, body = selection.status, variant.body
     cache.responses[status // 100] += 1
     if status == NOT_MODIFIED:
-        head = variant.head_304 if head is variant.head else derive_response_head(head, selection)
+        head = variant.head_304 if head is variant.head else partial_or_conditional_head(head, selection)
     elif status == PARTIAL_CONTENT:
-        head, body = (derive_response_head(head, selection), body[selection.start : selection.end])
+        head, body = (partial_or_conditional_head(head, selection), body[selection.start : selection.end])
     elif status != head.status:
         content_range = selection.content_range.decode()
         headers = (("Content-Range", content_range),) if content_range else ()

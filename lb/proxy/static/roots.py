@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from lb.http.file_guards import GuardTable
+from lb.http.file_guards import FileGuardFactory
 from lb.http.static_mounts import Mount
 from lb.model import Files, Listener, Route, WorkerConfig
 from lb.proxy.route_context import StaticHook
-from lb.proxy.static.accel_redirect import AccelRedirects, InternalRoute
+from lb.proxy.static.accel_redirect import AccelRedirectTargets, InternalRoute
 from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
 from lb.proxy.static.handler import StaticHandler
 from lb.telemetry.metrics import MetricsWriter
@@ -25,7 +25,7 @@ class StaticRoots:
         self._loop = loop
         self._meters = meters
         self._caches: dict[Files, FileCache] = {}
-        self._guards: GuardTable | None = None
+        self._guards: FileGuardFactory | None = None
         self._private: tuple[str, ...] = ()
         self._internal: list[Route] = []
 
@@ -44,7 +44,7 @@ class StaticRoots:
                 cache.close()
                 cache = None
             self._caches[files] = cache or FileCache(self._loop, files, private)
-        self._guards = GuardTable(config, listeners) if self._caches else None
+        self._guards = FileGuardFactory(config, listeners) if self._caches else None
         for cache in previous.values():
             cache.close()
         for cache in self._caches.values():
@@ -59,11 +59,11 @@ class StaticRoots:
         mount = Mount(route.path, route.files, self._guards.plugins_of(listener, route))
         return StaticHandler(self._caches[route.files], mount, guards).try_serve
 
-    def redirects_for(self, listener: str, route: Route | None) -> AccelRedirects:
+    def accel_redirect_targets_for(self, listener: str, route: Route | None) -> AccelRedirectTargets:
         """Return the internal routes that a route's backends may name in X-Accel-Redirect."""
         guards = self._guards
         if route is None or not route.x_accel_redirect or guards is None:
-            return AccelRedirects()
+            return AccelRedirectTargets()
         allowed = [
             InternalRoute(each, self._caches[files], guards.for_internal_route(listener, each, route))
             for each in self._internal
@@ -71,7 +71,7 @@ class StaticRoots:
             and each.name in route.x_accel_redirect
             and listener in (each.listeners or (listener,))
         ]
-        return AccelRedirects(allowed, enabled=True)
+        return AccelRedirectTargets(allowed, enabled=True)
 
     @property
     def directories(self) -> set[str]:

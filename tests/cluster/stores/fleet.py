@@ -14,7 +14,7 @@ from store_servers import SERVERS, Server
 
 from e2e.harness import free_ports
 from lb.admin.middleware import wall_time
-from lb.admin.server import AdminServer, ProbeServer
+from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.transport.peers import PeerIdentity
@@ -44,13 +44,13 @@ class Desk(AdminHarness):
         operations = ClusterOperations(group)
 
         async def standing(_: PeerIdentity, __: Mapping[str, Any]) -> dict[str, Any]:
-            return operations.status_report()
+            return operations.status_report_for_peers()
 
         self.instance.store = group
         self.instance.cluster = operations  # type: ignore[assignment]  # The fake's place.
         self.instance.rollouts = Rollouts(group)  # type: ignore[arg-type]  # It only proposes.
         self.admin = AdminServer(self.instance)
-        self._probe = ProbeServer(self.instance, self.admin.alarms)
+        self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
         group.subscribe_applied(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)

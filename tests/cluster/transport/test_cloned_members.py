@@ -16,7 +16,7 @@ from cluster.transport.harness import (
     with_secret,
 )
 from lb.cluster.transport import peers
-from lb.cluster.transport.listener import DUPLICATE_REPORT_S, DuplicateMembers
+from lb.cluster.transport.listener import DUPLICATE_REPORT_S, RejectedDuplicateTracker
 from lb.cluster.transport.peers import PeerCredentials
 
 
@@ -48,7 +48,7 @@ async def test_copy_of_a_running_member_is_rejected_everywhere(
 
 def test_stopped_copy_is_no_longer_reported() -> None:
     now = [100.0]
-    copies = DuplicateMembers(lambda: now[0])
+    copies = RejectedDuplicateTracker(lambda: now[0])
 
     assert copies.refuse("a").code == "second"
     assert copies.describe_recent().startswith("rejected a second process that claims to be a: ")
