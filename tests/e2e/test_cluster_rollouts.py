@@ -57,8 +57,11 @@ backends = ["{backends[1].address}"]
 
 def put(instance: Instance, cert: trustme.LeafCert, key: trustme.LeafCert) -> None:
     """Give an instance a certificate and a key, which need not match."""
-    (instance.directory / "web.pem").write_bytes(cert.cert_chain_pems[0].bytes())
-    (instance.directory / "web.key").write_bytes(key.private_key_pem.bytes())
+    for name, pem in (("web.pem", cert.cert_chain_pems[0]), ("web.key", key.private_key_pem)):
+        # A voter may be rereading the file. If it found the file empty, it would veto the rollout.
+        temporary = instance.directory / f"{name}.new"
+        temporary.write_bytes(pem.bytes())
+        temporary.replace(instance.directory / name)
 
 
 def offer(instance: Instance, config: str, **more: Any) -> HttpResponse:
