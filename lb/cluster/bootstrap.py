@@ -24,7 +24,7 @@ from lb.cluster.feature_level import common_feature_level
 from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.member_state import MemberState
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerUnreachable
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
 from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, revision_above_any_issued
@@ -278,7 +278,7 @@ class Bootstrap:
             case WaitForPeers():
                 self._record_wait_reason(self._add_query_errors(decision, config))
 
-    def _add_query_errors(self, decision: WaitForPeers, config: GroupConfig) -> WaitForPeers:
+    def _add_query_errors(self, decision: WaitForPeers, config: ClusterConfig) -> WaitForPeers:
         """Add the connection errors to a `WaitForPeers`: an instance may be running but unreachable."""
         reason = "; ".join(sorted(set(self._query_errors.values())))
         if not reason or not decision.awaited:
@@ -305,7 +305,7 @@ class Bootstrap:
             )
         self.waiting = decision
 
-    async def _query_all_instances(self, config: GroupConfig) -> dict[str, WhoReply]:
+    async def _query_all_instances(self, config: ClusterConfig) -> dict[str, WhoReply]:
         """Query all configured and invited addresses concurrently. Return responses by address."""
         addresses = {address for name, address in config.members.items() if name != self._cluster.name}
         addresses |= set(config.join) | ({self._invited_by} if self._invited_by else set())

@@ -46,7 +46,7 @@ from lb.cluster.transport.peers import (
     RpcHandler,
 )
 from lb.cluster.transport.security import TlsFiles, load_credentials
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState
@@ -84,7 +84,7 @@ class ClusterMember:
         self,
         data_dir: str | Path,
         name: str,
-        config: Callable[[], GroupConfig | None],
+        config: Callable[[], ClusterConfig | None],
         wall: Callable[[], float],
     ) -> None:
         self.name = name
@@ -699,6 +699,6 @@ class ClusterMember:
         return {each.name: reply for each, reply in zip(others, replies, strict=True)}
 
 
-def _store_settings(config: GroupConfig | None) -> tuple[Any, ...]:
+def _store_settings(config: ClusterConfig | None) -> tuple[Any, ...]:
     """Return the store's URL and credentials, for detecting a change on reload."""
     return (config.store, config.store_password, config.store_tls) if config else (None, "", None)

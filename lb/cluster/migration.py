@@ -19,7 +19,7 @@ from lb.cluster.replay import JournalState
 from lb.cluster.store_bootstrap import registry_to_seed_store
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.cluster import Cluster as GroupConfig
+from lb.config.cluster import Cluster as ClusterConfig
 from lb.config.store import parse_store_url
 from lb.errors import AccordError
 from lb.registry import Actor, MigrateRegistry, Registry
@@ -67,7 +67,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
         await journal.close()
 
 
-def destination_store_config(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
+def destination_store_config(config: ClusterConfig | None, url: str, password: str) -> ClusterConfig:
     """
     Return the settings for connecting to the destination store.
 
@@ -75,7 +75,7 @@ def destination_store_config(config: GroupConfig | None, url: str, password: str
     """
     destination = parse_store_url(url)
     if config is None:
-        return GroupConfig(listen="127.0.0.1:1", store=url, store_password=password)
+        return ClusterConfig(listen="127.0.0.1:1", store=url, store_password=password)
     if config.store is not None and not password:
         current = parse_store_url(config.store)
         if (current.kind, current.user) == (destination.kind, destination.user) and {

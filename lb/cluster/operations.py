@@ -20,7 +20,7 @@ from lb.cluster.migration import migrate_registry
 from lb.cluster.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
 from lb.cluster.registry_store import DISK_FULL, DISK_HUNG, NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
-from lb.cluster.status import Role as RoleWord
+from lb.cluster.status import Role as RoleName
 from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable, RpcHandler
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
@@ -32,7 +32,7 @@ BOOTSTRAP_TIMEOUT_S = 16.0  # Covers a query to all peers, whose DNS lookups may
 
 Progress = dict[str, tuple[int | None, int | None]]  # By name; see `ClusterOperations.replication_progress`.
 
-ROLES: Mapping[Role, RoleWord] = {
+ROLES: Mapping[Role, RoleName] = {
     Role.LEADER: "leader",
     Role.FOLLOWER: "follower",
     Role.PRE_CANDIDATE: "candidate",
@@ -121,7 +121,7 @@ class ClusterOperations(LeaderRpc):
         )
         return "ok", "; ".join(filter(None, details))
 
-    def _role(self) -> RoleWord:
+    def _role(self) -> RoleName:
         cluster, replica = self._cluster, self._cluster.replica
         if cluster.halted is not None:
             return "removed" if cluster.halted.state == "removed" else "damaged"

@@ -36,7 +36,7 @@ from lb.config.plugin_settings import (
 )
 from lb.config.schema import Config
 from lb.config.secrets import redact_text
-from lb.config.toml_positions import Path as Place
+from lb.config.toml_positions import Path as KeyPath
 from lb.config.value_types import NAME, NAME_MAX, did_you_mean, quote_value, redact_password
 from lb.errors import error_reason
 from lb.plugin import Plugin
@@ -127,7 +127,7 @@ def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalog
             _scan_directory(directory, known, bundled=True)
             break
     for index, name in enumerate(directories):
-        at: Place = ("plugins", "dirs", index)
+        at: KeyPath = ("plugins", "dirs", index)
         try:
             _check_directory_ownership(name)
             _scan_directory(Path(name), known, bundled=False)
@@ -137,7 +137,9 @@ def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalog
     return known
 
 
-def validate_plugins(config: Config, substituted: Collection[Place] | None = None) -> PluginValidationResult:
+def validate_plugins(
+    config: Config, substituted: Collection[KeyPath] | None = None
+) -> PluginValidationResult:
     """
     Validate every plugin entry of an otherwise valid config.
 
@@ -150,7 +152,7 @@ def validate_plugins(config: Config, substituted: Collection[Place] | None = Non
     known = discover_plugins(config.plugins.dirs, config.plugins.enable)
     findings, problems = list(known.findings), list(known.problems)
     code: dict[str, dict[str, str]] = {}
-    checked: dict[Place, PluginEntry] = {}
+    checked: dict[KeyPath, PluginEntry] = {}
     served: list[str] = []
     for key_path, use in uses:
         entry = known.get_load_spec("plugin", use.use)
@@ -185,7 +187,7 @@ def validate_plugins(config: Config, substituted: Collection[Place] | None = Non
 
 
 def _validate_entry(
-    key_path: Place,
+    key_path: KeyPath,
     use: PluginEntry,
     entry: Mapping[str, str],
     problems: list[Problem],
@@ -215,7 +217,7 @@ def _validate_entry(
 
 
 def _find_rollout_leaks(
-    cls: type[Plugin[Any]], key_path: Place, use: PluginEntry, substituted: Collection[Place]
+    cls: type[Plugin[Any]], key_path: KeyPath, use: PluginEntry, substituted: Collection[KeyPath]
 ) -> Iterator[ConfigErrorAtKey]:
     """Find settings through which a rollout would expose variables or private files."""
     served = [each.split(".") for each in annotated_setting_paths(cls, *PUBLIC_SETTING_TYPES)]
@@ -250,7 +252,7 @@ def _redact_secrets(message: str, cls: type[Plugin[Any]], use: PluginEntry) -> s
 
 
 def _convert_error(
-    key_path: Place, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails
+    key_path: KeyPath, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails
 ) -> ConfigErrorAtKey:
     """Convert a pydantic error for a plugin setting, as `validate` does for other keys."""
     context = error.get("ctx", {})
@@ -286,7 +288,7 @@ def _renamed_setting(cls: type[Plugin[Any]], use: PluginEntry, key: str) -> str 
     return new if new in known and has_old_meaning else None
 
 
-def _unknown_name_finding(key_path: Place, name: str, names: list[str], noun: str) -> ConfigErrorAtKey:
+def _unknown_name_finding(key_path: KeyPath, name: str, names: list[str], noun: str) -> ConfigErrorAtKey:
     if noun == "balancer":
         names = [*POLICIES, *names]
     known = BALANCE_HINTS.get(name, "") if noun == "balancer" else ""
@@ -294,9 +296,9 @@ def _unknown_name_finding(key_path: Place, name: str, names: list[str], noun: st
     return ConfigErrorAtKey(key_path, f"unknown {noun} {quote_value(name)}", hint)
 
 
-def _custom_balancers_and_health_checks(config: Config) -> list[tuple[Place, str, str]]:
+def _custom_balancers_and_health_checks(config: Config) -> list[tuple[KeyPath, str, str]]:
     """Return (key path, kind, name) of each plugin balancer and health check in use."""
-    found: list[tuple[Place, str, str]] = []
+    found: list[tuple[KeyPath, str, str]] = []
     for name, upstream in config.upstream.items():
         if upstream.plugin_balancer_name:
             found.append((("upstream", name, "balance"), "balancer", upstream.plugin_balancer_name))
@@ -307,9 +309,9 @@ def _custom_balancers_and_health_checks(config: Config) -> list[tuple[Place, str
 
 
 def _embed_plugin_code_and_settings(
-    config: Config, checked: Mapping[Place, PluginEntry], code: dict[str, dict[str, str]], served: list[str]
+    config: Config, checked: Mapping[KeyPath, PluginEntry], code: dict[str, dict[str, str]], served: list[str]
 ) -> Config:
-    def uses(key_path: Place, before: list[PluginEntry]) -> list[PluginEntry]:
+    def uses(key_path: KeyPath, before: list[PluginEntry]) -> list[PluginEntry]:
         return [checked[(*key_path, index)] for index in range(len(before))]
 
     plugins = config.plugins
@@ -503,7 +505,7 @@ def _check_ownership(name: str, noun: str, status: os.stat_result) -> None:
 def _add_entry_points(names: list[str], known: PluginCatalogue) -> None:
     installed = {each.name: each for each in entry_points(group=ENTRY_POINT_GROUP)} if names else {}
     for index, name in enumerate(names):
-        at: Place = ("plugins", "enable", index)
+        at: KeyPath = ("plugins", "enable", index)
         if name not in installed:
             hint = did_you_mean(name, list(installed)) or "install the package that provides it"
             known.findings.append(

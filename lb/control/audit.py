@@ -47,7 +47,7 @@ from lb.registry import (
     requested_route_shares,
     to_full_dict,
 )
-from lb.registry.purges import format_purge as purge_in_words
+from lb.registry.purges import format_purge
 from lb.renames import public_name
 from lb.telemetry.daemon_log import MultiLineMessage
 
@@ -214,7 +214,7 @@ def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
         until = f"blocked until {_format_time(command.at + command.lasts)}" if command.lasts else "unblocked"
         yield f"client {command.client} is {until}"
     if isinstance(command, PurgeCache):
-        yield f"cache purged: {purge_in_words(command)}"
+        yield f"cache purged: {format_purge(command)}"
     if isinstance(command, MigrateRegistry):
         yield f"registry migrated to {command.to or 'its previous location'}"
     if isinstance(command, BumpRevision):

@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Protocol
 
 from lb.ipc.channel import Message
-from lb.ipc.shared_table import create_table_memory as create_tables
+from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
 from lb.supervisor.sockets import ListenSockets
@@ -77,7 +77,7 @@ class InstanceState:
     slots: list[WorkerSlot] = field(default_factory=list)
     controller: Child | None = None
     snapshot_fd: int | None = None  # file descriptor of the latest worker config snapshot
-    tables: int = field(default_factory=create_tables)  # shared memory for all workers' plugins
+    tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
     grace: float = DEFAULT_GRACE_S
     drain: float = DEFAULT_DRAIN_S
     log: dict[str, str] | None = None  # the `[log]` settings, for children started later

@@ -19,10 +19,10 @@ from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
 from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import RefusedError
 from lb.cluster.transport.resolver import LOOKUP_TIMEOUT_S
-from lb.config.cluster import Cluster as GroupConfig
+from lb.config.cluster import Cluster as ClusterConfig
 from lb.errors import StartError
 
-CONFIG = GroupConfig.model_validate(
+CONFIG = ClusterConfig.model_validate(
     {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}}
 )
 
@@ -171,7 +171,7 @@ async def test_cluster_keeps_its_initial_election_algorithm(
         """Start with a configured algorithm, and return the effective one from the registry."""
         address = "127.0.0.1:1"
         said = {"listen": address, "members": {"a": address}, "election": told}
-        config = GroupConfig.model_validate(said)
+        config = ClusterConfig.model_validate(said)
         group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
         await group.open()
         assert isinstance(group.replica, RaftReplica)

@@ -32,7 +32,7 @@ from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import NoQuorum, RefusedError, WriteNotStored
 from lb.cluster.replica import Replica
 from lb.cluster.store_bootstrap import StoreBootstrap
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.registry import (
     FEATURE_LEVEL,
@@ -156,7 +156,7 @@ async def test_restart_without_a_quorum_is_logged(
 
 async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) -> None:
     members = {"a": "127.0.0.1:9", "b": "127.0.0.2:9"}
-    config = GroupConfig(listen="127.0.0.1:9", members=members)
+    config = ClusterConfig(listen="127.0.0.1:9", members=members)
     directory = tmp_path / "d"
     directory.mkdir()
     group = ClusterMember(directory, "a", lambda: config, lambda: 1_000.0)
@@ -209,7 +209,7 @@ async def test_leader_continues_above_the_revisions_of_all_members(
 
 async def test_election_algorithm_changes_once_all_members_configure_it(tmp_path: Path) -> None:
     address = "127.0.0.1:1"
-    config = GroupConfig.model_validate({"listen": address, "members": {"a": address}, "election": "raft"})
+    config = ClusterConfig.model_validate({"listen": address, "members": {"a": address}, "election": "raft"})
     async with alone(tmp_path) as group:
         group.config = lambda: config
         assert isinstance(group.replica, RaftReplica)
@@ -442,7 +442,7 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
         async def close(self) -> None:
             await self.closed.wait()
 
-    config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
+    config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
     group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
     await group.serve(socket.create_server(("127.0.0.1", 0)), {})
@@ -467,7 +467,7 @@ async def test_serving_instance_waits_for_unreadable_certificates(
     files.key.rename(tmp_path / "away")
     tls = {"cert": str(files.cert), "key": str(files.key), "ca": str(files.ca)}
     own = {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1"}}
-    config = GroupConfig.model_validate({**own, "tls": tls})
+    config = ClusterConfig.model_validate({**own, "tls": tls})
     group = ClusterMember(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
     (tmp_path / "d").mkdir()
     await group.open()
@@ -498,7 +498,7 @@ async def test_no_task_starts_after_close(tmp_path: Path) -> None:
 async def test_store_removed_by_a_reload_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store()
     monkeypatch.setattr(store_bootstrap, "create_journal", lambda _: MemoryJournal(store))
-    config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
+    config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
     group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
     settle = group.files.switch_to_store
@@ -516,7 +516,7 @@ async def test_store_removed_by_a_reload_is_not_used(tmp_path: Path, monkeypatch
 async def test_no_bootstrap_after_a_reload_configures_a_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = GroupConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
+    config = ClusterConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
     group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
 

@@ -27,7 +27,7 @@ from lb.config.certificates import (
     read_ca_bundle,
     read_cert_and_key,
 )
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key, new_context
 
@@ -209,7 +209,7 @@ def describe_tls_error(error: OSError) -> str:
     return _TLS_ERROR_TEXTS.get(reason) or error.strerror or str(error) or fallback
 
 
-def load_credentials(config: GroupConfig) -> PeerCredentials:
+def load_credentials(config: ClusterConfig) -> PeerCredentials:
     """Return the credentials that `config` specifies. Raise OperatorError if they are unusable."""
     if config.tls is not None:
         return PeerCredentials.tls(config.tls.cert, config.tls.key, config.tls.ca)

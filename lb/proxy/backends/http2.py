@@ -22,9 +22,9 @@ from lb.http.message import RequestHead, ResponseHead
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import build_request_headers
 from lb.http1.framing import BytesLike, ChunkedDecoder
-from lb.http2 import events as happened
+from lb.http2 import events as h2_events
 from lb.http2 import grpc
-from lb.http2 import settings as engines
+from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.hpack import FIELD_BYTES
 from lb.http2.resets import ResetCounter
@@ -100,7 +100,7 @@ class Http2BackendConnection(Http2Socket):
     )  # fmt: skip
 
     def __init__(self, pool: Http2Pool, loop: asyncio.AbstractEventLoop, expires: float) -> None:
-        super().__init__(engines.new_upstream_connection(), loop)
+        super().__init__(h2_settings.new_upstream_connection(), loop)
         self.streams: dict[int, Http2BackendStream] = {}
         self.lagging: set[Http2BackendStream] = set()  # streams whose request body is blocked
         self.head: ResponseHead | None = None  # the previous response headers, for reuse
@@ -326,23 +326,23 @@ class Http2BackendConnection(Http2Socket):
 
     # Internal helpers.
 
-    def _handle_events(self, events: list[happened.Event], now: float) -> None:
+    def _handle_events(self, events: list[h2_events.Event], now: float) -> None:
         for event in events:
-            if isinstance(event, happened.SettingsReceived):
+            if isinstance(event, h2_events.SettingsReceived):
                 self._apply_settings(event.settings, now)
-            elif isinstance(event, happened.GoAwayReceived):
+            elif isinstance(event, h2_events.GoAwayReceived):
                 self._on_goaway(event.error_code, now)
-            elif isinstance(event, happened.ConnectionClosed):
+            elif isinstance(event, h2_events.ConnectionClosed):
                 detail = f"HTTP/2 protocol error from the backend: {event.reason}"
                 self._fail_connection(detail if event.reason else "the backend closed the connection")
                 return
-            elif isinstance(event, happened.StreamEvent):
+            elif isinstance(event, h2_events.StreamEvent):
                 if (stream := self.streams.get(event.stream_id)) is not None:
                     try:
                         stream.handle_event(event, now)
                     except (BackendError, ClientError) as error:
                         stream.fail_invalid_response(error.message)
-                elif isinstance(event, happened.DataReceived):
+                elif isinstance(event, h2_events.DataReceived):
                     self.release_window(event.stream_id, len(event.data))
             else:
                 self.size_window_from_rtt(event, now)
@@ -360,10 +360,10 @@ class Http2BackendConnection(Http2Socket):
         previous = self._streams_max
         streams_max = settings.get(Setting.MAX_CONCURRENT_STREAMS)
         if (head_max := settings.get(Setting.MAX_HEADER_LIST_SIZE)) is not None:
-            self.head_max = min(head_max, engines.HEAD_BYTES_MAX)
+            self.head_max = min(head_max, h2_settings.HEAD_BYTES_MAX)
             self._advertised_head_max = self.head_max
         if previous < 0 or streams_max is not None:
-            limit = engines.BACKEND_STREAMS_MAX
+            limit = h2_settings.BACKEND_STREAMS_MAX
             self._streams_max = limit if streams_max is None else min(streams_max, limit)
         if previous <= 0 < self._streams_max:
             self.pool.on_connection_ready(self, now)
@@ -576,20 +576,20 @@ class Http2BackendStream(BackendStream):
 
     # Called by the connection.
 
-    def handle_event(self, event: happened.StreamEvent, now: float) -> None:
+    def handle_event(self, event: h2_events.StreamEvent, now: float) -> None:
         """Handle an event for this stream."""
-        if isinstance(event, happened.DataReceived):
+        if isinstance(event, h2_events.DataReceived):
             self._on_data(event.data, now, end_stream=event.end_stream)
             return
         self._flush()
-        if isinstance(event, happened.ResponseReceived):
+        if isinstance(event, h2_events.ResponseReceived):
             self._on_response_head(event.headers, now, end_stream=event.end_stream)
-        elif isinstance(event, happened.TrailersReceived):
+        elif isinstance(event, h2_events.TrailersReceived):
             self._on_trailers(trailers_to_lines(event.headers))
             self._finish_response(now)
-        elif isinstance(event, happened.InformationalResponseReceived):
+        elif isinstance(event, h2_events.InformationalResponseReceived):
             self._on_interim_response(event.headers)
-        elif isinstance(event, happened.StreamClosed):
+        elif isinstance(event, h2_events.StreamClosed):
             self._on_stream_closed(event, now)
 
     def _on_interim_response(self, fields: HttpFields) -> None:
@@ -601,7 +601,7 @@ class Http2BackendStream(BackendStream):
         self._update_deadline()
         exchange.on_interim_response(response_from_h2(fields, None, exchange.method, end_stream=True))
 
-    def _on_stream_closed(self, event: happened.StreamClosed, now: float) -> None:
+    def _on_stream_closed(self, event: h2_events.StreamClosed, now: float) -> None:
         """Handle the closing of the stream, and fail the exchange if it is unfinished."""
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM:
             self._connection.on_enhance_your_calm(now, self)
@@ -613,7 +613,7 @@ class Http2BackendStream(BackendStream):
         elif event.reason:
             self.fail(Failure.BAD_RESPONSE, event.reason)
         else:
-            reason = engines.error_code_label(event.error_code).upper()
+            reason = h2_settings.error_code_label(event.error_code).upper()
             self.fail(self._classify_reset(event.error_code), f"the backend reset the stream: {reason}")
 
     def _classify_reset(self, code: int) -> Failure:

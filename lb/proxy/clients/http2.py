@@ -19,7 +19,7 @@ from lb.http.client_info import ClientInfo
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.parser import HEAD_CACHED_MAX
-from lb.http2 import settings as engines
+from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode
 from lb.http2.events import (
     ConnectionClosed,
@@ -169,7 +169,7 @@ class Http2Connection(Http2Socket):
         """Take over from `http1`, which handled the connection until HTTP/2 was detected."""
         now = monotonic()
         limits = http1.listener.limits
-        engine = engines.new_downstream_connection(limits.header_size, limits.concurrent_streams)
+        engine = h2_settings.new_downstream_connection(limits.header_size, limits.concurrent_streams)
         super().__init__(engine, server.worker.loop)
         self._read_paused = 0  # request body bytes that exchanges have not consumed
         # Maximum bytes of buffered uploads that do not count against the connection window. It covers all
@@ -207,9 +207,9 @@ class Http2Connection(Http2Socket):
         self._draining_since = now if http1.draining or http1.rejection else NEVER
         self._notice_sent_at = NEVER
         self._flood_tokens = float(
-            engines.CONTROL_RATE_LIMIT[0]
+            h2_settings.CONTROL_RATE_LIMIT[0]
         )  # tokens left for control frames and the like
-        self._reset_tokens = float(engines.RESET_RATE_LIMIT[0])  # tokens that are left
+        self._reset_tokens = float(h2_settings.RESET_RATE_LIMIT[0])  # tokens that are left
         self._flood_refill_at = self._reset_refill_at = now
         self._calm_goaway_sent = False  # It has been sent a GOAWAY for too many resets.
         # The previous request and response headers, cached because they often repeat.
@@ -356,7 +356,9 @@ class Http2Connection(Http2Socket):
                 break
             if isinstance(event, RequestReceived) and event.stream_id in codes:
                 self.worker.view[self.connection_limits.streams] += 1
-                self.connection_limits.count_stream_reset(engines.error_code_label(codes[event.stream_id]))
+                self.connection_limits.count_stream_reset(
+                    h2_settings.error_code_label(codes[event.stream_id])
+                )
                 self._limit_client_resets(1.0, now)
             else:
                 remaining.append(event)
@@ -396,7 +398,7 @@ class Http2Connection(Http2Socket):
             self._got_settings = True
             self._charge_flood_tokens(CONTROL_COST, now)
         elif isinstance(event, ConnectionClosed):
-            self.terminate(engines.error_code_label(event.error_code))
+            self.terminate(h2_settings.error_code_label(event.error_code))
         else:
             self.size_window_from_rtt(event, now)
 
@@ -448,7 +450,7 @@ class Http2Connection(Http2Socket):
             return
         self.lagging.discard(stream)
         if code:
-            self.connection_limits.count_stream_reset(engines.error_code_label(code))
+            self.connection_limits.count_stream_reset(h2_settings.error_code_label(code))
         if stream in self._waiting:
             self._process_deferred_events(self._waiting.pop(stream)[1], now)
         # However the client made the stream end, a backend may have worked for nothing.
@@ -463,7 +465,7 @@ class Http2Connection(Http2Socket):
 
     def _limit_client_resets(self, cost: float, now: float) -> None:
         """Accept no more streams from a client that cancels too many; running ones may finish."""
-        burst, rate = engines.RESET_RATE_LIMIT
+        burst, rate = h2_settings.RESET_RATE_LIMIT
         self._reset_tokens = min(self._reset_tokens + (now - self._reset_refill_at) * rate, burst) - cost
         self._reset_refill_at = now
         if self._reset_tokens >= 0 or self._calm_goaway_sent or self.end_reason:
@@ -479,7 +481,7 @@ class Http2Connection(Http2Socket):
 
     def _charge_flood_tokens(self, cost: float, now: float) -> None:
         """Charge `cost` tokens for unproductive input, and close if the bucket is empty."""
-        burst, rate = engines.CONTROL_RATE_LIMIT
+        burst, rate = h2_settings.CONTROL_RATE_LIMIT
         self._flood_tokens = min(self._flood_tokens + (now - self._flood_refill_at) * rate, burst) - cost
         self._flood_refill_at = now
         if self._flood_tokens < 0:

@@ -18,7 +18,7 @@ from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.transport.peers import PeerIdentity
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 
 SECRET = "a-secret-of-the-tests-0123456789"
 PATIENCE = 60.0
@@ -27,7 +27,7 @@ PATIENCE = 60.0
 class Desk(AdminHarness):
     """An `AdminHarness` backed by a real cluster member's registry."""
 
-    def __init__(self, folder: Path, name: str, config: GroupConfig, sock: socket.socket) -> None:
+    def __init__(self, folder: Path, name: str, config: ClusterConfig, sock: socket.socket) -> None:
         folder.mkdir(exist_ok=True)
         (folder / "admin.sock").unlink(missing_ok=True)
         super().__init__(folder, unix=True)  # Copying the registry needs a trusted caller.
@@ -121,7 +121,7 @@ class Fleet:
         sock.bind(("127.0.0.1", self._ports[name]))
         sock.listen()
         listen = f"127.0.0.1:{self._ports[name]}"
-        config = GroupConfig(listen=listen, secret=(SECRET,), **self._where)
+        config = ClusterConfig(listen=listen, secret=(SECRET,), **self._where)
         desk = self.desks[name] = Desk(self.directory / name, name, config, sock)
         desk.__enter__()
         if wait:

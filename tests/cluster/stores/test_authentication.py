@@ -22,7 +22,7 @@ from cluster.stores.test_journals import read
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 from lb.config.store import StoreTls
 
 PASSWORD = "a-password-of-the-tests"
@@ -88,7 +88,7 @@ def secured(kind: str, by: Certificates) -> Server:
 async def journal_at(server: Server, tls: StoreTls, user: str, password: str) -> AsyncIterator[Journal]:
     """Create an unopened journal."""
     url = server.url.replace("://", f"://{user}@") if user else server.url
-    config = GroupConfig(listen="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
+    config = ClusterConfig(listen="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
     journal = create_journal(config)
     try:
         yield journal

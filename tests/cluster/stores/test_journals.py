@@ -13,7 +13,7 @@ from store_servers import SERVERS, Server
 from lb.cluster.stores import zookeeper
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import EntriesCompacted, Journal, JournalEntry, StoreUnavailable
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 
 PATIENCE = 60.0
 NUMBERS = count(1)
@@ -29,7 +29,7 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 @asynccontextmanager
 async def journals(server: Server, many: int = 1) -> AsyncIterator[list[Journal]]:
     """Open the given number of journals for one new cluster."""
-    config = GroupConfig(listen="127.0.0.1:1", store=f"{server.url}/group-{next(NUMBERS)}")
+    config = ClusterConfig(listen="127.0.0.1:1", store=f"{server.url}/group-{next(NUMBERS)}")
     made = [create_journal(config) for _ in range(many)]
     try:
         for journal in made:

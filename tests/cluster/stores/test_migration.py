@@ -12,7 +12,7 @@ from cluster.stores.fleet import Desk, fleet
 from e2e.harness import until
 from lb.cluster import divergence
 from lb.cluster.migration import destination_store_config
-from lb.config.schema import Cluster as GroupConfig
+from lb.config.schema import Cluster as ClusterConfig
 
 APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"
@@ -174,11 +174,11 @@ def test_target_store_gets_its_own_password(tmp_path: Path) -> None:
 )
 def test_configured_password_is_sent_only_to_the_configured_store(url: str, given: str, sent: str) -> None:
     store = "etcd://lb@10.0.0.9,10.0.0.10"
-    config = GroupConfig(listen="127.0.0.1:1", store=store, store_password="ours")
+    config = ClusterConfig(listen="127.0.0.1:1", store=store, store_password="ours")
     assert destination_store_config(config, url, given).store_password == sent
 
 
 @pytest.mark.parametrize("name", ["store", "store_password", "store_tls"])
 def test_store_settings_are_applied_on_reload(name: str) -> None:
-    extra = GroupConfig.model_fields[name].json_schema_extra
+    extra = ClusterConfig.model_fields[name].json_schema_extra
     assert extra is None
