@@ -107,7 +107,7 @@ def sni_from_host(host: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CertificateRef:
-    """A certificate and its key, identified by the digest that names their edition part."""
+    """A certificate and its key, identified by the digest that names their config snapshot part."""
 
     digest: str
     names: tuple[str, ...] = ()  # the SNI names that select it: lower case, `*.` for a wildcard
@@ -451,7 +451,7 @@ class Upstream:
 @dataclass(frozen=True, slots=True)
 class PluginCode:
     """
-    The location of a plugin's code: an edition part (by digest), or an installed package.
+    The location of a plugin's code: a config snapshot part (by digest), or an installed package.
 
     `name` is `NAME`, `balancer:NAME` or `health_check:NAME`.
     """
@@ -474,7 +474,7 @@ class AccessLog:
 
 @dataclass(frozen=True, slots=True)
 class WorkerConfig:
-    """The `config` part of an edition: a worker's settings, without backends and their health."""
+    """The `config` part of a config snapshot: a worker's settings, without backends and their health."""
 
     node: str
     via: str  # this proxy's pseudonym in Via: `lb-` and eight hex digits

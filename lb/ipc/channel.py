@@ -4,7 +4,7 @@ The messages between the processes of one instance, and their transports.
 The supervisor and each child share a `Channel`: a SEQPACKET socket pair that carries JSON and file
 descriptors. It uses raw sockets, because uvloop's transports silently drop SCM_RIGHTS. The
 controller and each worker share a `FrameStream`: a Unix stream socket pair, created by the
-supervisor, that carries editions (config snapshots) part by part.
+supervisor, that carries config snapshots part by part.
 
 A child sends `hello` first. It is controlled only by its channel's messages and closure.
 
@@ -16,17 +16,17 @@ supervisor -> child
     stop       Exit immediately.
     link       One end of a FrameStream. The controller also gets the slot.
 supervisor -> worker
-    welcome    slot, workers, drain, log, stopping; fds: counters, edition.
+    welcome    slot, workers, drain, log, stopping; fds: counters, config snapshot.
     sockets    open: [[address, slot], ...], with one fd each.
     return     slot: the accept queues of this slot have their own worker again.
     forget     addresses: empty their accept queues, then close them. given: those whose
                socket another process also holds. slots: null means all.
     settings   drain, log.
-    edition    The edition to use while no controller is running; one fd.
+    edition    The config snapshot to use while no controller is running; one fd.
     drain      seconds: stop accepting, finish in-flight requests, and exit.
 supervisor -> controller
     welcome    stopping, held {address: own}, ended, upgrade, taking, slots, disk_failed,
-               pid, age; fd: edition.
+               pid, age; fd: config snapshot.
     rest       Release all resources, send hello again, and wait.
     yours      An upgrade has finished, and this controller now owns the instance.
     metrics    slots, with one fd each.
@@ -38,7 +38,7 @@ child -> supervisor
     hello      build.
     beat       Sent every second. asked: a readiness probe arrived since the last beat.
 worker -> supervisor
-    serving    An edition is loaded, and its listeners are open.
+    serving    A config snapshot is loaded, and its listeners are open.
 controller -> supervisor
     settings   workers, grace, drain, log.
     bind       id, addresses, own: bind and hold a socket for each address.

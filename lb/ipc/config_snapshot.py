@@ -1,7 +1,7 @@
 """
-Worker config snapshots ("editions"): everything that a worker needs in order to serve.
+Worker config snapshots: everything that a worker needs in order to serve.
 
-An edition is numbered and immutable, and a worker switches to it atomically. It is split into
+A snapshot is numbered and immutable, and a worker switches to it atomically. It is split into
 parts, so that only changes are sent and each part is quick to decode:
 
 - `config`: a `model.WorkerConfig`.
@@ -11,11 +11,11 @@ parts, so that only changes are sent and each part is quick to decode:
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
 - `control/...`: state for the next controller, which is never sent to workers.
 
-The controller builds editions (`SnapshotBuilder`), the supervisor stores them (`pack`), and workers
+The controller builds snapshots (`SnapshotBuilder`), the supervisor stores them (`pack`), and workers
 read them (`SnapshotAssembler`). The registry determines the backends. The config file is used only
 for an upstream that is not in the registry yet.
 
-Editions have no compression or checksums, because they never leave the machine or reach a disk.
+Snapshots have no compression or checksums, because they never leave the machine or reach a disk.
 """
 
 from __future__ import annotations
@@ -81,12 +81,12 @@ _HEALTHS = {health.value: health for health in Health}
 
 
 class SnapshotFormatError(InternalError):
-    """A packed edition has an unsupported format, or is truncated or corrupt."""
+    """A packed snapshot has an unsupported format, or is truncated or corrupt."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigSnapshot:
-    """One snapshot, made at registry `revision`. Unchanged parts are shared between editions."""
+    """One snapshot, made at registry `revision`. Unchanged parts are shared between snapshots."""
 
     number: int
     revision: int
@@ -108,7 +108,7 @@ class UpstreamPart:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInputs:
-    """The inputs of an edition. Their values are replaced, but never mutated."""
+    """The inputs of a snapshot. Their values are replaced, but never mutated."""
 
     config: schema.Config
     registry: Registry
@@ -123,7 +123,7 @@ class SnapshotInputs:
     admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
 
 
-# Building editions, in the controller
+# Building snapshots, in the controller
 
 
 @dataclass(slots=True)
@@ -142,7 +142,7 @@ class _EncodedUpstream:
 
 class SnapshotBuilder:
     """
-    Builds editions, and caches the parts of the previous one.
+    Builds snapshots, and caches the parts of the previous one.
 
     A part is re-encoded only if one of its inputs was replaced. For example, a health change of one
     backend among a thousand re-encodes only `verdicts`.
@@ -162,7 +162,7 @@ class SnapshotBuilder:
     def build(
         self, sources: SnapshotInputs, number: int, extra: Mapping[str, bytes] | None = None
     ) -> ConfigSnapshot:
-        """Build the edition `number`. `extra` holds the `control/` parts."""
+        """Build the snapshot `number`. `extra` holds the `control/` parts."""
         parts = {CONFIG: self._config_part(sources)}
         upstreams = {}
         for name, upstream in sources.config.upstream.items():
@@ -325,11 +325,11 @@ def endpoint_weight(weight: int, count: float, scale: int) -> int:
     return max(1, round(weight * scale / count))
 
 
-# Serialising editions
+# Serialising snapshots
 
 
 def pack(snapshot: ConfigSnapshot) -> bytes:
-    """Serialise an edition as a preface, a table of its parts, and the parts."""
+    """Serialise a snapshot as a preface, a table of its parts, and the parts."""
     table = orjson.dumps(
         {
             "number": snapshot.number,
@@ -376,7 +376,7 @@ def digest(body: bytes) -> str:
     return blake2b(body, digest_size=12).hexdigest()
 
 
-# Reading editions, in the worker
+# Reading snapshots, in the worker
 
 
 def decode_config(body: bytes) -> WorkerConfig:
@@ -489,21 +489,21 @@ class SnapshotDelta:
 
 class SnapshotAssembler:
     """
-    Collects parts as they arrive, and combines them into an edition at each commit.
+    Collects parts as they arrive, and combines them into a snapshot at each commit.
 
     Each `put` decodes one part, so yield to the event loop between calls. Memory use is limited by
-    the sender, which has only a few editions in flight.
+    the sender, which has only a few snapshots in flight.
     """
 
     def __init__(self) -> None:
-        self.number = 0  # The last committed edition.
+        self.number = 0  # The last committed snapshot.
         self.digests: dict[str, str] = {}  # By part name; sent in the worker's hello.
         self._parts: dict[str, Any] = {}
         self._changed: set[str] = set()
         self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
 
     def put(self, name: str, body: bytes) -> None:
-        """Decode and store one part of the next edition."""
+        """Decode and store one part of the next snapshot."""
         if name.startswith(CONTROL):
             return
         if name.startswith((TLS, PLUGIN)):
@@ -518,14 +518,14 @@ class SnapshotAssembler:
         self._changed.add(name)
 
     def remove_part(self, name: str) -> None:
-        """Remove a part from the next edition."""
+        """Remove a part from the next snapshot."""
         if self._parts.pop(name, None) is not None:
             del self.digests[name]
             self._changed.add(name)
 
     def commit(self, number: int) -> SnapshotDelta:
         """
-        Commit the current parts as edition `number`. Raise InternalError if they are incomplete.
+        Commit the current parts as snapshot `number`. Raise InternalError if they are incomplete.
         """
         changed, self._changed = self._changed, set()
         if CONFIG not in self._parts or HEALTH not in self._parts:
@@ -547,7 +547,7 @@ class SnapshotAssembler:
         )
 
     def load(self, snapshot: ConfigSnapshot) -> SnapshotDelta:
-        """Load and commit a whole edition, as at worker startup. Only changed parts are decoded."""
+        """Load and commit a whole snapshot, as at worker startup. Only changed parts are decoded."""
         for name in self._parts.keys() - snapshot.parts.keys():
             self.remove_part(name)
         for name, body in snapshot.parts.items():

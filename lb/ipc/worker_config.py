@@ -38,7 +38,7 @@ class LoadedCertificates:
     Attributes:
         pairs: Certificates, by (certificate file, key file).
         bundles: The digests of CA bundles, by file name.
-        parts: The PEM data, by edition part name. Private keys appear only here.
+        parts: The PEM data, by snapshot part name. Private keys appear only here.
         thumbprint: The thumbprint of the ACME account key.
         out_of_date: The pairs that have expired or are not valid yet.
     """

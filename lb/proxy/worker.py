@@ -1,7 +1,7 @@
 """
 The worker process, which serves clients on the listening sockets that the supervisor gives it.
 
-A worker takes commands from the supervisor's channel, and config snapshots ("editions") from the
+A worker takes commands from the supervisor's channel, and config snapshots from the
 controller's stream. If the controller is unavailable, the worker continues with its last snapshot.
 If the supervisor exits, the worker stops accepting connections, finishes its in-flight requests,
 and exits.

@@ -2,7 +2,7 @@
 The supervisor: the main process of `lb run`, comparable to nginx's master process.
 
 It owns everything that must survive a crash: the listening sockets, the latest worker config
-snapshot ("edition") and the metrics memory. It starts the controller and the workers, restarts them
+snapshot and the metrics memory. It starts the controller and the workers, restarts them
 when they exit, and handles signals. It knows nothing about configuration, backends or HTTP, so
 faults in those areas cannot crash it.
 
