@@ -12,9 +12,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from lb.errors import ClientError
-from lb.http.paths import normalise_path
-from lb.http.static_paths import decode_file_name, is_hidden, mount_prefix
+from lb.http.static_paths import decode_file_name, is_hidden, mount_prefix, target_path
 from lb.model import Files, PluginUse
 
 ANY_NAME: Final = "/%01"  # A segment that only a pattern for a whole directory matches.
@@ -84,8 +82,8 @@ class Mount:
         """Return the requested name like `decode_file_name`. The name may be hidden."""
         if received == target:
             return decode_file_name(target, self.prefix)
-        original = _path_of(received)
-        name = self._file_name_for_path(original, _path_of(target))
+        original = target_path(received)
+        name = self._file_name_for_path(original, target_path(target))
         if name is not None and name[-1:] in "/" and original in self.directories:
             return name[:-1] or "."  # Stripping "/docs" gives "/", but the client omitted the slash.
         return name
@@ -102,7 +100,7 @@ class Mount:
         """
         if received == target:
             return True
-        original, last = _path_of(received), _path_of(target).rpartition("/")[2]
+        original, last = target_path(received), target_path(target).rpartition("/")[2]
         if original.endswith("/") or not (original in self.directories or original.endswith("/" + last)):
             return False
         return self.rewrite(original + "/") == self.rewrite(original).rstrip("/") + "/"
@@ -116,11 +114,3 @@ class Mount:
 
 def _is_below(path: str, prefix: str) -> bool:
     return path == prefix or path.startswith(prefix + "/")
-
-
-def _path_of(target: bytes) -> str:
-    """Return the normalised path of a request target, or "" if it is invalid."""
-    try:
-        return normalise_path(target.partition(b"?")[0].decode("ascii"))
-    except (ClientError, UnicodeDecodeError):
-        return ""

@@ -166,6 +166,14 @@ def non_hidden_file_name(target: bytes, prefix: str) -> str | None:
     return None if name is None or is_hidden(name, ()) else name
 
 
+def target_path(target: bytes) -> str:
+    """Return the normalised path of a request target, or "" if the target is invalid."""
+    try:
+        return normalise_path(target.partition(b"?")[0].decode("ascii"))
+    except (ClientError, UnicodeDecodeError):
+        return ""
+
+
 def decode_file_name(target: bytes, prefix: str) -> str | None:
     """
     Return the file name that a request target refers to, relative to the route's directory.
@@ -179,9 +187,8 @@ def decode_file_name(target: bytes, prefix: str) -> str | None:
             slash, and a name that ends with a slash is a subdirectory. None means that the target
             could escape the directory. The name may be hidden; see `is_hidden`.
     """
-    try:
-        path = normalise_path(target.partition(b"?")[0].decode("ascii"))
-    except (ClientError, UnicodeDecodeError):
+    path = target_path(target)
+    if not path:
         return None
     if path == prefix:
         return "."
