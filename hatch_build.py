@@ -59,14 +59,14 @@ EXCLUDED: Final = {
     ),
     "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
     "lb/proxy/worker.py": "`python -m` cannot start a compiled module",
-    "lb/http/value_list.py": "mypyc cannot compile a subclass of list",
+    "lb/http/match_values.py": "mypyc cannot compile a subclass of list",
 }
 # The modules that every member runs for a cluster write. They form a separate library that keeps
 # its asserts, because a member in an impossible state must stop.
 CONSENSUS_MODULES: Final = (
     "lb/raft/*.py",
-    "lb/cluster/driver.py",
-    "lb/cluster/pending.py",
+    "lb/cluster/raft_driver.py",
+    "lb/cluster/pending_requests.py",
     "lb/cluster/transport/frames.py",
     # The command and registry data types are not compiled. A compiled field would reject or coerce
     # a value of the wrong type, whereas validation must reject the command identically on all members.

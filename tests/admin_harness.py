@@ -31,8 +31,8 @@ from lb.config.schema import Config
 from lb.errors import AccordError, OperatorError
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus
+from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.model import Health
 from lb.registry import (
     Actor,

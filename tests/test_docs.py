@@ -15,7 +15,7 @@ import pytest
 import trustme
 
 from lb.cli.root import lb
-from lb.config.doc import json_schema
+from lb.config.key_docs import json_schema
 from lb.config.load import load
 from reference import decisions
 

@@ -11,11 +11,11 @@ from click.testing import CliRunner, Result
 
 from lb import renames
 from lb.admin.middleware import error_to_api_problem
-from lb.admin.problems import PROBLEM_KINDS
+from lb.admin.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import lb
 from lb.cluster.registry_store import RefusedError
-from lb.config.doc import list_keys
+from lb.config.key_docs import list_keys
 from lb.config.load import ConfigErrors, load
 from lb.config.rollout import ROLLOUT_FILE, StoredRollout, read_stored_rollout
 from lb.control.parser_process import parse_to_dict

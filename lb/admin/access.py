@@ -29,8 +29,8 @@ from lb.admin.middleware import (
     reject_unknown_fields,
     respond,
 )
-from lb.admin.operations import Operation, Permission, required_permission, role_allows
-from lb.admin.problems import ApiProblem
+from lb.admin.operation_decorator import Operation, Permission, required_permission, role_allows
+from lb.admin.problem_details import ApiProblem
 from lb.admin.register_token import check_register_token_scope, insufficient_role_error
 from lb.admin.sessions import (
     SESSION_TTL_S,

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, cast
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.recent_stats import RecentStats
-from lb.admin.traffic import COLUMNS, STATUS_CLASSES, TrafficHistory
+from lb.admin.traffic_rates import COLUMNS, STATUS_CLASSES, TrafficHistory
 from lb.cluster.status import ClusterStatus
 from lb.telemetry import daemon_log
 from lb.telemetry.line_writer import INHERITED, diagnose_log_path

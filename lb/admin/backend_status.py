@@ -17,7 +17,7 @@ from lb.balance.outlier import Ejection
 from lb.health.ejections import CAUSES
 from lb.health.overrides import DOWN, UP
 from lb.health.prober import CheckStatus
-from lb.ipc.endpoints import Resolved, endpoint_ids_of, endpoints_of, needs_resolving
+from lb.ipc.backend_endpoints import Resolved, endpoint_ids_of, endpoints_of, needs_resolving
 from lb.ipc.worker_config import has_health_check
 from lb.model import Health, State
 from lb.registry import BackendEntry

@@ -20,10 +20,10 @@ from lb.admin.middleware import (
     respond,
     strip_port,
 )
-from lb.admin.operations import PURGE, Operation, Permission
-from lb.admin.problems import ApiProblem
+from lb.admin.operation_decorator import PURGE, Operation, Permission
+from lb.admin.problem_details import ApiProblem
 from lb.admin.purge_request import parse_purge_request
-from lb.admin.writes import WriteHandlers, raise_if_refused
+from lb.admin.write_endpoints import WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
 from lb.http.routing import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, Reply

@@ -26,10 +26,10 @@ from lb.admin.middleware import (
     reject_unknown_fields,
     respond,
 )
-from lb.admin.operations import Operation, Permission
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import cluster_summary_dict
-from lb.admin.writes import WriteHandlers, request_actor
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import cluster_summary_dict
+from lb.admin.write_endpoints import WriteHandlers, request_actor
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
 from lb.config.cluster import MemberAddress

@@ -19,7 +19,7 @@ from typing import Final
 from aiohttp import web
 
 from lb.admin.middleware import SECURITY_HEADERS, problem_response
-from lb.admin.problems import ApiProblem
+from lb.admin.problem_details import ApiProblem
 from lb.net.admission import AdmissionQueue, RecentlyAuthenticated
 from lb.net.ip import client_network
 

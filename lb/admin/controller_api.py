@@ -19,8 +19,8 @@ from lb.cluster.registry_store import RegistryStore
 from lb.config.schema import Config
 from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus
+from lb.ipc.backend_endpoints import EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot
-from lb.ipc.endpoints import EndpointDenial, Resolved
 from lb.registry import Actor, BackendEntry, ProposeRollout, Rollout
 from lb.support.gc_control import gc_young_only
 from lb.support.json_types import JsonDict

@@ -9,8 +9,8 @@ from importlib import resources
 
 from aiohttp import web
 
-from lb.admin.operations import FILES, Operation, Permission
-from lb.admin.problems import ApiProblem
+from lb.admin.operation_decorator import FILES, Operation, Permission
+from lb.admin.problem_details import ApiProblem
 
 SCRIPTS = (
     *("app", "actions", "alarms", "changes", "charts", "clients", "events", "group", "page"),

@@ -29,9 +29,9 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import SECURITY_HEADERS, wall_time
-from lb.admin.operations import EVENTS, Operation, Permission
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import linearize_read
+from lb.admin.operation_decorator import EVENTS, Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import linearize_read
 from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (
     BackendChange,

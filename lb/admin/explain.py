@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from lb.admin import api_types as api
 from lb.admin.middleware import wall_time
-from lb.admin.problems import ApiProblem
+from lb.admin.problem_details import ApiProblem
 from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import Ejected
 from lb.config.addresses import BadAddressError, parse_listen_address

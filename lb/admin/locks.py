@@ -31,10 +31,10 @@ from lb.admin.middleware import (
     respond,
     wall_time,
 )
-from lb.admin.operations import Operation, Permission
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import linearize_read
-from lb.admin.writes import propose_command, raise_if_refused, request_actor
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import linearize_read
+from lb.admin.write_endpoints import propose_command, raise_if_refused, request_actor
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.config.value_types import whole_float_to_int
 from lb.registry import (

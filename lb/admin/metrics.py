@@ -19,8 +19,8 @@ from lb.admin.alarms import ALARMS, AlarmMonitor
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi, InstanceStatus, compute_from_counters_in_thread
 from lb.admin.middleware import JsonResponse, respond
-from lb.admin.operations import Operation, Permission
-from lb.admin.reads import upstream_entry
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.read_endpoints import upstream_entry
 from lb.cluster.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.telemetry.exposition import (

@@ -23,8 +23,8 @@ import orjson
 from aiohttp import web
 from pydantic_core import PydanticCustomError
 
-from lb.admin.operations import PURGE
-from lb.admin.problems import PROBLEM_KINDS, ApiProblem
+from lb.admin.operation_decorator import PURGE
+from lb.admin.problem_details import PROBLEM_KINDS, ApiProblem
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType

@@ -12,7 +12,7 @@ from lb import __version__
 from lb.admin.api_types import cluster, dashboard, instance, registry, request_bodies, routing
 from lb.admin.api_types.request_bodies import Count, Duration
 from lb.admin.json_schema import SCALARS, SchemaKeywords, schema_for
-from lb.admin.operations import EVENTS, FILES, PURGE, Operation, Permission
+from lb.admin.operation_decorator import EVENTS, FILES, PURGE, Operation, Permission
 from lb.admin.sessions import COOKIE, KEY_HEADER
 from lb.config.value_types import NAME
 from lb.support.json_types import JsonDict

@@ -23,10 +23,10 @@ from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.cluster import cluster_status_dict
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import JsonResponse, respond, respond_encoded_json
-from lb.admin.operations import Operation, Permission
+from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import query_members
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import (
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import (
     Views,
     instance_status_dict,
     removed_backends_in_flight,
@@ -35,7 +35,7 @@ from lb.admin.reads import (
     upstream_names,
 )
 from lb.admin.recent_stats import PROBLEMS_MAX, RecentStats
-from lb.admin.traffic import (
+from lb.admin.traffic_rates import (
     STATUS_CLASSES,
     CounterSample,
     SampleInterval,

@@ -17,9 +17,9 @@ from lb.admin import api_types as api
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import wall_time
-from lb.admin.peer_fields import to_public_field_names
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import upstream_entry, upstream_names
+from lb.admin.peer_field_names import to_public_field_names
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import upstream_entry, upstream_names
 from lb.config.schema import Config
 from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from lb.admin.problems import ApiProblem
+from lb.admin.problem_details import ApiProblem
 
 _HINT: Final = "send the tags in an xkey header, or use POST /v1/cache/purges"
 _TAG_HEADERS: Final = frozenset(

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from lb.admin import api_types as api
 from lb.admin import failure_summary
-from lb.admin.anomalies import BackendSample, find_anomalies
+from lb.admin.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import wall_time

@@ -13,11 +13,11 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.middleware import query_flag, wall_time
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import canonical_backend_key
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import canonical_backend_key
 from lb.admin.tokens import Caller
+from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.ipc.endpoints import needs_resolving
 from lb.registry import BackendEntry, BackendFields, Registry
 
 

@@ -17,9 +17,9 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
 from lb.admin.middleware import JsonResponse, respond
-from lb.admin.operations import Operation, Permission
+from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import query_members
-from lb.admin.problems import ApiProblem
+from lb.admin.problem_details import ApiProblem
 from lb.errors import AccordError
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.support.gc_control import gc_young_only

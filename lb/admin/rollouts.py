@@ -22,10 +22,10 @@ from lb.admin.middleware import (
     respond,
     wall_time,
 )
-from lb.admin.operations import Operation, Permission
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import CHANGES_MAX
-from lb.admin.writes import request_actor
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import CHANGES_MAX
+from lb.admin.write_endpoints import request_actor
 from lb.config.rollout import LOCAL_SECTIONS, strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict

@@ -19,15 +19,15 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import AccessControl
-from lb.admin.actions import ActionHandlers
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.cache import CacheHandlers
-from lb.admin.clients import BlockHandlers, ClientHandlers
+from lb.admin.client_blocks import BlockHandlers, ClientHandlers
 from lb.admin.cluster import ClusterHandlers
 from lb.admin.connections import AdminListener, TlsProvider, no_tls
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
 from lb.admin.events import EventHandlers
+from lb.admin.instance_actions import ActionHandlers
 from lb.admin.locks import LockHandlers
 from lb.admin.metrics import ProbeAndMetricsHandlers
 from lb.admin.middleware import (
@@ -38,16 +38,16 @@ from lb.admin.middleware import (
     reject_unsupported_options,
     respond,
 )
-from lb.admin.operations import OPERATIONS, PURGE, Operation, Permission, collect_routes
+from lb.admin.operation_decorator import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
 from lb.admin.peer_calls import backend_statuses_by_member
-from lb.admin.reads import PluginHandlers, ReadHandlers
+from lb.admin.read_endpoints import PluginHandlers, ReadHandlers
 from lb.admin.recent_stats import RecentStats
 from lb.admin.request_history import RecentRequestHandlers
 from lb.admin.rollouts import RolloutHandlers
 from lb.admin.splits import SplitHandlers
-from lb.admin.traffic import TrafficHistory
-from lb.admin.writes import WriteHandlers
+from lb.admin.traffic_rates import TrafficHistory
+from lb.admin.write_endpoints import WriteHandlers
 from lb.support.tasks import RestartingTasks
 
 METHODS: Final = ("GET", "PUT", "PATCH", "POST", "DELETE", PURGE)  # In documentation order.

@@ -7,9 +7,9 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_config_value_or_400, read_json_body, respond
-from lb.admin.operations import Operation, Permission
-from lb.admin.problems import ApiProblem
-from lb.admin.writes import WriteHandlers
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.write_endpoints import WriteHandlers
 from lb.config.value_types import Percentage
 from lb.registry import SetSplit, SetSplits, Shares, to_full_dict
 

@@ -13,11 +13,11 @@ from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option
 from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
 from lb.cli.root import SuggestingCommandGroup
 from lb.config.diff import diff as compare
-from lb.config.doc import describe_key, dump_without_secrets, json_schema
-from lb.config.doc import render_config as as_toml
 from lb.config.drift import find_backend_drift
+from lb.config.key_docs import describe_key, dump_without_secrets, json_schema
+from lb.config.key_docs import render_config as as_toml
 from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
-from lb.config.sample import read_sample_config
+from lb.config.sample_config import read_sample_config
 from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED
 from lb.config.sources import CandidateFile

@@ -15,9 +15,9 @@ from lb.cli.options import CONFIG_HELP, output_option
 from lb.cli.output import echo, echo_err, print_json, print_result, print_table, wants_json
 from lb.cli.root import SuggestingCommandGroup
 from lb.config.diagnostics import ConfigErrors
-from lb.config.find import find_config
+from lb.config.find_file import find_config
 from lb.config.load import load
-from lb.config.plugin_refs import iter_plugin_entries
+from lb.config.plugin_sections import iter_plugin_entries
 from lb.config.plugin_settings import check_settings
 from lb.config.plugins import discover_plugins, plugin_error_to_diagnostic, read_plugin_file
 from lb.config.value_types import NAME

@@ -123,7 +123,10 @@ class RootGroup(LazyGroup):
         ),
         "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
         "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
-        "store": ("store:store", "Move the cluster state to or from an external store such as etcd."),
+        "store": (
+            "store_migration:store",
+            "Move the cluster state to or from an external store such as etcd.",
+        ),
         "cluster": ("cluster:cluster", "Inspect the cluster, manage its members, and back up or recover it."),
         "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
         "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
@@ -133,8 +136,8 @@ class RootGroup(LazyGroup):
         "events": ("events:events", "Show recent changes, or follow changes as they happen."),
         "plugin": ("plugin:plugin", "List, test and create plugins."),
         "wal": ("wal:wal", "Verify or print a member's write-ahead log (WAL)."),
-        "completion": ("shell:completion", "Print a shell completion script."),
-        "version": ("shell:version", "Print the version and build information."),
+        "completion": ("version_and_completion:completion", "Print a shell completion script."),
+        "version": ("version_and_completion:version", "Print the version and build information."),
     }
     HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
     SUGGESTIONS: ClassVar[dict[str, str]] = {

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from lb.cli.output import echo_err
 from lb.config.addresses import BadAddressError, is_host_name, parse_listen_address
-from lb.config.find import state_directory
+from lb.config.find_file import state_directory
 from lb.errors import StartError, UsageError, error_reason
 from lb.supervisor.children import child_environment
 from lb.support.host_port import split_host_port

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from lb.config.find import DEFAULT_FILES
+from lb.config.find_file import DEFAULT_FILES
 from lb.config.permission_hints import DYNAMIC_UIDS
 
 UNIT_DIRS = tuple(

@@ -20,11 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
-from lb.cluster.journal_snapshots import JournalSnapshotter
-from lb.cluster.last_known_good import LogPosition
-from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
-from lb.cluster.registry_store import NoQuorum, WriteNotStored, check_entry_size, unknown_outcome_error
-from lb.cluster.replay import (
+from lb.cluster.journal_replay import (
     BATCH_HEADER_BYTES,
     Batch,
     BatchItem,
@@ -34,6 +30,10 @@ from lb.cluster.replay import (
     decode_entry_batches,
     leader_claim_item,
 )
+from lb.cluster.journal_snapshots import JournalSnapshotter
+from lb.cluster.last_known_good import LogPosition
+from lb.cluster.raft_replica import PENDING_MAX, REQUEST_TIMEOUT_S, ReplicaCallbacks
+from lb.cluster.registry_store import NoQuorum, WriteNotStored, check_entry_size, unknown_outcome_error
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError, UnsupportedLogEntryError
 from lb.cluster.status import NO_SYNCS
 from lb.cluster.stores.journal import (

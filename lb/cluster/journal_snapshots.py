@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from lb.cluster.replay import JournalState
+from lb.cluster.journal_replay import JournalState
 from lb.cluster.snapshots import SNAPSHOT_BYTES, SNAPSHOT_ENTRIES
 from lb.cluster.stores.journal import Journal, StoreError
 

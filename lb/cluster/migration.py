@@ -13,9 +13,9 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError
 
+from lb.cluster.journal_replay import JournalState
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import RefusedError, raise_if_refused
-from lb.cluster.replay import JournalState
 from lb.cluster.store_bootstrap import registry_to_seed_store
 from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import Journal, StoreError

@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 
-from lb.cluster import driver
-from lb.cluster.driver import TickScheduler, batching_delay, can_sleep_through_ticks
+from lb.cluster import raft_driver
 from lb.cluster.last_known_good import LogPosition
-from lb.cluster.pending import AttemptOutcome, PendingProposals, resolve_if_pending
+from lb.cluster.pending_requests import AttemptOutcome, PendingProposals, resolve_if_pending
+from lb.cluster.raft_driver import TickScheduler, batching_delay, can_sleep_through_ticks
 from lb.cluster.registry_store import (
     DISK_FULL,
     DISK_HUNG,
@@ -231,17 +231,17 @@ class RaftReplica:
 
     @property
     def applied_position(self) -> LogPosition:
-        return driver.applied_position(self.node)
+        return raft_driver.applied_position(self.node)
 
     @property
     def log_loss_description(self) -> str:
         """Evidence that the log lost entries or diverged, or an empty string."""
-        return driver.describe_log_rollback(self.node)
+        return raft_driver.describe_log_rollback(self.node)
 
     @property
     def log_conflict(self) -> str:
         """A log conflict that may explain why connected members have no leader, or empty."""
-        return driver.describe_log_conflict(self.node)
+        return raft_driver.describe_log_conflict(self.node)
 
     @property
     def disk_problem(self) -> str:
@@ -506,10 +506,10 @@ class RaftReplica:
             if not immediately:
                 self._schedule_message_batch()
                 return
-            driver.process_ready(self.node, self)
+            raft_driver.process_ready(self.node, self)
             while self._unreachable:
                 self.node.report_unreachable(self._unreachable.pop())
-                driver.process_ready(self.node, self)
+                raft_driver.process_ready(self.node, self)
         except AssertionError:
             log.exception("internal error: this cluster member's Raft state is inconsistent; this is a bug")
             self.halt(
@@ -533,11 +533,11 @@ class RaftReplica:
         def work() -> None:
             for persist in synced.persists:
                 install = self._installs.pop(persist.seq, None)
-                driver.on_persisted(self.node, self._log, persist, install, self)
+                raft_driver.on_persisted(self.node, self._log, persist, install, self)
 
         self._run_if_running(work)
 
-    # --- Implementation of `driver.Effects` ---------------------------------------------------
+    # --- Implementation of `raft_driver.Effects` ---------------------------------------------------
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send messages, and record the peers that are unreachable."""
@@ -590,7 +590,7 @@ class RaftReplica:
             self.halt(error.message, error.hint)
             return
         self.machine.registry = registry
-        driver.sync_election_algorithm(self.node, registry)
+        raft_driver.sync_election_algorithm(self.node, registry)
         self._pending.on_snapshot_installed(snapshot.meta.index)
         self._snapshots.reset_counters()
         self._callbacks.on_restored(registry)
@@ -609,7 +609,7 @@ class RaftReplica:
             self._pending.on_applied(entry, applied)
             self._snapshots.count_entry(entry)
             applied_entries.append(applied)
-        driver.sync_election_algorithm(self.node, self.registry)
+        raft_driver.sync_election_algorithm(self.node, self.registry)
         self.node.report_applied(entries[-1].index)
         self._callbacks.on_applied(applied_entries)
         self._snapshots.take_if_due()

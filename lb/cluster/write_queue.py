@@ -7,7 +7,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 
-from lb.cluster.replay import BatchItem
+from lb.cluster.journal_replay import BatchItem
 from lb.cluster.state_machine import AppliedEntry
 
 # After a write, the next batch waits for more items for as long as that write took, up to this

@@ -11,7 +11,7 @@ from pydantic import model_validator
 
 from lb.config.addresses import is_http_url
 from lb.config.http_types import HostPattern
-from lb.config.plugin_refs import SectionWithInternalFields
+from lb.config.plugin_sections import SectionWithInternalFields
 from lb.config.secrets import UnhashedSecret
 from lb.config.section import File, OneOrMany, Section, String, internal_field, setting
 from lb.config.value_types import Text, ValueType, quote_value, value_error

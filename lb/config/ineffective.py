@@ -17,7 +17,7 @@ from functools import partial, reduce
 from typing import Final, NamedTuple
 
 from lb.config.addresses import parse_backend_address
-from lb.config.plugin_refs import PluginEntry, iter_plugin_entries
+from lb.config.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
 from lb.config.section import Section
 from lb.config.store import parse_store_url

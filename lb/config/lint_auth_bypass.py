@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from lb import model
-from lb.config.plugin_refs import PluginEntry
+from lb.config.plugin_sections import PluginEntry
 from lb.config.schema import Config, Route
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
 from lb.http.routing import Match, Router, header_cookie_query_patterns, normalise_path_pattern

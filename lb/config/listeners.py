@@ -15,7 +15,7 @@ from lb.config.http_types import (
     Network,
     UrlPath,
 )
-from lb.config.plugin_refs import PluginEntry, SectionWithInternalFields
+from lb.config.plugin_sections import PluginEntry, SectionWithInternalFields
 from lb.config.section import (
     Bool,
     File,

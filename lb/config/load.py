@@ -12,7 +12,7 @@ from lb.config.certificates import check_certificates
 from lb.config.cross_checks import collect_warnings
 from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.error_pages import read_error_pages
-from lb.config.find import find_config, state_directory
+from lb.config.find_file import find_config, state_directory
 from lb.config.plugins import validate_plugins
 from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_digest
 from lb.config.schema import Config, Node

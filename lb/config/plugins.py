@@ -27,7 +27,7 @@ from lb.balance import POLICIES
 from lb.config.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey
 from lb.config.diagnostics import Problem, trim_source_line
 from lb.config.migration_hints import BALANCE_HINTS
-from lb.config.plugin_refs import PluginEntry, iter_plugin_entries, key_paths_overlap, strings_at
+from lb.config.plugin_sections import PluginEntry, iter_plugin_entries, key_paths_overlap, strings_at
 from lb.config.plugin_settings import (
     annotated_setting_paths,
     build_settings_section,

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from lb.config.environment import has_variables
-from lb.config.plugin_refs import INTERNAL_PREFIX
+from lb.config.plugin_sections import INTERNAL_PREFIX
 from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.toml_positions import PATH_PARTS_MAX, Path
 from lb.config.validate import is_file_setting, is_plugin_file_setting

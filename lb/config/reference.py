@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from lb.config.doc import HOST_NAME_DEFAULT, REQUIRED, describe_key, list_keys
+from lb.config.key_docs import HOST_NAME_DEFAULT, REQUIRED, describe_key, list_keys
 
 PAGE_HEADER = """\
 # Configuration reference

@@ -42,7 +42,7 @@ from lb.config.http_types import (
 from lb.config.kubernetes import Kubernetes
 from lb.config.listeners import Listener, ListenerLimits, ListenerTimeouts
 from lb.config.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
-from lb.config.plugin_refs import PluginEntry, Plugins, SectionWithInternalFields
+from lb.config.plugin_sections import PluginEntry, Plugins, SectionWithInternalFields
 from lb.config.secrets import redact_passwords
 from lb.config.section import (
     Bool,

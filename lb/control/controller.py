@@ -26,7 +26,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.middleware import wall_time
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, PeerCallHandlers, query_members
-from lb.admin.peer_fields import wrap_with_peer_field_names
+from lb.admin.peer_field_names import wrap_with_peer_field_names
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected
 from lb.cluster.member import ClusterMember
@@ -50,7 +50,7 @@ from lb.control.rollouts import RolloutManager
 from lb.control.supervisor_client import SupervisorClient
 from lb.control.worker_links import WorkerConnections
 from lb.discovery.address_cache import AddressCache
-from lb.discovery.admin_guard import AdminEndpointTracker
+from lb.discovery.admin_address_guard import AdminEndpointTracker
 from lb.discovery.dns import DnsClient
 from lb.discovery.kubernetes import KubernetesClient
 from lb.discovery.resolver import Resolver, names_to_resolve
@@ -60,10 +60,10 @@ from lb.health.overrides import BackendOverrides, Forced
 from lb.health.probe import ProbeClient
 from lb.health.prober import Prober, ProbeTargetCollector
 from lb.ipc import channel
+from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
 from lb.ipc.channel import Message
-from lb.ipc.child import SupervisorLink
+from lb.ipc.child_process import SupervisorLink
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused

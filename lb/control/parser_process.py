@@ -30,7 +30,7 @@ from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 from lb.ipc.build_id import build_id_on_disk
-from lb.ipc.forked import ForkedProcess
+from lb.ipc.forked_process import ForkedProcess
 from lb.renames import is_rename_message
 from lb.support.linux import close_fds_except, create_memfd
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi
-from lb.admin.reads import upstream_entry
+from lb.admin.read_endpoints import upstream_entry
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import WorkerStatus
 from lb.errors import OperatorError, StartError
 from lb.ipc import channel
+from lb.ipc.backend_endpoints import backend_rows
 from lb.ipc.channel import Message
-from lb.ipc.endpoints import backend_rows
 from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 
 if TYPE_CHECKING:
     from lb.config.schema import Config
-    from lb.ipc.child import SupervisorLink
+    from lb.ipc.child_process import SupervisorLink
     from lb.registry import Registry
 
 BIND_TIMEOUT_S = 10.0  # The supervisor retries for 2 s; the rest allows for its other work.

@@ -26,7 +26,7 @@ import dns.name
 import dns.nameserver
 import dns.resolver
 
-from lb.ipc.endpoints import SRV
+from lb.ipc.backend_endpoints import SRV
 from lb.net.ip import unmap_ipv4
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.host_port import join_host_port, split_host_port

@@ -27,7 +27,7 @@ from lb import __version__
 from lb.config.kubernetes import Kubernetes
 from lb.discovery.dns import DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import error_reason
-from lb.ipc.endpoints import KUBERNETES
+from lb.ipc.backend_endpoints import KUBERNETES
 from lb.net.tls import client_context
 from lb.support.host_port import join_host_port
 from lb.support.safe_open import describe_read_error, read_regular_file

@@ -19,7 +19,7 @@ from random import Random
 from lb.config.schema import Config
 from lb.discovery.dns import TTL_MAX, DnsAnswer, LookupFailedError, NoSuchNameError
 from lb.errors import OperatorError
-from lb.ipc.endpoints import (
+from lb.ipc.backend_endpoints import (
     KUBERNETES,
     Resolved,
     Weights,

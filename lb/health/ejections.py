@@ -14,8 +14,7 @@ from operator import is_not
 from typing import Any, Final
 
 from lb.balance.outlier import Ejected, Ejection, Ejections
-from lb.ipc.config_snapshot import SnapshotInputs
-from lb.ipc.endpoints import (
+from lb.ipc.backend_endpoints import (
     KUBERNETES,
     BackendSettingsRow,
     backend_hostname,
@@ -23,6 +22,7 @@ from lb.ipc.endpoints import (
     endpoint_ids_of,
     needs_resolving,
 )
+from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.worker_config import outlier_settings
 from lb.model import FAILING, Health, State, endpoint_id
 from lb.support.log_throttle import LogThrottle

@@ -25,9 +25,9 @@ from lb.balance.health import HealthState
 from lb.config.schema import Config
 from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, ProbeResult, ProbeTarget
-from lb.health.probe_timeout import StallAwareTimeout
+from lb.health.stall_tolerant_timeout import StallAwareTimeout
+from lb.ipc.backend_endpoints import allowed_endpoints, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
-from lb.ipc.endpoints import allowed_endpoints, backend_hostname, backend_rows
 from lb.model import (
     HTTPS,
     SNI_FROM_HOST,

@@ -34,7 +34,7 @@ import orjson
 
 from lb.balance.outlier import Ejected, Ejection, ejections_from_dict, ejections_to_dict
 from lb.errors import InternalError
-from lb.ipc.endpoints import (
+from lb.ipc.backend_endpoints import (
     BackendSettingsRow,
     Resolved,
     Weights,

@@ -19,7 +19,7 @@ from lb.support.log_throttle import LogThrottle
 from lb.telemetry.access_log_format import JsonFormat, Redaction, make_log_formatter
 from lb.telemetry.line_writer import LineWriter
 from lb.telemetry.metrics import MetricsWriter
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 
 FLUSH_LINES: Final = 256
 FLUSH_INTERVAL_S = 0.2

@@ -27,8 +27,8 @@ from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.attribution import LOWEST_STATUS, Fault, classify_outcome
-from lb.balance.missed_deadlines import failed_at_client_deadline
+from lb.balance.client_deadline_failures import failed_at_client_deadline
+from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
     ERROR_KINDS,
@@ -63,7 +63,7 @@ from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
-from lb.proxy.backends.pinned import PinnedConnections
+from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.bodies.buffer import ResponseBufferFilter, maybe_buffer_request
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 from lb.proxy.bodies.request_body import RequestBody

@@ -23,7 +23,7 @@ from lb.http.local_reply import Reply
 from lb.http.message import RequestHead
 from lb.http1.framing import BytesLike
 from lb.proxy.worker_state import WorkerState
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 
 
 class ExchangeBase(Record, ABC):

@@ -20,7 +20,7 @@ import orjson
 
 from lb.net.ip import UNIX, client_network
 from lb.telemetry.access_log_format import JsonFormat
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 
 RECENT_MAX: Final = 2_000
 FAILED_MAX: Final = 100  # Failed requests are retained separately, and so for longer.

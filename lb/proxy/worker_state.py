@@ -21,7 +21,7 @@ from lb.telemetry.metrics import MetricsWriter
 if TYPE_CHECKING:
     from lb.http.message import RequestHead
     from lb.proxy.bodies.buffer_store import BufferBudget
-    from lb.telemetry.record import Record
+    from lb.telemetry.request_record import Record
 
 # Write buffer watermarks, in bytes. The data source is paused above WRITE_HIGH, and resumed at
 # WRITE_LOW.

@@ -24,7 +24,7 @@ from lb.raft.messages import (
     ProgressState,
     ProposalDropped,
 )
-from lb.raft.pending import PendingCalls, decode_ctx_id, encode_ctx_id
+from lb.raft.pending_calls import PendingCalls, decode_ctx_id, encode_ctx_id
 from lb.raft.progress import RESENDS_MAX, Inflights, Progress
 from lb.raft.quorum import quorum_index, quorum_size
 from lb.raft.read_index import ReadIndexQueue, ReadRequest

@@ -41,7 +41,7 @@ from lb.raft.messages import (
     SoftState,
     Status,
 )
-from lb.raft.pending import PendingCalls
+from lb.raft.pending_calls import PendingCalls
 from lb.raft.quorum import VoteResult
 from lb.raft.read_index import ReadRequest
 from lb.raft.state import DropReason, RaftState

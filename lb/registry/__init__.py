@@ -15,7 +15,7 @@ Suggested reading order:
 - `timers`: the leader's expiry timers.
 """
 
-from lb.registry.blocks import BlockClient
+from lb.registry.client_blocks import BlockClient
 from lb.registry.codec import UnknownCommandError, decode_command, encode_command
 from lb.registry.commands import (
     ApplyFile,
@@ -45,6 +45,7 @@ from lb.registry.commands import (
     command_to_dict,
     required_feature_level,
 )
+from lb.registry.expiry_timers import LeaderTimers
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry
@@ -56,7 +57,6 @@ from lb.registry.serialize import from_dict, to_dict, to_full_dict
 from lb.registry.splits import SetSplit, SetSplits, Shares, requested_route_shares
 from lb.registry.state import Registry, registry_from_dict, state_hash
 from lb.registry.state_machine import apply
-from lb.registry.timers import LeaderTimers
 from lb.registry.values import (
     FEATURE_LEVEL,
     Actor,

@@ -6,7 +6,7 @@ The wait queue is replicated, so waiters are served in order across leader chang
 token is the revision at which the lock was acquired. A resource that rejects tokens lower than the
 highest it has seen is safe from a holder that does not know its lock has expired.
 
-The leader's expiry timers are in `lb.registry.timers`.
+The leader's expiry timers are in `lb.registry.expiry_timers`.
 """
 
 from __future__ import annotations

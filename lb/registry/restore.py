@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lb.registry.blocks import BLOCKS_MAX, check_block
+from lb.registry.client_blocks import BLOCKS_MAX, check_block
 from lb.registry.commands import RefusalCode, Restore
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.splits import SPLITS_MAX, check_shares

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from lb.model import State
 from lb.registry import file_merge, timed_changes
-from lb.registry.blocks import BlockClient, block_client
+from lb.registry.client_blocks import BlockClient, block_client
 from lb.registry.commands import (
     ApplyFile,
     BackendChange,

@@ -24,7 +24,7 @@ import uvloop
 from lb.errors import OperatorError, StartError, error_reason
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import Message
-from lb.ipc.child import (
+from lb.ipc.child_process import (
     SUPERVISOR_SIGNALS,
     ensure_std_streams,
     raise_fd_limit,

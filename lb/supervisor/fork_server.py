@@ -25,7 +25,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
 
-from lb.ipc.forked import ForkedProcess
+from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor import bytecode
 from lb.supervisor.children import RUNNING_PIDS, Process, block_signals, child_environment, spawn_module
 from lb.support.linux import close_fds_except, limit_malloc_arenas, set_process_title, set_subreaper

@@ -23,7 +23,7 @@ from math import ceil
 
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import MESSAGE_FDS_MAX, Channel, Message
-from lb.ipc.forked import ForkedProcess
+from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor.children import Child, block_signals, child_environment
 from lb.supervisor.controller import ControllerManager
 from lb.supervisor.handover import PROTOCOL, socket_batches

@@ -39,7 +39,7 @@ from lb.telemetry.fast_json_log import (
     format_ms,
     iso_second,
 )
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 
 TRUNCATE_LENGTHS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
 TRUNCATED_ATTEMPTS_MAX = 4

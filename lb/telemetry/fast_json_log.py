@@ -13,7 +13,7 @@ from typing import Final
 
 import orjson
 
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 
 VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2")
 _PROTOS: Final = [b'","proto":"%b","status":' % version for version in VERSIONS]

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from lb.admin import server
-from lb.admin.operations import ROLE_PERMISSIONS, Permission
+from lb.admin.operation_decorator import ROLE_PERMISSIONS, Permission
 from lb.config.admin import ROLES
-from lb.ipc.endpoints import BackendSettingsRow, allowed_endpoints
+from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ("docs/how-to/admin-api-security.md", "SECURITY.md")

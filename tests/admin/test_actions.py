@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
 
-from lb.admin import actions
+from lb.admin import instance_actions as actions
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request
-from lb.admin.problems import ApiProblem
+from lb.admin.problem_details import ApiProblem
 from lb.config.schema import Config
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Health

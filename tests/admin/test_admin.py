@@ -20,11 +20,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from admin.dashboard_fixture import exchange
 from lb import __version__
-from lb.admin import actions, connections, request_history
+from lb.admin import connections, request_history
+from lb.admin import instance_actions as actions
 from lb.admin.explain import DecodedSnapshot, decode_snapshot
 from lb.admin.middleware import BODY_BYTES_MAX, strip_port
-from lb.admin.problems import PROBLEM_KINDS, ApiProblem
-from lb.admin.reads import upstream_entry
+from lb.admin.problem_details import PROBLEM_KINDS, ApiProblem
+from lb.admin.read_endpoints import upstream_entry
 from lb.admin.recent_stats import WINDOW_SAMPLES, RecentStats
 from lb.admin.server import openapi_document
 from lb.config.schema import Admin

@@ -8,7 +8,7 @@ import pytest
 from admin_harness import AdminHarness
 
 from admin import dashboard_fixture
-from lb.admin.anomalies import BackendSample, find_anomalies
+from lb.admin.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.recent_stats import RecentStats
 from lb.cli.top_view import TopViewState
 

@@ -9,9 +9,10 @@ import pytest
 from admin_harness import APP, FIRST, AdminHarness
 
 from lb import __version__
-from lb.admin import peer_calls, reads
+from lb.admin import peer_calls
+from lb.admin import read_endpoints as reads
 from lb.admin.peer_calls import PeerCallHandlers, config_hash
-from lb.admin.problems import ApiProblem
+from lb.admin.problem_details import ApiProblem
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.config.load import load
 from lb.model import Health

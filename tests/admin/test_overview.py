@@ -22,7 +22,7 @@ from lb.admin.overview import (
     cache_hits_per_second,
     describe_route_conditions,
 )
-from lb.admin.traffic import COLUMNS, CounterSample, SampleInterval, TrafficHistory, traffic_rates
+from lb.admin.traffic_rates import COLUMNS, CounterSample, SampleInterval, TrafficHistory, traffic_rates
 from lb.cli.root import lb
 from lb.config.schema import Route
 from lb.model import Health
@@ -187,7 +187,7 @@ def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
 EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
 LONG = {  # The steps that take a second with thousands of upstreams.
     "GET /v1/config": "lb.config.schema:Config.model_dump_json",
-    "POST /v1/explain": "lb.admin.actions:explain_request",
+    "POST /v1/explain": "lb.admin.instance_actions:explain_request",
     "GET /v1/cluster/backup": "admin_harness:to_dict",
     "POST /v1/cluster/restore": "lb.admin.cluster:registry_from_dict",
     "GET /metrics": "lb.admin.metrics:controller_metrics",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from admin_harness import AdminHarness
 
-from lb.admin.peer_fields import to_public_field_names, wrap_with_peer_field_names
+from lb.admin.peer_field_names import to_public_field_names, wrap_with_peer_field_names
 from lb.support.json_types import JsonDict
 
 

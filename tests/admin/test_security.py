@@ -25,7 +25,7 @@ from admin.conftest import (
     with_admin,
 )
 from lb.admin import connections, middleware
-from lb.admin.operations import FILES, OPERATIONS, ROLE_PERMISSIONS, Permission, required_permission
+from lb.admin.operation_decorator import FILES, OPERATIONS, ROLE_PERMISSIONS, Permission, required_permission
 from lb.admin.server import AdminServer, all_operations
 from lb.admin.tokens import Caller, find_token
 from lb.config.admin import ROLES, Token

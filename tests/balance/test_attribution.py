@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lb.balance.attribution import LOWEST_STATUS, Fault, classify_outcome, classify_stream_reset
+from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome, classify_stream_reset
 from lb.balance.retry import Failure
 from lb.http1.parser import grpc_to_http_status
 

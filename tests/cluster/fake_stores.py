@@ -7,8 +7,8 @@ from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
 from typing import Any
 
+from lb.cluster.journal_replay import JournalState
 from lb.cluster.registry_store import OnChange
-from lb.cluster.replay import JournalState
 from lb.cluster.stores.journal import (
     EntriesCompacted,
     JournalEntry,

@@ -12,10 +12,10 @@ import pytest
 
 from cluster.fake_stores import MemoryJournal, Store
 from lb.cluster import journal_replica, journal_snapshots
+from lb.cluster.journal_replay import ItemKind, JournalState, decode_batch
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.raft_replica import ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
-from lb.cluster.replay import ItemKind, JournalState, decode_batch
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.codec import encode
 from lb.raft.membership import MemberChange

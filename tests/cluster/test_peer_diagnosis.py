@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import pytest
 
-from lb.cluster.driver import describe_log_conflict, describe_log_rollback
 from lb.cluster.peer_diagnosis import (
     ClusterIdAndStore,
     MemberDiagnosis,
@@ -16,6 +15,7 @@ from lb.cluster.peer_diagnosis import (
     format_diagnoses,
     probe_member,
 )
+from lb.cluster.raft_driver import describe_log_conflict, describe_log_rollback
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
 from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Message, MessageType

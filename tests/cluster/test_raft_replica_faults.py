@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put
-from lb.cluster.pending import PendingProposals
+from lb.cluster.pending_requests import PendingProposals
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import StateMachine, UnsupportedLogEntryError
 from lb.raft.membership import ConfChange, MemberChange

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lb.cluster.replay import (
+from lb.cluster.journal_replay import (
     WRITERS_MAX,
     Batch,
     BatchItem,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.test_raft_replica import group_of
-from lb.cluster.driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
+from lb.cluster.raft_driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
 from lb.cluster.raft_replica import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_S, RaftReplica
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node

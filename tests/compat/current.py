@@ -18,11 +18,11 @@ import click
 
 import lb.plugin
 import lb.testing
-from lb.admin.problems import PROBLEM_KINDS
+from lb.admin.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
-from lb.config.doc import describe_key, list_keys
+from lb.config.key_docs import describe_key, list_keys
 from lb.errors import ExitCode
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES

@@ -10,7 +10,7 @@ import trustme
 
 from config.harness import SMALLEST, ConfigDir
 from lb.config.diff import diff
-from lb.config.doc import render_config
+from lb.config.key_docs import render_config
 from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED, read_secret_file
 from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict

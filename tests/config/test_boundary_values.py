@@ -26,7 +26,7 @@ from pydantic.fields import FieldInfo
 
 from config.harness import SCHEMA
 from lb.config import toml_writer
-from lb.config.doc import list_keys
+from lb.config.key_docs import list_keys
 from lb.config.load import ConfigErrors, load
 from lb.config.plugin_settings import build_settings_section, check_settings
 from lb.config.plugins import discover_plugins

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from config.harness import SMALLEST, ConfigDir
 from lb.config import toml_writer
-from lb.config.doc import describe_key, json_schema, list_keys, render_config
+from lb.config.key_docs import describe_key, json_schema, list_keys, render_config
 from lb.config.reference import render_page
-from lb.config.sample import read_sample_config
+from lb.config.sample_config import read_sample_config
 from lb.errors import OperatorError
 
 FULL = (
@@ -142,9 +142,11 @@ def test_the_sample_has_every_key() -> None:
 def test_the_sample_is_found_in_a_wheel(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write("# from the wheel", "lb/_conf/lb.toml")
     missing = folder.path / "missing"
-    monkeypatch.setattr("lb.config.sample._SAMPLE_PATHS", (folder.path / "lb" / "_conf" / "lb.toml", missing))
+    monkeypatch.setattr(
+        "lb.config.sample_config._SAMPLE_PATHS", (folder.path / "lb" / "_conf" / "lb.toml", missing)
+    )
     assert read_sample_config() == "# from the wheel"
-    monkeypatch.setattr("lb.config.sample._SAMPLE_PATHS", (missing,))
+    monkeypatch.setattr("lb.config.sample_config._SAMPLE_PATHS", (missing,))
     with pytest.raises(OperatorError, match="is missing"):
         read_sample_config()
 

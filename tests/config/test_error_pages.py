@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from config.harness import ConfigDir
-from lb.config.doc import render_config
 from lb.config.error_pages import PAGE_BYTES_MAX
+from lb.config.key_docs import render_config
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 

@@ -16,7 +16,7 @@ import jsonschema_rs
 import pytest
 
 from config.harness import SCHEMA, SMALLEST
-from lb.config.doc import json_schema
+from lb.config.key_docs import json_schema
 from lb.config.plugins import discover_plugins
 from lb.plugin.loader import load_plugin_class
 

@@ -9,7 +9,7 @@ import pytest
 
 from config.harness import ConfigDir
 from lb.config.diff import diff
-from lb.config.doc import render_config
+from lb.config.key_docs import render_config
 from lb.config.load import load
 from lb.config.redact import mask_values, value_if_safe_to_show
 from lb.config.secrets import reveal

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from admin_harness import FakeInstance
 
-from lb.admin.reads import upstream_entry
+from lb.admin.read_endpoints import upstream_entry
 from lb.control import readiness
 from lb.control.readiness import ISOLATED_AFTER_S, IsolationDetector
 from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, response, response_script

@@ -25,7 +25,7 @@ from importlib import import_module
 from pathlib import Path
 
 import lb.cli
-from lb.ipc.forked import ForkedProcess
+from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor.fork_server import _double_fork
 from lb.support.linux import close_fds_except, set_process_title, set_subreaper
 

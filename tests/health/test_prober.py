@@ -17,11 +17,11 @@ from lb.config.schema import Config
 from lb.config.schema import Health as Check
 from lb.health import prober as probers
 from lb.health.probe import ProbeResult, ProbeTarget
-from lb.health.probe_timeout import StallAwareTimeout
 from lb.health.prober import CheckStatus as Known
 from lb.health.prober import Prober, ProbeTargetCollector
+from lb.health.stall_tolerant_timeout import StallAwareTimeout
+from lb.ipc.backend_endpoints import Resolved
 from lb.ipc.config_snapshot import SnapshotInputs
-from lb.ipc.endpoints import Resolved
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import Health
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry

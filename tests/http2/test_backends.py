@@ -523,7 +523,7 @@ class Unwanted:
 
 def test_data_on_reset_streams_does_not_starve_other_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     """The discarded data uses up the whole connection window."""
-    monkeypatch.setattr("lb.http2.resets.RESETS_MAX", 1000)  # Keep using one connection.
+    monkeypatch.setattr("lb.http2.reset_budget.RESETS_MAX", 1000)  # Keep using one connection.
     backend = Unwanted(within=210, after=60)
     with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         for at_once in [*[1] * backend.within, backend.all - backend.within]:

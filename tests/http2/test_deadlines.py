@@ -12,7 +12,7 @@ from h2.events import RequestReceived
 
 from http2.harness import h2_script
 from http2.test_attribution import ask, standing, upstream
-from lb.balance.missed_deadlines import EVIDENCE_S, ClientDeadlineHistory, failed_at_client_deadline
+from lb.balance.client_deadline_failures import EVIDENCE_S, ClientDeadlineHistory, failed_at_client_deadline
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries

@@ -10,8 +10,8 @@ import pytest
 
 from lb.config.schema import Config
 from lb.errors import InternalError
+from lb.ipc import backend_endpoints as endpoints
 from lb.ipc import config_snapshot as editions
-from lb.ipc import endpoints
 from lb.ipc.config_snapshot import (
     ConfigSnapshot,
     SnapshotAssembler,

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from lb.config.schema import Config
-from lb.discovery.admin_guard import AdminEndpoints, AdminEndpointTracker
+from lb.discovery.admin_address_guard import AdminEndpoints, AdminEndpointTracker
+from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints, explain_endpoint_denial
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.ipc.endpoints import BackendSettingsRow, allowed_endpoints, explain_endpoint_denial
 from lb.registry import Actor, BackendEntry, ChangeStamp, Member
 
 NEAR = [

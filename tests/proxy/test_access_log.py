@@ -24,7 +24,7 @@ from lb.proxy.access_log import AccessLogWriter
 from lb.telemetry import line_writer
 from lb.telemetry.line_writer import LineWriter, batch_lines_for_pipe
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 from telemetry.records import record
 from waiting import until
 

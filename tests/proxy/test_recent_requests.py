@@ -8,7 +8,7 @@ import pytest
 
 from lb.proxy.recent_requests import FAILED_MAX, RECENT_MAX, RecentRequests
 from lb.telemetry.access_log_format import JsonFormat, Redaction
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 from telemetry.records import record
 
 FORM = JsonFormat(Redaction(["query"]), "a", 0)

@@ -27,7 +27,7 @@ from lb.raft.messages import (
     SnapMeta,
     Snapshot,
 )
-from lb.raft.pending import PendingCalls
+from lb.raft.pending_calls import PendingCalls
 from lb.raft.progress import Inflights, Progress
 from lb.raft.quorum import VoteResult, quorum_index, tally_votes
 from lb.raft.read_index import ReadIndexQueue, ReadRequest

@@ -16,7 +16,7 @@ from lb.telemetry.access_log_format import (
     Redaction,
     TemplateFormat,
 )
-from lb.telemetry.record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS, Record
+from lb.telemetry.request_record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS, Record
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/access-log.md"
 TEMPLATE: Final = '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}'

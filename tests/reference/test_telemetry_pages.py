@@ -8,7 +8,7 @@ from pathlib import Path
 from lb.balance.retry import Failure
 from lb.http.local_reply import PROXY_ERRORS
 from lb.telemetry.access_log_format import FIELD_DESCRIPTIONS, FIELDS, TEMPLATE_FIELDS
-from lb.telemetry.record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS
+from lb.telemetry.request_record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS
 from reference import access_log, metrics
 
 PROXY = Path(__file__).parents[2] / "lb/proxy"

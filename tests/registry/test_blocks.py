@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lb.registry import Actor, BlockClient, Registry
-from lb.registry.blocks import BLOCK_MAX_S, BLOCKS_MAX
+from lb.registry.client_blocks import BLOCK_MAX_S, BLOCKS_MAX
 from lb.registry.commands import RefusalCode
 from registry.harness import apply_accepted, refusal_code, refusal_code_fast
 

@@ -22,8 +22,8 @@ from lb.registry import (
     apply,
 )
 from lb.registry import locks as locks_module
+from lb.registry.expiry_timers import FIRST_RENEWAL_S, SCAN_INTERVAL_S, WAIT_GRACE_S
 from lb.registry.idempotency import IdempotencyCache
-from lb.registry.timers import FIRST_RENEWAL_S, SCAN_INTERVAL_S, WAIT_GRACE_S
 from registry.harness import apply_accepted, refusal_code, run
 
 BASE: dict[str, Any] = {"by": Actor(token="ops", member="a"), "at": 1_000.5}

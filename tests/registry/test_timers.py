@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lb.registry import BackendFields, LeaderTimers, Registry, RenewLease, apply
-from lb.registry import timers as clocks_module
+from lb.registry import expiry_timers as clocks_module
 from registry.harness import BASE, A, B, app, apply_accepted, first_file, put, remove, with_backends
 
 TTL = 15.0

@@ -31,7 +31,7 @@ from lb.registry import (
     RenewLease,
     Reply,
 )
-from lb.registry.timers import BATCH_WINDOW_S, LeaderTimers
+from lb.registry.expiry_timers import BATCH_WINDOW_S, LeaderTimers
 from simulator.clients import No
 from simulator.machine import UPSTREAM, encode_for_registry
 from simulator.shadow import ViolationError

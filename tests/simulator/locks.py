@@ -40,7 +40,7 @@ from lb.registry import (
     Reply,
     required_feature_level,
 )
-from lb.registry.timers import LeaderTimers
+from lb.registry.expiry_timers import LeaderTimers
 from simulator.clients import No
 from simulator.machine import encode_for_registry
 from simulator.shadow import ViolationError

@@ -49,8 +49,8 @@ SAFETY, COMPLETE = "state machine safety", "leader completeness"
 LEADING = "lb.raft.leader:Leader"
 OUTBOX = "lb.raft.outbox:Outbox"
 LAST, HELD, LOST = "leases last", "locks last", "a lost lock stays lost"
-CLOCKS = "lb.registry.timers:LeaderTimers"
-CLOCK = "lb.registry.timers:TimerSet"
+CLOCKS = "lb.registry.expiry_timers:LeaderTimers"
+CLOCK = "lb.registry.expiry_timers:TimerSet"
 ROLLOUTS, ALL_OR_NONE, ITS_TIME = ("lb.registry.rollouts", "all or none", "a rollout has its time")
 STAYS = (SAFETY, COMPLETE, "log matching", DURABLE, CORE)
 
@@ -432,7 +432,7 @@ MUTANTS = (
     ),
     Mutant(
         "a vote never ends if a voter has left",
-        "lb.registry.timers:_rollout_timers",
+        "lb.registry.expiry_timers:_rollout_timers",
         (("(registry.voting_rollout, registry.active_rollout)", "(registry.active_rollout,)"),),
         ("liveness",),
         first=ROLLOUT_SEEDS[26],

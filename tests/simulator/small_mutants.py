@@ -10,8 +10,8 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from lb.cluster.pending import AttemptOutcome, PendingProposals
-from lb.cluster.replay import Batch, BatchItem, ItemKind, JournalState
+from lb.cluster.journal_replay import Batch, BatchItem, ItemKind, JournalState
+from lb.cluster.pending_requests import AttemptOutcome, PendingProposals
 from lb.raft.log import MemoryLog
 from lb.raft.messages import (
     ConfState,
@@ -25,7 +25,7 @@ from lb.raft.messages import (
 )
 from lb.raft.node import Config, Node
 from lb.registry import Registry
-from lb.registry.timers import LeaderTimers
+from lb.registry.expiry_timers import LeaderTimers
 from raft.transcripts import HERE, play, read_blocks
 from simulator.drivers import run_drivers
 from simulator.mutants import Mutant, planted
@@ -130,7 +130,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "call ids are reused after a restart",
-            "lb.raft.pending:PendingCalls.__init__",
+            "lb.raft.pending_calls:PendingCalls.__init__",
             (("rng.randrange(1, FIRST_ID_MAX)", "0"),),
             (),
         ),
@@ -148,7 +148,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "an applied command is reported as not applied",
-            "lb.cluster.pending:PendingProposals.record_position",
+            "lb.cluster.pending_requests:PendingProposals.record_position",
             (("future.set_result(AttemptOutcome.UNKNOWN)", "future.set_result(AttemptOutcome.NOT_APPLIED)"),),
             (),
         ),
@@ -166,7 +166,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch frees space for the next one",
-            "lb.cluster.replay:JournalState.apply_batch",
+            "lb.cluster.journal_replay:JournalState.apply_batch",
             (("max(before, batch.number)", "batch.number"),),
             (),
         ),
@@ -175,7 +175,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch acts twice",
-            "lb.cluster.replay:JournalState.apply_batch",
+            "lb.cluster.journal_replay:JournalState.apply_batch",
             (("if batch.number <= before:", "if batch.number == before:"),),
             (),
         ),
@@ -184,7 +184,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a deposed and re-elected leader acknowledges a renewal",
-            "lb.registry.timers:LeaderTimers.is_leader_in",
+            "lb.registry.expiry_timers:LeaderTimers.is_leader_in",
             (("term == leader_term != 0", "leader_term != 0"),),
             (),
         ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lb.telemetry.record import Record
+from lb.telemetry.request_record import Record
 
 HEAD = (
     b"GET /a?b=c HTTP/1.1\r\nHost: example.com\r\nUser-Agent:  curl/8 \r\n"

@@ -15,7 +15,7 @@ import pytest
 
 from http2.harness import connect
 from lb.model import Buffer, RouteCache, Upstream
-from lb.proxy.cache import background
+from lb.proxy.cache import background_fetch as background
 from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import (
     MINUTE,

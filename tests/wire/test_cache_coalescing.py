@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 
 from lb.proxy.bodies.filters import FilterExchange
-from lb.proxy.cache import background
+from lb.proxy.cache import background_fetch as background
 from lb.proxy.cache.coalescing import WAITS_MAX
 from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import MINUTE, age_cache, ask, caching, coalesced_requests

@@ -5,7 +5,7 @@ from typing import Annotated, NotRequired, Required, TypedDict
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
 from lb.admin.api_types.registry import Change, ChangeStamp, Latency, LockHolder, UnixTime
 from lb.admin.json_schema import SchemaKeywords
-from lb.admin.problems import PROBLEM_KINDS
+from lb.admin.problem_details import PROBLEM_KINDS
 from lb.config import diagnostics
 from lb.support.json_types import JsonDict
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.attribution import classify_stream_reset
+from lb.balance.failure_attribution import classify_stream_reset
 from lb.balance.retry import Failure
 from lb.errors import BackendError, ClientError
 from lb.http.local_reply import BODILESS, Reply
@@ -27,7 +27,7 @@ from lb.http2 import grpc
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.hpack import FIELD_BYTES
-from lb.http2.resets import ResetCounter
+from lb.http2.reset_budget import ResetCounter
 from lb.http2.sender import H2ClosedError
 from lb.http2.stream import QUEUED_MAX
 from lb.http2.translate import (

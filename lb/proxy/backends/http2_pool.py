@@ -9,7 +9,7 @@ from typing import Final
 
 from lb.balance.retry import Failure
 from lb.errors import InternalError
-from lb.http2 import resets
+from lb.http2 import reset_budget
 from lb.http2.settings import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.http2 import Http2BackendConnection, Http2BackendStream
@@ -77,7 +77,7 @@ class Http2Pool(Pool):
         self._waiters: dict[StreamWaiter, None] = {}  # There are at most CONNECTS_MAX waiters.
         self._connecting: set[Http2ConnectAttempt] = set()
         self._head_max = HEAD_BYTES_MAX, 0.0  # header size limit, and when it expires
-        self.resets_max = resets.RESETS_MAX  # RST_STREAM limit per connection
+        self.resets_max = reset_budget.RESETS_MAX  # RST_STREAM limit per connection
         self._resets_max_until = NEVER  # when a lower limit expires
         self.silent_since = 0.0  # Connections that have received nothing since are presumed dead.
         self.watch = deadlines.watch
@@ -141,7 +141,7 @@ class Http2Pool(Pool):
     def create_protocol(self) -> Http2BackendConnection:
         """Create the asyncio protocol for a new connection."""
         if monotonic() >= self._resets_max_until:
-            self.resets_max, self._resets_max_until = resets.RESETS_MAX, NEVER
+            self.resets_max, self._resets_max_until = reset_budget.RESETS_MAX, NEVER
         return Http2BackendConnection(self, self._loop, monotonic() + self.jittered_connection_lifetime())
 
     def assumed_header_limit(self, now: float) -> int:

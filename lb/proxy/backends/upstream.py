@@ -19,9 +19,9 @@ from time import monotonic
 from typing import Final
 
 from lb.balance import Balancer, make_balancer
-from lb.balance.attribution import Fault
+from lb.balance.client_deadline_failures import ClientDeadlineHistory
+from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
-from lb.balance.missed_deadlines import ClientDeadlineHistory
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
@@ -43,7 +43,7 @@ from lb.proxy.backends.endpoint import LiveEndpoint, QueuedExchange
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
-from lb.proxy.backends.preferred import PreferredEndpointIndex
+from lb.proxy.backends.preferred_endpoint import PreferredEndpointIndex
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 from lb.telemetry.metrics import MetricsWriter
 

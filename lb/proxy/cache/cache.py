@@ -30,7 +30,7 @@ from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Table
 from lb.proxy.bodies.filters import FilterExchange
-from lb.proxy.cache.background import BackgroundFetches, BackgroundSink
+from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
 from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
 from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator

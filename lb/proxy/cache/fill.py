@@ -33,7 +33,7 @@ from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.framing import BodyReader, BytesLike, ContentLengthReader
 from lb.http1.parser import copy_request_with_changes
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
-from lb.proxy.cache.background import BackgroundSink
+from lb.proxy.cache.background_fetch import BackgroundSink
 from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader
 
 if TYPE_CHECKING:

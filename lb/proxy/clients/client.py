@@ -16,7 +16,7 @@ from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Listener
-from lb.proxy.backends.pinned import PinnedConnections
+from lb.proxy.backends.pinned_connections import PinnedConnections
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:

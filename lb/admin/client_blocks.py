@@ -14,10 +14,10 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_seconds, respond, wall_time
-from lb.admin.operations import Operation, Permission
+from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import query_members
-from lb.admin.problems import ApiProblem
-from lb.admin.writes import WriteHandlers
+from lb.admin.problem_details import ApiProblem
+from lb.admin.write_endpoints import WriteHandlers
 from lb.net.ip import unmap_ipv4_network
 from lb.registry import BlockClient, to_full_dict
 from lb.support.json_types import JsonDict

@@ -31,11 +31,11 @@ from lb.admin.middleware import (
     reject_unknown_fields,
     respond,
 )
-from lb.admin.operations import BACKEND, Operation, Permission
+from lb.admin.operation_decorator import BACKEND, Operation, Permission
 from lb.admin.plugin_dry_run import dry_run_plugins, pop_request_changes
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import require_backend_key, require_upstream, upstream_entry
-from lb.admin.writes import request_actor
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import require_backend_key, require_upstream, upstream_entry
+from lb.admin.write_endpoints import request_actor
 from lb.health.overrides import FORCE_VALUES
 
 log = logging.getLogger("lb.audit")

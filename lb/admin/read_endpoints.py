@@ -15,12 +15,12 @@ from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import backend_status, endpoint_dicts
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json, wall_time
-from lb.admin.operations import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
-from lb.admin.problems import ApiProblem
+from lb.admin.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
+from lb.admin.problem_details import ApiProblem
 from lb.admin.recent_stats import RecentStats
 from lb.cluster.status import ClusterStatus
 from lb.config.addresses import BadAddressError, parse_backend_address
-from lb.config.plugin_refs import iter_plugin_entries
+from lb.config.plugin_sections import iter_plugin_entries
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
 from lb.renames import public_name

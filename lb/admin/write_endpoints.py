@@ -26,14 +26,14 @@ from lb.admin.middleware import (
     respond,
     wall_time,
 )
-from lb.admin.operations import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
+from lb.admin.operation_decorator import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
 from lb.admin.peer_calls import (
     abort_backend_requests_cluster_wide,
     members_using_upstream,
     wait_all_members_applied,
 )
-from lb.admin.problems import ApiProblem
-from lb.admin.reads import (
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import (
     backend_dict,
     canonical_backend_key,
     linearize_read,
