@@ -139,10 +139,11 @@ newest: ## Run all tests with the latest dependency versions, in a separate envi
 	$(MAKE) lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
 
-bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 30 minutes)
-	@mkdir -p $(dir $(RESULT)) && : >$(RESULT)
-	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary --tls --http2 \
-	    --applications '--applications --log combined' '--applications --tls' '--applications --http2'; do \
+bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 25 minutes)
+	@mkdir -p $(dir $(RESULT))
+	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
+	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
+	    --applications '--applications --log combined' '--applications --tls'; do \
 	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
 	    --rounds 3 --seconds 3 --out out/part.md && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done

@@ -12,8 +12,7 @@ read the table.
     python bench/compare.py --size half                    # latency at half load, in an open loop
     python bench/compare.py --vary                         # every request is different
     python bench/compare.py --size new,up,100m             # new connections; uploads; a large file
-    python bench/compare.py --tls                          # handshakes, 1 and 64 KiB, in TLS 1.3
-    python bench/compare.py --http2                        # streams of one connection, and of 20
+    python bench/compare.py --tls                          # the same over TLS 1.3
     python bench/compare.py --applications                 # responses of Django, Rails and others
     python bench/compare.py --lb DIR/bin/lb --only nginx,accord,accord-pure
 
@@ -28,7 +27,6 @@ import http.client
 import json
 import os
 import platform
-import re
 import shlex
 import signal
 import ssl
@@ -77,15 +75,8 @@ TITLES = {
 PATHS = {"chunks": "/django/chunks", "post": "/api"}
 APPLICATIONS = (*HEADER_BLOCKS, "mixed", *PATHS, "field")  # With "field", the proxy adds a header.
 DIALOGUES = ("messages", "events")
-HANDSHAKES = ("full", "resumed")  # Extra cases for --tls.
 TLS_NAMES = ("nginx", "haproxy", "accord", "accord-pure")
-# For --http2: the number of connections, and of streams per connection.
-STREAMS = {"1x100": (1, 100), "20x5": (20, 5)}
 BASE = {
-    "full": "nginx",
-    "resumed": "nginx",
-    "1x100": "nginx",
-    "20x5": "nginx",
     "1k": "nginx",
     "64k": "haproxy",
     "new": "nginx",
@@ -103,7 +94,6 @@ START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 10.0
 WARM_UP_SECONDS = 1
 WARM_UP_RATE = 1000.0  # Requests per second, for `half`.
-WARM_UP_HANDSHAKES = 8  # The first handshake of each client thread.
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
@@ -164,17 +154,17 @@ def wait_ready(proxy: Proxy, errors: Path) -> None:
     """Wait for the expected response, which also shows that the backends are reachable."""
     assert proxy.process is not None
     deadline = time.monotonic() + START_SECONDS_MAX
-    reason = "no try yet"
+    reason = "no attempt was made"
     while time.monotonic() < deadline:
         if proxy.process.poll() is not None:
-            raise BenchError(f"{proxy.name} ended at its start:\n{tail(errors)}")
+            raise BenchError(f"{proxy.name} exited during startup:\n{tail(errors)}")
         try:
             if proxy.ready_port is not None:
                 fetch(proxy.ready_port, "/readyz")
             for size, length in SIZES.items():
                 body = fetch(proxy.port, f"/{size}", proxy.scheme)
                 if len(body) != length:
-                    raise BenchError(f"{proxy.name}: {len(body)} bytes where {length} were due")
+                    raise BenchError(f"{proxy.name}: {len(body)} bytes instead of {length}")
             return
         except (OSError, http.client.HTTPException) as error:
             reason = str(error)
@@ -196,7 +186,7 @@ def fetch(port: int, path: str, scheme: str = "http") -> bytes:
         response = connection.getresponse()
         body = response.read()
         if response.status != 200:
-            raise http.client.HTTPException(f"{path} answered {response.status}")
+            raise http.client.HTTPException(f"{path} returned {response.status}")
         return body
     finally:
         connection.close()
@@ -319,7 +309,7 @@ def put_under_load(proxy: Proxy, command: list[str], seconds: int) -> tuple[byte
     )
     spent = cpu_seconds(proxy.process.pid) - before
     if proxy.process.poll() is not None:
-        raise BenchError(f"{proxy.name} ended under load")
+        raise BenchError(f"{proxy.name} exited under load")
     os.truncate(proxy.log, 0)
     return done.stdout, spent
 
@@ -339,10 +329,6 @@ def forget_connections() -> None:
 def load(proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rate: float = 0.0) -> Turn:
     """Measure one wrk run against one proxy. `rate` applies only to `half`."""
     forget_connections()
-    if size in HANDSHAKES:
-        return shake(proxy, size, seconds)
-    if size in STREAMS or proxy.scheme == "h2c":
-        return stream(proxy, size, seconds)
     if size in DIALOGUES:
         said, spent = ask_by("closed_loop.py", proxy, size, seconds)
         return Turn(said["times"], 0, seconds, 0.0, spent)
@@ -368,21 +354,6 @@ def press(proxy: Proxy, port: int, script: Path, connections: int, seconds: int,
     return Turn(requests, said["errors"], said["us"] / 1e6, said["p99_us"] / 1e3, spent)
 
 
-def stream(proxy: Proxy, size: str, seconds: int) -> Turn:
-    """Measure one HTTP/2 run with h2load and 1 KiB responses."""
-    connections, streams = STREAMS.get(size, (20, 5))
-    fields = [word for line in HEADERS for word in ("-H", line.replace("@", ""))]
-    url = f"http://127.0.0.1:{proxy.http2_port or proxy.port}"
-    url += "/1k" if size in STREAMS else path_of(size)
-    command = [program("h2load"), f"-c{connections}", f"-m{streams}", f"-D{seconds}", *fields, url]
-    out, spent = put_under_load(proxy, command, seconds)
-    said = re.search(rb"requests: .* (\d+) succeeded, (\d+) failed, (\d+) errored", out)
-    if said is None:
-        raise BenchError(f"{proxy.name} was given up by h2load:\n{out.decode()}")
-    good, failed, errors = map(int, said.groups())
-    return Turn(good, failed + errors, seconds, 0.0, spent)
-
-
 def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str, int], float]:
     """Run a client script. Return its counters and the CPU seconds that the proxy used."""
     file = Path(__file__).with_name(script)
@@ -397,15 +368,6 @@ def keep_asking(proxy: Proxy, rate: float, seconds: int) -> Turn:
     return Turn(said["requests"], said["errors"], seconds, said["p99_us"] / 1e3, spent)
 
 
-def shake(proxy: Proxy, kind: str, seconds: int) -> Turn:
-    """Measure one run of successive TLS connections with one request each."""
-    said, spent = ask_by("handshakes.py", proxy, kind, seconds)
-    wrong = said["resumed"] if kind == "full" else said["requests"] - said["resumed"]
-    if wrong > WARM_UP_HANDSHAKES:
-        raise BenchError(f"{proxy.name}: {wrong} of {said['requests']} handshakes were not {kind}")
-    return Turn(said["requests"], said["errors"], said["us"] / 1e6, 0.0, spent)
-
-
 # --- The report -------------------------------------------------------------------------------
 
 Results = dict[tuple[str, str], list[Turn]]
@@ -413,7 +375,7 @@ Results = dict[tuple[str, str], list[Turn]]
 
 def report(results: Results, arguments: argparse.Namespace) -> str:
     """Return the results as a Markdown table, preceded by a description of the setup."""
-    kind = "no two requests alike" if arguments.vary else "12 browser headers"
+    kind = "every request different" if arguments.vary else "12 browser headers"
     if arguments.tls:
         kind += "; TLS 1.3, P-256"
     lines = [
@@ -526,26 +488,24 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", type=comma_list(NAMES), default=list(NAMES[:-1]), metavar="A,B")
     parser.add_argument("--size", type=comma_list((*SIZES, *KINDS)), default=list(SIZES))
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=int, default=5, help="of one turn")
-    parser.add_argument("--vary", action="store_true", help="other header values each request")
-    parser.add_argument("--tls", action="store_true", help="handshakes, 1 and 64 KiB, over TLS")
-    parser.add_argument("--http2", action="store_true", help="HTTP/2 with clients, by h2load")
-    parser.add_argument("--applications", action="store_true", help="answers as applications give them")
+    parser.add_argument("--seconds", type=int, default=5, help="the duration of one run")
+    parser.add_argument("--vary", action="store_true", help="change the header values in every request")
+    parser.add_argument("--tls", action="store_true", help="use TLS towards the client")
+    parser.add_argument(
+        "--applications", action="store_true", help="use responses like those of real applications"
+    )
     parser.add_argument("--log", default="json", help="the format of Accord's access log")
-    parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
+    parser.add_argument("--lb", default=checkout_lb(), help="the command that runs Accord")
     parser.add_argument("--out", type=Path, help="write the table to this file too")
     parser.add_argument("--chart", type=Path, help="draw the costs into this file, as SVG")
     parser.add_argument("--keep", type=Path, help="keep the configs and logs in this directory")
     arguments = parser.parse_args()
     if arguments.tls:
         arguments.only = [name for name in arguments.only if name in TLS_NAMES]
-        arguments.size = [*HANDSHAKES, *SIZES]
-    if arguments.http2:
-        arguments.only = [name for name in arguments.only if name in TLS_NAMES]
-        arguments.size = ["1k", *STREAMS]
     if arguments.applications:
-        whole = not arguments.tls and not arguments.http2
-        arguments.size = ["1k", *APPLICATIONS, *DIALOGUES] if whole else ["1k", *HEADER_BLOCKS, "mixed"]
+        arguments.size = ["1k", *APPLICATIONS, *DIALOGUES]
+        if arguments.tls:
+            arguments.size = ["1k", *HEADER_BLOCKS, "mixed"]
     return arguments
 
 
@@ -609,11 +569,7 @@ def start_proxies(
     made = [makers[name]() for name in arguments.only]
     for proxy in made:
         proxy.scheme, proxy.port = ("https", proxy.tls_port) if pem else ("http", proxy.port)
-    proxies = [stack.enter_context(running(proxy, PROXY_CORE, directory)) for proxy in made]
-    if arguments.applications and arguments.http2:
-        for proxy in proxies:
-            proxy.scheme = "h2c"
-    return proxies
+    return [stack.enter_context(running(proxy, PROXY_CORE, directory)) for proxy in made]
 
 
 def run(arguments: argparse.Namespace, directory: Path, stack: contextlib.ExitStack) -> Results:

@@ -1,4 +1,4 @@
-"""The comparison benchmark runs with real nginx, wrk and Accord."""
+"""The comparison benchmarks run with real nginx, HAProxy, wrk and Accord."""
 
 from __future__ import annotations
 
@@ -70,3 +70,29 @@ def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     rows = [line.split(" | ")[:2] for line in done.stdout.splitlines()[2:]]
     assert rows == [["| backends", "3"], ["| upstreams", "3"]]
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "grpc-unary",
+        pytest.param(
+            "h2-1k,h1-1k,plugins-1k,sse,tls-resumed,mem-ws,resume-4w,certs-start", marks=pytest.mark.long
+        ),
+    ],
+)
+def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> None:
+    options = ["--rows", rows, "--rounds", "1", "--connections", "100", "--certificates", "5"]
+
+    done = subprocess.run(
+        [sys.executable, str(ROOT / "bench" / "edge.py"), *options],
+        capture_output=True,
+        text=True,
+        cwd=tmp_path,
+        timeout=280,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    reported = re.findall(r"^\| ([\w-]+) \|.* \| [\d.]+ \| [≤≥] ", done.stdout, re.MULTILINE)
+    assert set(reported) >= set(rows.split(","))
