@@ -191,7 +191,7 @@ secret = "{JWT_SECRET}"
 claims = {{ sub = "x-user" }}
 [[listener.api.plugins]]
 use = "compress"
-codings = ["gzip"]
+encodings = ["gzip"]
 """
     return f"""
 [node]
