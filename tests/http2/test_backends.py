@@ -411,6 +411,27 @@ def test_tls_backend_must_negotiate_h2() -> None:
             assert expected[1] is None or answer.body == expected[1]
 
 
+def test_pending_connection_is_replaced_after_a_tls_change() -> None:
+    reloaded = threading.Event()
+    script = h2_script(lambda h2, event, _: send_ok(h2, event))
+
+    def send_settings_after_the_reload(connection: Connection, number: int) -> None:
+        reloaded.wait(DEADLINE_S)
+        script(connection, number)
+
+    secured = replace(tls_upstream(), protocol="h2", timeouts=PATIENT)
+    with (
+        tls_origin(send_settings_after_the_reload, BACKEND, alpn=["h2"]) as origin,
+        Proxy([tls_endpoint(origin)], upstream=secured, material=MATERIAL) as proxy,
+        proxy.connect() as sock,
+    ):
+        sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+        until(lambda: origin.connections, "a connection")
+        proxy.install(replace(proxy._plans, upstreams=(replace(secured, tls=tls_upstream(ca="other").tls),)))
+        reloaded.set()
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 502 ")  # The new CA does not trust the backend.
+
+
 def test_request_awaiting_a_connection_survives_backend_removal() -> None:
     speaks = threading.Event()
     script = h2_script(lambda h2, event, _: send_ok(h2, event))

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import socket
 import ssl
+import threading
 from dataclasses import replace
 
 import pytest
 import trustme
 
-from wire.harness import Connection, Origin, Proxy, read_response, response, response_script, until
+from wire.harness import (
+    DEADLINE_S,
+    Connection,
+    Origin,
+    Proxy,
+    read_response,
+    response,
+    response_script,
+    until,
+)
 from wire.tls_harness import BACKEND, CA, GET, MATERIAL, STRANGER, tls_endpoint, tls_origin, upstream
 
 
@@ -172,6 +182,30 @@ def test_changed_tls_settings_close_idle_connections() -> None:
         assert read_response(sock)[1] == b"ok"
         proxy.install(replace(proxy._plans, upstreams=(upstream(ca="other"),)))
         assert proxy.idle == 0
+        sock.sendall(GET)
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 502 ")
+
+
+def test_connection_that_was_pending_during_a_tls_change_is_not_reused() -> None:
+    reloaded = threading.Event()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    BACKEND.configure_cert(context)
+
+    def handshake_after_the_reload(connection: Connection, number: int) -> None:
+        reloaded.wait(DEADLINE_S)
+        connection.sock = context.wrap_socket(connection.sock, server_side=True)
+        response_script(response())(connection, number)
+
+    with (
+        Origin(handshake_after_the_reload) as origin,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        proxy.connect() as sock,
+    ):
+        sock.sendall(GET)
+        until(lambda: origin.connections, "a connection")
+        proxy.install(replace(proxy._plans, upstreams=(upstream(ca="other"),)))
+        reloaded.set()
+        assert read_response(sock)[1] == b"ok"  # This request keeps the settings that it started with.
         sock.sendall(GET)
         assert read_response(sock)[0].startswith(b"HTTP/1.1 502 ")
 

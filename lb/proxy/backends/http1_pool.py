@@ -21,7 +21,7 @@ IDLE_HINT_MAX_S: Final = 60.0
 class Http1ConnectAttempt(ConnectionWaiter):
     """A pending connection. If its request stops waiting, the connection goes to the pool."""
 
-    __slots__ = ("_connection", "_pool", "_pool_key", "_started", "_task", "deadline")
+    __slots__ = ("_connection", "_outdated", "_pool", "_pool_key", "_started", "_task", "deadline")
 
     def __init__(self, pool: Http1Pool, exchange: BackendExchange, timeout: float, pool_key: PoolKey) -> None:
         super().__init__(exchange)
@@ -29,6 +29,7 @@ class Http1ConnectAttempt(ConnectionWaiter):
         self._pool_key = pool_key
         self._started = monotonic()
         self.deadline = self._started + timeout
+        self._outdated = False
         self._connection: BackendConnection | None = None
         self._task = pool.open_connection(self._create_protocol, pool_key)
         self._task.add_done_callback(self._on_connect_done)
@@ -38,8 +39,16 @@ class Http1ConnectAttempt(ConnectionWaiter):
         self.deadline = NEVER
         self._task.cancel()
 
+    def prevent_reuse(self) -> None:
+        """Limit the connection to the waiting request, because the pool's settings have changed."""
+        self._outdated = True
+        if self._connection is not None:
+            self._connection.expires = 0.0
+
     def _create_protocol(self) -> BackendConnection:
         self._connection = self._pool.create_protocol(self._pool_key)
+        if self._outdated:
+            self._connection.expires = 0.0
         return self._connection
 
     def _on_connect_done(self, task: asyncio.Task[tuple[asyncio.Transport, BackendConnection]]) -> None:
@@ -87,9 +96,8 @@ class Http1Pool(Pool):
         self._pinned: set[BackendConnection] = set()  # idle, and pinned to one client each
         self._all: set[BackendConnection] = set()
         self._connecting: set[Http1ConnectAttempt] = set()
-        self._last_request_counts: dict[
-            BackendConnection, int
-        ] = {}  # request counts at the last `close_unused_connections`
+        # The request counts at the last `close_unused_connections`.
+        self._last_request_counts: dict[BackendConnection, int] = {}
         super().__init__(address, loop, deadlines, rng)
 
     @property
@@ -215,6 +223,8 @@ class Http1Pool(Pool):
         super()._discard_after_settings_change()
         for connection in self._all:
             connection.expires = 0.0
+        for attempt in self._connecting:
+            attempt.prevent_reuse()
 
     # Called by established and pending connections.
 

@@ -255,3 +255,7 @@ class Http2Pool(Pool):
         super()._discard_after_settings_change()
         for connection in self._connections:
             connection.expires = 0.0
+        for attempt in tuple(self._connecting):
+            self._remove_attempt(attempt)  # The waiting requests then get a new attempt instead of failing.
+            attempt.on_deadline(monotonic())
+        self.wake_waiters()
