@@ -202,18 +202,24 @@ class ZooKeeperJournal:
     # --- Snapshots ----------------------------------------------------------------------------
 
     async def snapshot(self) -> StoredSnapshot | None:
+        incomplete = ""
         while True:
             await self._call("sync", self._root)
             try:
                 text, stat = await self._call("get", f"{self._root}/snapshot")
-                manifest = json.loads(text)
-                names = [self._chunk_path(manifest["name"], number) for number in range(manifest["chunks"])]
-                chunks = [(await self._call("get", name))[0] for name in names]
             except zk.NoNodeError:
-                if await self._call("exists", f"{self._root}/snapshot") is None:
-                    return None
-                continue  # The snapshot was replaced during the read.
-            return StoredSnapshot(manifest["position"], b"".join(chunks), stat.version + 1)
+                return None
+            manifest = json.loads(text)
+            if manifest["name"] == incomplete:  # A different name means that the snapshot was replaced.
+                raise StoreError(
+                    "parts of the cluster state snapshot in ZooKeeper are missing",
+                    "restore ZooKeeper from a backup",
+                )
+            names = [self._chunk_path(manifest["name"], number) for number in range(manifest["chunks"])]
+            with suppress(zk.NoNodeError):
+                chunks = [(await self._call("get", name))[0] for name in names]
+                return StoredSnapshot(manifest["position"], b"".join(chunks), stat.version + 1)
+            incomplete = manifest["name"]
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
         name = secrets.token_hex(8)

@@ -16,7 +16,7 @@ from store_servers import ZooKeeper
 from cluster.stores.test_journals import journals, read
 from e2e.harness import until
 from lb.cluster.stores import zookeeper
-from lb.cluster.stores.journal import StoreUnavailable
+from lb.cluster.stores.journal import StoreError, StoreUnavailable
 from lb.config.store import parse_store_url
 
 MANY = 400  # More requests than kazoo queues before it blocks.
@@ -42,6 +42,20 @@ async def test_entries_stay_ordered_when_sequence_numbers_restart(
             assert await b.last_position() == found[-1].position > first + 10
             await b.trim(found[5].position)
             assert await read(a, found[5].position, 6) == found[5:]
+
+
+async def test_missing_snapshot_chunk_is_an_error(tmp_path: Path) -> None:
+    server = ZooKeeper(tmp_path)
+
+    with server.running():
+        async with journals(server, 1) as (journal,):
+            assert isinstance(journal, zookeeper.ZooKeeperJournal)
+            await journal.append("one", b"1")
+            assert await journal.save(b"state", await journal.last_position(), 0)
+            (chunk,) = await journal._call("get_children", f"{journal._root}/snapshots")
+            await journal._call("delete", f"{journal._root}/snapshots/{chunk}")
+            with pytest.raises(StoreError, match="snapshot in ZooKeeper are missing"):
+                await journal.snapshot()
 
 
 def test_transaction_reports_its_real_error() -> None:
