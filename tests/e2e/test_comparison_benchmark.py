@@ -4,68 +4,64 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from e2e.harness import ROOT
 
-TURN = ("--size", "1k,half", "--rounds", "1", "--seconds", "1")
+ONE_SHORT_ROUND = ("--rounds", "1", "--seconds", "1")
+# The benchmarks pin each process to one core, so they cannot avoid a core that other tests keep busy.
+TIMEOUT_S = 280
+
+
+def run_benchmark(directory: Path, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a script in `bench/`. If it times out, also stop the servers that it started."""
+    command = [sys.executable, str(ROOT / "bench" / script), *arguments]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=directory, process_group=0
+    ) as process:
+        try:
+            stdout, stderr = process.communicate(timeout=TIMEOUT_S)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
 
 
 @pytest.mark.skipif(not os.sched_getaffinity(0) >= {0, 1}, reason="needs cores 0 and 1")
 @pytest.mark.parametrize(
-    "kind", [pytest.param((), id="alike"), pytest.param(("--vary",), id="varied", marks=pytest.mark.long)]
+    ("sizes", "options"),
+    [
+        pytest.param(["1k", "half"], [], id="identical"),
+        pytest.param(["1k", "64k"], ["--vary", "--tls"], id="varied", marks=pytest.mark.long),
+    ],
 )
-def test_table_has_a_row_for_each_proxy(tmp_path: Path, kind: tuple[str, ...]) -> None:
+def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], options: list[str]) -> None:
     table = tmp_path / "table.md"
-    words = ("--only", "nginx,accord", *TURN, *kind, "--out", str(table))
+    selection = ("--only", "nginx,accord", "--size", ",".join(sizes))
 
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "bench" / "compare.py"), *words],
-        capture_output=True,
-        text=True,
-        cwd=tmp_path,
-        timeout=90,
-        check=False,
-    )
+    done = run_benchmark(tmp_path, "compare.py", *selection, *ONE_SHORT_ROUND, *options, "--out", str(table))
 
     assert done.returncode == 0, done.stdout + done.stderr
     rows = re.findall(r"^\| (\w+) \| (\w+) \| ([\d.]+) \|", table.read_text(), re.MULTILINE)
-    assert [row[:2] for row in rows] == [
-        ("1k", "nginx"),
-        ("1k", "accord"),
-        ("half", "nginx"),
-        ("half", "accord"),
-    ]
+    assert [row[:2] for row in rows] == [(size, proxy) for size in sizes for proxy in ("nginx", "accord")]
     assert all(float(row[2]) > 0 for row in rows)
 
 
 def test_unknown_argument_is_rejected(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "bench" / "compare.py"), "--only", "apache"],
-        capture_output=True,
-        text=True,
-        cwd=tmp_path,
-        timeout=30,
-        check=False,
-    )
+    done = run_benchmark(tmp_path, "compare.py", "--only", "apache")
 
     assert done.returncode == 2
     assert "apache" in done.stderr
 
 
 def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "bench" / "scale.py"), "--sizes", "3"],
-        capture_output=True,
-        text=True,
-        cwd=tmp_path,
-        timeout=150,
-        check=False,
-    )
+    done = run_benchmark(tmp_path, "scale.py", "--sizes", "3")
 
     assert done.returncode == 0, done.stdout + done.stderr
     rows = [line.split(" | ")[:2] for line in done.stdout.splitlines()[2:]]
@@ -84,14 +80,7 @@ def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
 def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> None:
     options = ["--rows", rows, "--rounds", "1", "--connections", "100", "--certificates", "5"]
 
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "bench" / "edge.py"), *options],
-        capture_output=True,
-        text=True,
-        cwd=tmp_path,
-        timeout=280,
-        check=False,
-    )
+    done = run_benchmark(tmp_path, "edge.py", *options)
 
     assert done.returncode == 0, done.stdout + done.stderr
     reported = re.findall(r"^\| ([\w-]+) \|.* \| [\d.]+ \| [≤≥] ", done.stdout, re.MULTILINE)
