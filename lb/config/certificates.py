@@ -7,22 +7,26 @@ Each error names the file and, where possible, how to fix it.
 from __future__ import annotations
 
 import os
+import re
 import ssl
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cache
 from hashlib import blake2b
 from typing import Any, Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
 
 from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
-from lb.config.schema import Certificate, ClusterTls, Config
+from lb.config.schema import ClusterTls, Config
 from lb.config.toml_positions import Path
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key
@@ -32,6 +36,14 @@ BYTES_MAX: Final = 1024 * 1024  # Per file. A system CA bundle is about a quarte
 REREAD_INTERVAL_S: Final = 0.25  # seconds between rereads of a mismatched certificate and key
 # OpenSSL reasons for a key mismatch. The second occurs if only one of the two is RSA.
 KEY_MISMATCH_REASONS: Final = frozenset({"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
+PROFILES_MAX: Final = 256  # See `_pair_profile`.
+# PEM blocks as certificate tools write them. `cryptography` accepts more variations than OpenSSL.
+_REGULAR_PEM: Final = re.compile(
+    rb"(?:-----BEGIN ([A-Z ]+)-----\r?\n(?:[A-Za-z0-9+/=]{1,64}\r?\n)++-----END \1-----\r?\n"
+    rb"|(?:#[ -~]*)?\r?\n)++"
+)
+
+_accepted_profiles: set[object] = set()
 
 
 class BadCertificateError(OperatorError):
@@ -74,6 +86,9 @@ class CaBundle:
     pem: bytes = field(repr=False)
 
 
+PairReader = Callable[[str, str], CertKeyPair]
+
+
 def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
     """Read a certificate chain and its private key. Raises BadCertificateError."""
     chain, secret = _read_pem_file(cert, key), _read_pem_file(key, key=True)
@@ -95,8 +110,13 @@ def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
         raise BadCertificateError(f"{cert} cannot be used: {error}") from None
     if b"PRIVATE KEY-----" not in secret:
         raise BadCertificateError(f"{key} contains no PEM private key", key=True)
-    pem = chain.rstrip() + b"\n" + secret
-    _check_key_matches(pem, cert, key)
+    # If one file holds both, a second copy would become part of the chain that clients receive.
+    pem = chain.rstrip() + b"\n" + (b"" if secret == chain else secret)
+    profile = _pair_profile(pem, leaf, others)
+    if profile not in _accepted_profiles:
+        _check_key_matches(pem, cert, key)
+        if profile is not None and len(_accepted_profiles) < PROFILES_MAX:
+            _accepted_profiles.add(profile)
     return CertKeyPair(_digest(pem), names, not_before, not_after, pem, missing, client_auth)
 
 
@@ -139,34 +159,45 @@ def check_certificates(
         at_start: Downgrade errors to warnings, except for `cluster.tls`, so that one bad file does
             not keep unrelated traffic from being served.
     """
+    read = cache(read_cert_and_key)  # The errors and the warnings are about the same files.
     if at_start:
-        errors = list(_find_errors(config, tree))
+        errors = list(_find_errors(config, tree, read))
         return (
             [ConfigErrorAtKey(path, each.message, each.hint)
              for path, each in errors if path[:2] == ("cluster", "tls")],
             [(f"{each.message}: {_dotted_section_name(path)} runs without this "
               "file until it can be loaded")
              for path, each in errors if path[:2] != ("cluster", "tls")]
-            + list(_find_warnings(config)),
+            + list(_find_warnings(config, read)),
         )  # fmt: skip
     deadline = time.monotonic() + retry_s
     while True:
         findings, retryable = [], False
-        for path, error in _find_errors(config, tree):
+        for path, error in _find_errors(config, tree, read):
             findings.append(ConfigErrorAtKey(path, error.message, error.hint))
             retryable |= not error.match
         if not retryable or time.monotonic() >= deadline:
-            return findings, list(_find_warnings(config)) if not findings else []
+            return findings, list(_find_warnings(config, read)) if not findings else []
         time.sleep(REREAD_INTERVAL_S)
 
 
-def _find_errors(config: Config, tree: Mapping[str, Any]) -> Iterator[tuple[Path, BadCertificateError]]:
+def _find_errors(
+    config: Config, tree: Mapping[str, Any], read: PairReader
+) -> Iterator[tuple[Path, BadCertificateError]]:
+    yield from _find_listener_errors(config, tree, read)
+    yield from _find_other_errors(config, read)
+
+
+def _find_listener_errors(
+    config: Config, tree: Mapping[str, Any], read: PairReader
+) -> Iterator[tuple[Path, BadCertificateError]]:
     for name, listener in config.listener.items():
         is_list = isinstance(tree.get("listener", {}).get(name, {}).get("tls"), list)
         for index, pair in enumerate(listener.tls):
             key_path: Path = ("listener", name, "tls", *([index] if is_list else []))
             try:
-                _validate_listener_cert(pair)
+                if not pair.acme:  # An ACME certificate may not exist yet.
+                    read(pair.cert, pair.key)
             except BadCertificateError as error:
                 yield (*key_path, "key" if error.key else "cert"), error
         if listener.client_ca:
@@ -174,22 +205,19 @@ def _find_errors(config: Config, tree: Mapping[str, Any]) -> Iterator[tuple[Path
                 read_ca_bundle(listener.client_ca)
             except BadCertificateError as error:
                 yield ("listener", name, "client_ca"), error
+
+
+def _find_other_errors(config: Config, read: PairReader) -> Iterator[tuple[Path, BadCertificateError]]:
     for path, cert, secret, ca_setting, ca in _non_listener_cert_files(config):
         key = "cert"
         try:
             if cert:
-                read_cert_and_key(cert, secret)
+                read(cert, secret)
             key = ca_setting
             if ca:
                 read_ca_bundle(ca)
         except BadCertificateError as error:
             yield (*path, "key" if error.key else key), error
-
-
-def _validate_listener_cert(pair: Certificate) -> None:
-    """Validate a listener certificate. ACME ones are skipped, as they may not exist yet."""
-    if not pair.acme:
-        read_cert_and_key(pair.cert, pair.key)
 
 
 def _non_listener_cert_files(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
@@ -207,7 +235,7 @@ def _non_listener_cert_files(config: Config) -> Iterator[tuple[Path, str, str, s
         yield key_path, upstream.tls.cert, upstream.tls.key, "ca", upstream.tls.ca
 
 
-def _client_auth_warnings(config: Config) -> Iterator[str]:
+def _client_auth_warnings(config: Config, read: PairReader) -> Iterator[str]:
     """Warn about client certificates that servers will reject because of their key usage."""
     users: dict[tuple[str, str], str] = {}
     for path, cert, key, _, _ in _non_listener_cert_files(config):
@@ -215,7 +243,7 @@ def _client_auth_warnings(config: Config) -> Iterator[str]:
             users.setdefault((cert, key), ".".join(map(str, path)))
     for (cert, key), user in users.items():
         with suppress(BadCertificateError):  # Already reported by `_find_errors`.
-            if not read_cert_and_key(cert, key).allows_client_auth:
+            if not read(cert, key).allows_client_auth:
                 yield (
                     f"{cert} is the client certificate of {user}, but its extendedKeyUsage lacks"
                     " clientAuth, so servers will reject it with the TLS alert unsupported_certificate:"
@@ -223,12 +251,12 @@ def _client_auth_warnings(config: Config) -> Iterator[str]:
                 )
 
 
-def _find_warnings(config: Config) -> Iterator[str]:
-    yield from _client_auth_warnings(config)
+def _find_warnings(config: Config, read: PairReader) -> Iterator[str]:
+    yield from _client_auth_warnings(config, read)
     now = time.time()  # noqa: TID251  # certificate validity is in wall-clock time
     for cert, key in sorted(cert_key_paths(config)):
         try:
-            pair = read_cert_and_key(cert, key)
+            pair = read(cert, key)
         except BadCertificateError:
             continue  # Already reported by `_find_errors`.
         if pair.not_after <= now:
@@ -268,6 +296,32 @@ def _read_pem_file(name: str, *related: str, key: bool = False) -> bytes:
     if len(content) > BYTES_MAX:
         raise BadCertificateError(f"{name} is larger than 1 MiB", key=key)
     return content
+
+
+def _pair_profile(pem: bytes, leaf: x509.Certificate, chain: list[x509.Certificate]) -> object:
+    """
+    Return the properties of a matching pair that decide whether OpenSSL accepts it.
+
+    OpenSSL also rejects weak keys and signatures, depending on its configuration, but takes ten
+    times as long as this function. It therefore checks only the first pair with each profile.
+    Return None for an unusual or mismatched pair, which OpenSSL must always check.
+    """
+    if not _REGULAR_PEM.fullmatch(pem) or pem.count(b"PRIVATE KEY-----") != 2:
+        return None
+    if pem.count(b"-----BEGIN CERTIFICATE") != 1 + len(chain):
+        return None
+    try:
+        public = leaf.public_key()
+        # The skipped validation tests the primes, which OpenSSL does not do here either.
+        private = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
+        signature = leaf.signature_algorithm_oid, type(leaf.signature_hash_algorithm)
+        self_issued = leaf.issuer == leaf.subject  # OpenSSL ignores the strength of its signature.
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return None
+    if not isinstance(public, rsa.RSAPublicKey | ec.EllipticCurvePublicKey) or public != private.public_key():
+        return None
+    kind = public.curve.name if isinstance(public, ec.EllipticCurvePublicKey) else public.key_size
+    return kind, signature, self_issued, tuple(chain)
 
 
 def _check_key_matches(pem: bytes, cert: str, key: str) -> None:

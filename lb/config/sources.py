@@ -39,7 +39,7 @@ from lb.config.value_types import quote_value, redact_password
 from lb.renames import CONFIG_KEYS
 from lb.support.safe_open import describe_read_error, read_regular_file
 
-BYTES_MAX = 1024 * 1024  # Maximum bytes in all config files together.
+BYTES_MAX = 4 * 1024 * 1024  # In all config files together. 10,000 certificates take about a quarter.
 FILES_MAX = 1000
 NAMED_TABLES = ("listener", "route", "upstream")  # Several files may add entries to these.
 SortKey = tuple[int, int, int]  # File, line, column.
@@ -282,7 +282,7 @@ class ConfigFiles:
         self.add_to_digest(content)
         if len(content) > self._bytes_left:
             self._bytes_left = 0
-            message = "the config files are larger than 1 MiB in total"
+            message = "the config files are larger than 4 MiB in total"
             self.problems.append(Problem(name, 0, 0, message, hint="reduce their size"))
             return None
         self._bytes_left -= len(content)

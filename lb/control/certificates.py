@@ -1,10 +1,13 @@
 """
 Holds certificates, keys and CA bundles in memory, and reloads them when their files change.
 
-The files are polled every second. A new certificate and key are loaded once both are complete and
-match; until then the old pair is served. If the files stay invalid for ten seconds, the error is
-reported in the log, the status and a metric. Private keys are held in this process's memory and in
-the config snapshot, which is also in memory. They are never logged.
+Every second, a few files are polled in turn. If there are more, inotify reports their changes, so
+an idle controller does the same work for any number of certificates.
+
+A new certificate and key are loaded once both are complete and match; until then the old pair is
+served. If the files stay invalid for ten seconds, the error is reported in the log, the status and a
+metric. Private keys are held in this process's memory and in the config snapshot, which is also in
+memory. They are never logged.
 """
 
 from __future__ import annotations
@@ -14,8 +17,9 @@ import logging
 import ssl
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import chain, cycle, islice
 from math import inf
 from typing import Any, Final
 
@@ -39,12 +43,15 @@ from lb.model import CertificateRef
 from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.log_throttle import LogThrottle
+from lb.support.path_watcher import PathWatcher
 
 log = logging.getLogger(__name__)
 
 PART: Final = "control/certificates"
 CONTROLLER_ONLY: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
 POLL_S: Final = 1.0  # Polling interval, in seconds.
+POLLED_MAX: Final = 32  # Certificates per poll while inotify reports no change.
+STATUS_CACHE_S: Final = 600.0  # The status gives the time until an expiry in tenths of a day.
 GRACE_S: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
 EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warnings start at most this many seconds before a certificate expires.
 # Warnings also wait until less than this fraction of the certificate's lifetime remains.
@@ -101,6 +108,16 @@ class CertificateStore:
         self.current = NO_CERTIFICATES
         self.account: AcmeAccount | None = None  # The ACME account, if the config uses ACME.
         self.failed: dict[Key, str] = {}  # Errors of failed ACME orders.
+        self._watcher = PathWatcher()
+        self._watching = False  # Whether the watcher covers the files of the active config.
+        self._watch_error = ""  # The last reason why it could not.
+        self._turns: Iterator[Key] = iter(())  # The order in which files are polled.
+        self._unsettled: set[Key] = set()  # Files that are invalid, but still within their grace period.
+        # A period in Unix time during which no certificate starts, gets its first warning or expires.
+        self._steady = (inf, -inf)
+        self._serialized = b"[]"
+        self._version = 0  # Counts the changes that affect `status`.
+        self._status: tuple[object, list[api.Certificate]] = (None, [])
 
     # Updates
 
@@ -128,22 +145,38 @@ class CertificateStore:
             BadCertificateError: A file is unusable and `lenient` is False.
         """
         self._prepared = {}
-        await asyncio.to_thread(acme_account_for, config)
+        known = dict(self._entries)
+        loaded = await asyncio.to_thread(self._load_all, config, known, lenient=lenient)
+        # A poll may have loaded a newer version in the meantime.
+        self._prepared = {
+            key: each for key, each in loaded.items() if self._entries.get(key) is known.get(key)
+        }
+
+    def _load_all(
+        self, config: Config, known: dict[Key, _CertEntry], *, lenient: bool
+    ) -> dict[Key, _CertEntry]:
+        """Return the entries for `config`, reading only the files that differ from `known`."""
+        acme_account_for(config)
         ordered = set(acme_cert_paths(config).values())
+        entries = {}
         for key in _cert_files_with_users(config):
-            entry, stamp = self._entries.get(key) or _CertEntry(None), file_stamps(key)
+            entry, stamp = known.get(key) or _CertEntry(None), file_stamps(key)
+            if entry.value is not None and entry.error is None and stamp == entry.stamp:
+                entries[key] = entry
+                continue
             try:
-                self._prepared[key] = await asyncio.to_thread(self._load_entry, key, entry)
+                entries[key] = self._load_entry(key, entry)
             except CertValidityError:
-                self._prepared[key] = entry  # The next `poll_files` detects and reports this.
+                entries[key] = entry  # The next `poll_files` detects and reports this.
             except BadCertificateError as error:
                 if key in ordered:
-                    self._prepared[key] = entry if entry.value else _CertEntry(None, stamp)
+                    entries[key] = entry if entry.value else _CertEntry(None, stamp)
                     continue
                 if not lenient:
                     raise
-                self._prepared[key] = replace(entry, error=error.message)
+                entries[key] = replace(entry, error=error.message)
                 log.error("%s: %s", error.message, _describe_cert_still_in_use(entry))
+        return entries
 
     def activate(self, config: Config) -> None:
         """Switch to `config`, which must have been passed to `preload` or be the previous one."""
@@ -152,28 +185,82 @@ class CertificateStore:
         known = {**self._previous, **self._entries, **self._prepared}
         self._previous, self._prepared = self._entries, {}
         self._entries = {key: known[key] for key in wanted}
+        self._watching, self._turns = False, cycle(wanted)
         self._rebuild_worker_certificates()
 
     async def run(self) -> None:
         """Poll the files until cancelled."""
-        while True:
-            await asyncio.sleep(POLL_S)
+        try:
+            while True:
+                await asyncio.sleep(POLL_S)
+                await self.poll_due_files()
+        finally:
+            self._watching = False
+            self._watcher.close()
+
+    async def poll_due_files(self) -> None:
+        """Check all files if one may have changed, and otherwise only those whose turn it is."""
+        if len(self._entries) <= POLLED_MAX:
             await self.poll_files()
+        elif self._watcher.take_changes() or not self._watching or not self._is_steady():
+            await self._watch_files()  # First, so that no change can fall between the two calls.
+            await self.poll_files()
+        else:
+            await self._poll({*islice(self._turns, POLLED_MAX), *self._unsettled})
+
+    async def _watch_files(self) -> None:
+        self._watching = True  # A reload in the meantime resets this.
+        try:
+            await asyncio.to_thread(self._watcher.watch, set(chain.from_iterable(self._entries)))
+        except OSError as error:
+            self._watching = False
+            if self._watch_error != str(error):
+                log.warning(
+                    "cannot watch the certificate files with inotify (%s), so all %d are checked every"
+                    " second, which uses more CPU: let this user list the directory, or raise the"
+                    " fs.inotify limits",
+                    *(error, len(self._entries)),
+                )
+            self._watch_error = str(error)
 
     async def poll_files(self) -> None:
         """Check all files once, and load those that have changed and are valid."""
-        changed, known = False, tuple(self._entries.items())
+        await self._poll(self._entries)
+
+    async def _poll(self, keys: Iterable[Key]) -> None:
+        changed, known = False, [(key, self._entries[key]) for key in keys if key in self._entries]
         # Use one thread call: with 1,000 hostnames, a call for each would cost a seventh of a core.
-        stamps = await asyncio.to_thread(lambda: [file_stamps(key) for key, _ in known])
+        stamps = await asyncio.to_thread(lambda: [file_stamps(key) for key, _ in known]) if known else []
         for (key, entry), stamp in zip(known, stamps, strict=True):
             self._warn_if_expiring(key, entry)
             now = self._wall_clock()
             if stamp == entry.stamp and entry.bad_since is None and now < entry.retry_at:
                 continue
             changed |= await self._reload_entry(key, entry, stamp)
-        if changed or self.current.out_of_date != self._certs_outside_validity_period():
+            self._unsettled.add(key)
+        self._unsettled = {
+            key
+            for key in self._unsettled
+            if key in self._entries and self._entries[key].bad_since is not None
+        }
+        if not changed and not self._is_steady():
+            changed = self.current.out_of_date != self._certs_outside_validity_period()
+            self._start_steady_period()
+        if changed:
             self._rebuild_worker_certificates()
             self._on_change()
+
+    def _is_steady(self) -> bool:
+        return self._steady[0] <= self._wall_clock() < self._steady[1]
+
+    def _start_steady_period(self) -> None:
+        now = self._wall_clock()
+        pairs = [each.value for each in self._entries.values() if isinstance(each.value, CertKeyPair)]
+        times = [at for each in pairs for at in (each.not_before, _first_warning_at(each), each.not_after)]
+        times += [each.retry_at for each in self._entries.values()]
+        start = max((at for at in times if at <= now), default=-inf)
+        self._steady = start, min((at for at in times if at > now), default=inf)
+        self._version += 1
 
     async def _reload_entry(self, key: Key, entry: _CertEntry, stamp: FileStamps) -> bool:
         try:
@@ -208,6 +295,7 @@ class CertificateStore:
             if entry.error != error.message:
                 log.error("%s: %s", error.message, _describe_cert_still_in_use(entry))
             entry.error = error.message
+            self._steady = (inf, -inf)  # The status has changed, and the retry must be scheduled.
 
     def _load_entry(self, key: Key, before: _CertEntry) -> _CertEntry:
         stamp = file_stamps(key)  # Stat before reading, so that a later change is detected.
@@ -237,10 +325,7 @@ class CertificateStore:
             return (
                 f"{key[0]} is not valid before {format_utc_minute(pair.not_before)}: check the system clock"
             )
-        # Short-lived certificates are renewed in their last days, so scale the threshold.
-        if not isinstance(pair, CertKeyPair) or pair.not_after - now >= min(
-            EXPIRY_WARN_S, (pair.not_after - pair.not_before) * EXPIRY_WARN_FRACTION
-        ):
+        if not isinstance(pair, CertKeyPair) or now <= _first_warning_at(pair):
             return None
         if pair.not_after <= now:
             return f"{key[0]} expired at {format_utc_minute(pair.not_after)}: renew it"
@@ -248,6 +333,8 @@ class CertificateStore:
 
     def _rebuild_worker_certificates(self) -> None:
         self._contexts.clear()
+        self._start_steady_period()
+        self._serialized = self._serialize_entries()
         pairs, bundles, parts = {}, {}, {}
         for key, entry in self._entries.items():
             if self._is_controller_only(key):
@@ -293,6 +380,9 @@ class CertificateStore:
 
     def serialize(self) -> bytes:
         """Serialise the state for the next controller. PEM data for workers has its own parts."""
+        return self._serialized
+
+    def _serialize_entries(self) -> bytes:
         data = []
         for key, entry in self._entries.items():
             value = entry.value
@@ -307,7 +397,18 @@ class CertificateStore:
         return orjson.dumps(data)
 
     def status(self) -> list[api.Certificate]:
-        """Return each certificate's status: its users, hostnames, validity period and errors."""
+        """
+        Return each certificate's status: its users, hostnames, validity period and errors.
+
+        Several tasks call this every second, so the same list is returned until it changes.
+        """
+        now = self._wall_clock()
+        inputs = self._version, dict(self.failed), now // STATUS_CACHE_S if self._is_steady() else now
+        if self._status[0] != inputs:
+            self._status = inputs, self._build_status()
+        return self._status[1]
+
+    def _build_status(self) -> list[api.Certificate]:
         return [
             {
                 "used_by": users,
@@ -394,6 +495,11 @@ def _describe_cert_still_in_use(entry: _CertEntry) -> str:
         f" until {format_utc_minute(entry.value.not_after)}" if isinstance(entry.value, CertKeyPair) else ""
     )
     return f"the previous version stays in use{until}"
+
+
+def _first_warning_at(pair: CertKeyPair) -> float:
+    # Short-lived certificates are renewed in their last days, so scale the threshold.
+    return pair.not_after - min(EXPIRY_WARN_S, (pair.not_after - pair.not_before) * EXPIRY_WARN_FRACTION)
 
 
 def _is_in_validity_period(pair: CertKeyPair, now: float) -> bool:

@@ -64,7 +64,7 @@ class InstanceStateSample(NamedTuple):
 
     leader: str
     unready: str
-    certificates: Mapping[str, float | None]  # Expiry time, keyed by the joined hostnames.
+    certificates: Sequence[api.Certificate]
     forced: Mapping[str, Mapping[str, str]]
 
 
@@ -238,9 +238,8 @@ class ChangeHistory:
 def sample_instance_state(instance: ControllerApi) -> InstanceStateSample:
     """Return the instance's current `InstanceStateSample`."""
     status = instance.status()
-    ends = {", ".join(each["names"]): each["expires"] for each in status.certificates}
     leader = instance.cluster.status().leader
-    return InstanceStateSample(leader, instance.not_ready_reason(), ends, instance.forced())
+    return InstanceStateSample(leader, instance.not_ready_reason(), status.certificates, instance.forced())
 
 
 def describe_state_changes(
@@ -252,15 +251,21 @@ def describe_state_changes(
         yield "leader", f"the cluster leader is now {now.leader or 'unknown'}{was}"
     if now.unready != before.unready:
         yield "ready", f"not ready: {now.unready}" if now.unready else "ready"
-    for names, ends in now.certificates.items():
-        if names in before.certificates and ends != before.certificates[names]:
-            yield "certificate", f"loaded a new certificate for {names}"
+    if now.certificates is not before.certificates:  # The list is replaced only when it changes.
+        known = _expiry_by_names(before.certificates)
+        for names, ends in _expiry_by_names(now.certificates).items():
+            if names in known and ends != known[names]:
+                yield "certificate", f"loaded a new certificate for {names}"
     for upstream in now.forced.keys() | before.forced.keys():
         old, new = before.forced.get(upstream, {}), now.forced.get(upstream, {})
         for key in sorted(old.keys() | new.keys()):
             if old.get(key) != new.get(key):
                 to = f"forced {new[key]}" if key in new else "no longer forced"
                 yield "forced", f"{upstream}: {key} is {to} on this instance only"
+
+
+def _expiry_by_names(certificates: Sequence[api.Certificate]) -> dict[str, float | None]:
+    return {", ".join(each["names"]): each["expires"] for each in certificates}
 
 
 def is_too_frequent_to_record(command: Command | None) -> bool:

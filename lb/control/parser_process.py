@@ -36,7 +36,7 @@ from lb.support.linux import close_fds_except, create_memfd
 
 PARSE_TIMEOUT_S = 30.0
 CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
-OUTPUT_BYTES_MAX = 64 * 1024 * 1024  # 1 MiB of plain addresses expands to about 20 MiB.
+OUTPUT_BYTES_MAX = 128 * 1024 * 1024  # 4 MiB of plain addresses expand to about 80 MiB.
 STDERR_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
 PR_SET_PDEATHSIG = 1  # <sys/prctl.h>

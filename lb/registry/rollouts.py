@@ -39,7 +39,7 @@ from lb.renames import public_name
 from lb.support.fast_dataclass import dataclass, replace
 
 VOTE_TIMEOUT_S = 20.0  # Deadline for all votes.
-CONFIG_BYTES_MAX = 1024 * 1024  # The same as the limit for a config file.
+CONFIG_BYTES_MAX = 1024 * 1024
 NAME_LENGTH_MAX = 255  # Applies to the file name.
 REASON_LENGTH_MAX = 4_000
 CONFIRM_MIN = 1.0  # Seconds. The operator needs time to see the effect before confirming.

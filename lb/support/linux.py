@@ -12,6 +12,7 @@ import fcntl
 import os
 import socket
 from contextlib import suppress
+from functools import cache
 from math import ceil
 from pathlib import Path
 from threading import Thread
@@ -62,7 +63,7 @@ def create_memfd(name: str) -> int:
     try:
         if hasattr(os, "memfd_create"):
             return os.memfd_create(name, flags)
-        return _call_libc("memfd_create", name.encode(), flags)
+        return call_libc("memfd_create", name.encode(), flags)
     except OSError as error:
         raise OSError(error.errno, f"memfd_create: {error.strerror}") from None
 
@@ -78,7 +79,7 @@ def open_pidfd(pid: int) -> int:
     try:
         if hasattr(os, "pidfd_open"):
             return os.pidfd_open(pid)
-        return _call_libc("syscall", _PIDFD_OPEN, pid, 0)
+        return call_libc("syscall", _PIDFD_OPEN, pid, 0)
     except OSError as error:
         if error.errno not in SYSCALL_DENIED_ERRNOS:
             raise
@@ -105,7 +106,7 @@ def _wait_for_exit(pid: int, pipe: int) -> None:
 
 def set_subreaper(enabled: bool) -> None:
     """Set whether this process is a subreaper, which adopts orphaned descendants."""
-    _call_libc("prctl", _SET_CHILD_SUBREAPER, int(enabled), 0, 0, 0)
+    call_libc("prctl", _SET_CHILD_SUBREAPER, int(enabled), 0, 0, 0)
 
 
 def close_fds_except(*keep: int) -> None:
@@ -152,7 +153,7 @@ def is_journal_stream(fd: int) -> bool:
 def limit_malloc_arenas(count: int) -> None:
     """Limit the number of malloc arenas, like MALLOC_ARENA_MAX at process start."""
     with suppress(AttributeError):  # Only glibc has arenas.
-        _call_libc("mallopt", _ARENA_MAX, count)
+        call_libc("mallopt", _ARENA_MAX, count)
 
 
 def set_process_title(argv: list[str]) -> None:
@@ -174,14 +175,14 @@ def set_trim_threshold(size: int) -> None:
     as zeroed pages. Other C libraries have their own policies.
     """
     with suppress(AttributeError):
-        _call_libc("mallopt", _TRIM_THRESHOLD, size)
-        _call_libc("mallopt", _MMAP_THRESHOLD, size // 4)
+        call_libc("mallopt", _TRIM_THRESHOLD, size)
+        call_libc("mallopt", _MMAP_THRESHOLD, size // 4)
 
 
 def malloc_trim() -> None:
     """Make malloc return all free memory to the kernel, including gaps inside the heap."""
     with suppress(AttributeError):  # Only glibc has or needs this.
-        _call_libc("malloc_trim", 0)
+        call_libc("malloc_trim", 0)
 
 
 def _read_text(path: Path) -> str:
@@ -192,11 +193,18 @@ def _read_text(path: Path) -> str:
         return ""
 
 
-def _call_libc(name: str, *args: int | bytes) -> int:
+@cache
+def _libc() -> object:
+    import ctypes  # noqa: PLC0415
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
+def call_libc(name: str, *args: int | bytes) -> int:
     """Call a libc function. Raise OSError if it returns a negative value."""
     import ctypes  # noqa: PLC0415  # takes 20 ms, and is rarely needed
 
-    result = int(getattr(ctypes.CDLL(None, use_errno=True), name)(*args))
+    result = int(getattr(_libc(), name)(*args))
     if result < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))

@@ -243,21 +243,21 @@ def test_a_byte_order_mark_and_windows_lines(folder: ConfigDir) -> None:
     assert "web" in load("lb.toml", {}).config.listener
 
 
-def test_more_than_a_mebibyte(folder: ConfigDir) -> None:
-    folder.write(SMALLEST + "#" * (1024 * 1024 - len(SMALLEST)))
+def test_size_limit_of_one_file(folder: ConfigDir) -> None:
+    folder.write(SMALLEST + "#" * (4 * 1024 * 1024 - len(SMALLEST)))
     load("lb.toml", {})
-    folder.write(SMALLEST + "#" * (1024 * 1024 - len(SMALLEST) + 1))
+    folder.write(SMALLEST + "#" * (4 * 1024 * 1024 - len(SMALLEST) + 1))
 
-    assert "larger than 1 MiB" in only(folder, "lb.toml")
+    assert "larger than 4 MiB" in only(folder, "lb.toml")
 
 
-def test_more_than_a_mebibyte_together(folder: ConfigDir) -> None:
+def test_size_limit_of_all_files(folder: ConfigDir) -> None:
     folder.write('include = ["a.toml", "b.toml"]')
-    folder.write("#" * 600_000, "a.toml")
-    folder.write("#" * 600_000, "b.toml")
+    folder.write("#" * 2_400_000, "a.toml")
+    folder.write("#" * 2_400_000, "b.toml")
 
     assert only(folder, "lb.toml") == (
-        "b.toml: error: the config files are larger than 1 MiB in total; reduce their size"
+        "b.toml: error: the config files are larger than 4 MiB in total; reduce their size"
     )
 
 

@@ -240,8 +240,9 @@ def test_log_replay_does_not_duplicate_changes(group: Group) -> None:
 
 
 def test_changes_in_instance_state_are_recorded() -> None:
-    before = InstanceStateSample("a", "", {"a.example": 1.0}, {})
-    now = replace_in(before, leader="b", unready="stopping", certificates={"a.example": 2.0})
+    old: Any = {"names": ["a.example"], "expires": 1.0}
+    before = InstanceStateSample("a", "", [old], {})
+    now = replace_in(before, leader="b", unready="stopping", certificates=[old | {"expires": 2.0}])
     assert [text for _, text in describe_state_changes(before, now)] == [
         "the cluster leader is now b; the previous leader was a",
         "not ready: stopping",
