@@ -47,6 +47,7 @@ EXCLUDED: Final = {
             "lb/proxy/sockets/send_progress.py",
             "lb/proxy/clients/proxy_header.py",
             "lb/proxy/bodies/splice_download.py",
+            "lb/proxy/sockets/session_tickets.py",
             "lb/proxy/sockets/tls_contexts.py",
             "lb/proxy/static/precompressed.py",
             "lb/telemetry/daemon_log.py",

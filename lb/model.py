@@ -114,6 +114,22 @@ class CertificateRef:
 
 
 @dataclass(frozen=True, slots=True)
+class TicketSecrets:
+    """
+    The secrets from which the workers derive their TLS session ticket keys.
+
+    Attributes:
+        current: The secret for new tickets.
+        previous: The secret before the last rotation, whose tickets are still accepted, or "".
+        created: When `current` was created, on the machine's monotonic clock.
+    """
+
+    current: str = field(repr=False)
+    previous: str = field(repr=False)
+    created: float
+
+
+@dataclass(frozen=True, slots=True)
 class ListenerTls:
     """
     A listener's TLS settings.

@@ -29,7 +29,7 @@ async def add_static_file_explanation(
         return result | {"reason": f"route {route.name} is internal, so only X-Accel-Redirect can reach it"}
     if route is None or route.files is None:
         return result
-    table = await asyncio.to_thread(FileGuardFactory, config, config.listeners)
+    table = await asyncio.to_thread(FileGuardFactory, config.routes, config.plugins, config.listeners)
     mount = Mount(route.path, route.files, table.plugins_of(result["listener"], route))
     name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
     try:

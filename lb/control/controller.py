@@ -48,6 +48,7 @@ from lb.control.readiness import IsolationDetector
 from lb.control.reloader import Reloader, ReloaderDeps, Wait, listener_addresses, summarize_changes
 from lb.control.rollouts import RolloutManager
 from lb.control.supervisor_client import SupervisorClient
+from lb.control.ticket_secrets import TicketSecretRotator
 from lb.control.worker_links import WorkerConnections
 from lb.discovery.address_cache import AddressCache
 from lb.discovery.admin_address_guard import AdminEndpointTracker
@@ -104,6 +105,7 @@ class Controller:
         self._early_messages: list[tuple[Message, list[int]]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._restarting = RestartingTasks()
+        self._tickets = TicketSecretRotator(self._on_backends_change)
         self._closers: list[Callable[[], Awaitable[None]]] = []  # In the order of opening.
         self._lock: DataDirLock | None = None
 
@@ -137,6 +139,7 @@ class Controller:
             await self._start(*welcome)
         begin = self._restarting.start
         begin(self._certificates.run)
+        begin(self._tickets.run)
         begin(
             lambda: poll_for_stable_change(
                 lambda: self._cluster.connected_instances, self._publisher.schedule_publish
@@ -173,6 +176,7 @@ class Controller:
         )
         if saved is not None:
             self._certificates.restore(saved.parts)
+            self._tickets.restore(saved.parts)
             self._acme.restore(saved.parts.get(renewal.PART, b"{}"))
         await self._certificates.preload(config, lenient=True)
         self._build_components(config, saved)
@@ -468,6 +472,7 @@ class Controller:
             instances=self._cluster.connected_instances,
             isolated=bool(self._isolation.reason),
             admins=self._admins.current,
+            tickets=self._tickets.current,
         )
 
     def _controller_state_parts(self) -> dict[str, bytes]:

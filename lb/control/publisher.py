@@ -15,12 +15,23 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from lb.admin.middleware import wall_time
-from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs, digest, pack
+from lb.ipc.config_snapshot import (
+    CONFIG,
+    CONTROL,
+    TICKETS,
+    TLS,
+    ConfigSnapshot,
+    SnapshotBuilder,
+    SnapshotInputs,
+    digest,
+    pack,
+)
 from lb.registry import Registry
 
 UNACKED_MAX = 2  # Maximum unacknowledged config snapshots per worker.
 WAITERS_MAX = 1024  # Maximum concurrent requests waiting for workers.
 HISTORY_MAX: Final = 64  # Config snapshots retained to explain how past requests were routed.
+HISTORY_CONFIG_BYTES_MAX: Final = 32 * 1024 * 1024  # Total size of their distinct `config` parts.
 PAUSE_MIN_S = 0.002  # Minimum seconds between config snapshots; changes in between are combined.
 PAUSE_FACTOR = 3.0  # The pause is also at least this multiple of the last build time.
 POLL_S: Final = 1.0  # Polling interval of `poll_for_stable_change`.
@@ -163,9 +174,7 @@ class SnapshotPublisher:
             return self._snapshot or last
         self._number += 1
         self._snapshot = snapshot
-        # Omit the controller's parts: they differ every time, while the rest is mostly shared.
-        shared = ConfigSnapshot(snapshot.number, snapshot.revision, snapshot.worker_parts())
-        self._history.append((wall_time(), shared))
+        self._add_to_history(snapshot)
         for worker in self._workers.values():
             self._send_delta(worker, snapshot)
         self._save(snapshot.number, pack(snapshot))
@@ -237,6 +246,18 @@ class SnapshotPublisher:
                 future.set_result(None)
 
     # Internals
+
+    def _add_to_history(self, snapshot: ConfigSnapshot) -> None:
+        # Omit the controller's parts, which differ every time, and keys, which must not outlive their use.
+        omitted = (CONTROL, TLS, TICKETS)
+        parts = {name: body for name, body in snapshot.parts.items() if not name.startswith(omitted)}
+        history = self._history
+        history.append((wall_time(), ConfigSnapshot(snapshot.number, snapshot.revision, parts)))
+        while len(history) > 1:
+            sizes = {id(each.parts[CONFIG]): len(each.parts[CONFIG]) for _, each in history}
+            if sum(sizes.values()) <= HISTORY_CONFIG_BYTES_MAX:
+                break
+            history.popleft()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:

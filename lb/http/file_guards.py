@@ -28,7 +28,7 @@ from lb.http.static_mounts import ANY_NAME, Mount
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import ValueLookup
-from lb.model import Files, Listener, PluginUse, Route, WorkerConfig
+from lb.model import Files, Listener, PluginUse, Route
 
 _LITERAL: Final = "/!$&'()*+,;=:@"  # Need no percent-encoding in a path (RFC 3986 3.3).
 
@@ -54,11 +54,22 @@ class RoutingInputs:
 class FileGuardFactory:
     """The routes of one config, with paths in the one spelling that file URLs are given here."""
 
-    def __init__(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
-        self._routes = [_with_canonical_path(route) for route in config.routes]
-        self._router = Router(self._routes, listeners, ())
-        self._plugins = {each.name: (*config.plugins, *each.plugins) for each in listeners}
+    def __init__(
+        self, routes: Sequence[Route], plugins: Sequence[PluginUse], listeners: Sequence[Listener]
+    ) -> None:
+        """Start with `routes`. `plugins` are those that apply to every request."""
+        self._routes: list[Route] = []
+        self._router = Router((), listeners, ())
+        self._plugins = {each.name: (*plugins, *each.plugins) for each in listeners}
         self._mounts: dict[str, list[_DirectoryUrl]] = {}  # The mounts, keyed by listener.
+        for route in routes:
+            self.add(route)
+
+    def add(self, route: Route) -> None:
+        """Add a route. All routes must be added before any guards are requested."""
+        canonical = _with_canonical_path(route)
+        self._routes.append(canonical)
+        self._router.add(canonical)
 
     def plugins_of(self, listener: str, route: Route) -> tuple[PluginUse, ...]:
         """Return all plugins that run for a route on a listener, in order."""

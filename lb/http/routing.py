@@ -20,6 +20,7 @@ a rule.
 from __future__ import annotations
 
 import re
+from bisect import insort
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -141,20 +142,26 @@ NOT_FOUND: Final = Match(MatchKind.NOT_FOUND)
 class Router:
     """Finds the route for a request. A router is built once per config and has no other input."""
 
-    __slots__ = ("_routes", "_tables")
+    __slots__ = ("_routes", "_sole_upstream", "_tables")
 
     def __init__(
         self, routes: Sequence[Route], listeners: Sequence[Listener], upstreams: Collection[str]
     ) -> None:
-        sole_upstream = next(iter(upstreams)) if len(upstreams) == 1 and not routes else None
-        self._routes = tuple(routes)
-        self._tables = {
-            listener.name: _HostTable(
-                [route for route in routes if _applies_to_listener(route, listener.name)],
-                _default_match(listener.upstream or sole_upstream),
-            )
-            for listener in listeners
-        }
+        self._routes: list[Route] = []
+        self._tables = {each.name: _HostTable(_default_match(each.upstream)) for each in listeners}
+        # Without any routes, a listener needs no `upstream` setting if there is only one upstream.
+        self._sole_upstream = _default_match(next(iter(upstreams)) if len(upstreams) == 1 else None)
+        for route in routes:
+            self.add(route)
+
+    def add(self, route: Route) -> None:
+        """Add a route, so that a large router can be built in steps."""
+        rule = _RouteConditions(route)
+        self._routes.append(route)
+        self._sole_upstream = NOT_FOUND
+        for listener, table in self._tables.items():
+            if _applies_to_listener(route, listener):
+                table.add(route, rule)
 
     def route_request(
         self, listener: str, host: str, path: str, method: str, values: HeaderCookieQueryLookup
@@ -243,12 +250,13 @@ class Router:
             allow = table.allowed_methods(host, path, values)
             if allow:
                 return Match(MatchKind.METHOD_NOT_ALLOWED, allow=allow)
-        return table.default
+        return self._sole_upstream if table.default is NOT_FOUND else table.default
 
     def match_for_all_requests(self, listener: str) -> Match | None:
         """Return the match that applies to every request on a listener, or None if it varies."""
         table = self._tables.get(listener)
-        return NOT_FOUND if table is None else table.constant_match
+        match = NOT_FOUND if table is None else table.match_for_all_requests()
+        return self._sole_upstream if match is NOT_FOUND and table is not None else match
 
     def explain(
         self, listener: str, host: str, path: str, method: str, values: ValueLookup
@@ -330,9 +338,10 @@ def normalise_path_pattern(pattern: str | None) -> str | None:
 class _RouteConditions:
     """The method and value conditions of a route, checked after host and path have matched."""
 
-    __slots__ = ("match", "methods", "patterns", "rank", "unconditional")
+    __slots__ = ("match", "methods", "path", "patterns", "rank", "unconditional")
 
     def __init__(self, route: Route) -> None:
+        self.path = normalise_path_pattern(route.path)
         self.methods = frozenset(route.methods)
         self.patterns = header_cookie_query_patterns(route)
         for _, pattern in self.patterns:
@@ -354,7 +363,7 @@ class _RouteConditions:
         return all(pattern.matches(values(key)) for key, pattern in self.patterns)
 
 
-_Rules = tuple[_RouteConditions, ...]
+_Rules = list[_RouteConditions]  # In order of precedence.
 
 
 class _PathTable:
@@ -362,31 +371,27 @@ class _PathTable:
 
     __slots__ = ("_any", "_exact", "_lengths", "_patterns", "_prefixes")
 
-    def __init__(self, routes: Sequence[Route]) -> None:
-        exact: dict[str, list[_RouteConditions]] = {}
-        prefixes: dict[str, list[_RouteConditions]] = {}
-        patterns: list[tuple[str, _RouteConditions]] = []
-        root: list[_RouteConditions] = []
-        anywhere: list[_RouteConditions] = []
-        for route in routes:
-            rule, path = _RouteConditions(route), normalise_path_pattern(route.path)
-            if path is None:
-                anywhere.append(rule)
-            elif path[0] == "=":
-                exact.setdefault(path[1:], []).append(rule)
-            elif path[0] == "~":
-                patterns.append((path[1:], rule))
-            elif path == "/":
-                root.append(rule)
-            else:
-                prefixes.setdefault(path, []).append(rule)
-        self._exact = {path: _sort_by_rank(rules) for path, rules in exact.items()}
-        self._prefixes = {path: _sort_by_rank(rules) for path, rules in prefixes.items()}
+    def __init__(self) -> None:
+        self._exact: dict[str, _Rules] = {}
+        self._prefixes: dict[str, _Rules] = {}
         # Iterate over the configured prefix lengths, because a path may have thousands of segments.
-        self._lengths = tuple(sorted({len(path) for path in prefixes}, reverse=True))
-        patterns.sort(key=lambda pair: (-len(pair[0]), pair[1].rank))
-        self._patterns = tuple((re.compile(pattern), rule) for pattern, rule in patterns)
-        self._any = _sort_by_rank(root) + _sort_by_rank(anywhere)
+        self._lengths: tuple[int, ...] = ()
+        self._patterns: list[tuple[re.Pattern[str], _RouteConditions]] = []
+        self._any: _Rules = []
+
+    def add(self, rule: _RouteConditions) -> None:
+        path = rule.path
+        if path is None or path == "/":
+            insort(self._any, rule, key=lambda each: (each.path is None, each.rank))
+        elif path[0] == "~":
+            entry = re.compile(path[1:]), rule
+            insort(self._patterns, entry, key=lambda pair: (-len(pair[0].pattern), pair[1].rank))
+        elif path[0] == "=":
+            insort(self._exact.setdefault(path[1:], []), rule, key=_rank_of)
+        else:
+            insort(self._prefixes.setdefault(path, []), rule, key=_rank_of)
+            if len(path) not in self._lengths:
+                self._lengths = tuple(sorted([*self._lengths, len(path)], reverse=True))
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
         rules = self._exact.get(path)
@@ -431,33 +436,34 @@ class _HostTable:
         "_any",
         "_exact",
         "_suffixes",
-        "constant_match",
         "default",
         "has_methods",
     )  # fmt: skip
 
-    def __init__(self, routes: Sequence[Route], default: Match) -> None:
-        exact: dict[str, list[Route]] = {}
-        suffixes: dict[str, list[Route]] = {}
-        anywhere: list[Route] = []
-        for route in routes:
-            for host in route.hosts:
-                if host[:2] == "*.":
-                    suffixes.setdefault(host[1:], []).append(route)
-                else:
-                    exact.setdefault(host, []).append(route)
-            if not route.hosts:
-                anywhere.append(route)
-        self._exact = {host: _PathTable(members) for host, members in exact.items()}
-        self._suffixes = {suffix: _PathTable(members) for suffix, members in suffixes.items()}
-        self._any = _PathTable(anywhere) if anywhere else None
+    def __init__(self, default: Match) -> None:
+        self._exact: dict[str, _PathTable] = {}
+        self._suffixes: dict[str, _PathTable] = {}
+        self._any: _PathTable | None = None
         self.default = default
-        self.has_methods = any(route.methods for route in routes)
-        self.constant_match: Match | None = None
-        if not routes:
-            self.constant_match = default
-        elif self._any is not None and not exact and not suffixes:
-            self.constant_match = self._any.match_for_all_paths()
+        self.has_methods = False
+
+    def add(self, route: Route, rule: _RouteConditions) -> None:
+        for host in route.hosts:
+            tables, key = (self._suffixes, host[1:]) if host[:2] == "*." else (self._exact, host)
+            if key not in tables:
+                tables[key] = _PathTable()
+            tables[key].add(rule)
+        if not route.hosts:
+            if self._any is None:
+                self._any = _PathTable()
+            self._any.add(rule)
+        self.has_methods = self.has_methods or bool(route.methods)
+
+    def match_for_all_requests(self) -> Match | None:
+        """Return the match that applies to every request, or None if it varies."""
+        if self._exact or self._suffixes:
+            return None
+        return self.default if self._any is None else self._any.match_for_all_paths()
 
     def find(self, host: str, path: str, method: str, values: ValueLookup) -> Match | None:
         if self._exact or self._suffixes:
@@ -504,8 +510,8 @@ def _first_match(rules: _Rules, method: str, values: ValueLookup) -> Match | Non
     return None
 
 
-def _sort_by_rank(rules: list[_RouteConditions]) -> _Rules:
-    return tuple(sorted(rules, key=lambda rule: rule.rank))
+def _rank_of(rule: _RouteConditions) -> tuple[int, int, int, int, str]:
+    return rule.rank
 
 
 def _applies_to_listener(route: Route, listener: str) -> bool:

@@ -4,11 +4,12 @@ Worker config snapshots: everything that a worker needs in order to serve.
 A snapshot is numbered and immutable, and a worker switches to it atomically. It is split into
 parts, so that only changes are sent and each part is quick to decode:
 
-- `config`: a `model.WorkerConfig`.
+- `config`: a `model.WorkerConfig`. Its long lists are decoded in batches; see `_batched_list`.
 - `upstream/<name>/<k>`: up to 500 backends each.
 - `verdicts`: the results of active health checks.
 - `ejections`, `blocks` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
+- `tickets`: the secrets for TLS session tickets.
 - `control/...`: state for the next controller, which is never sent to workers.
 
 The controller builds snapshots (`SnapshotBuilder`), the supervisor stores them (`pack`), and workers
@@ -22,8 +23,8 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cache
 from hashlib import blake2b
 from operator import is_not
@@ -46,10 +47,21 @@ from lb.ipc.backend_endpoints import (
 from lb.ipc.worker_config import (
     NO_CERTIFICATES,
     LoadedCertificates,
-    build_worker_config,
+    build_config_without_routes,
+    build_routes,
     plugins_and_pages_by_digest,
 )
-from lb.model import HTTPS, Endpoint, Health, State, WorkerConfig
+from lb.model import (
+    HTTPS,
+    CertificateRef,
+    Endpoint,
+    Health,
+    Route,
+    State,
+    TicketSecrets,
+    Upstream,
+    WorkerConfig,
+)
 
 if TYPE_CHECKING:
     from lb.config import schema
@@ -66,12 +78,14 @@ STARTING = "/starting"  # Appended to an upstream's name within `verdicts`.
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
 PURGES = "purges"
+TICKETS = "tickets"
 UPSTREAM = "upstream/"
 CONTROL = "control/"
 TLS = "tls/"  # Certificate-key pairs and CA bundles, by digest.
 PLUGIN = "plugin/"  # Plugin source, by digest.
 
 PART_BACKENDS_MAX = 500
+BATCH_ITEMS_MAX = 25  # Routes, upstreams or certificates that a worker decodes in one step.
 SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
 HealthStatuses = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
@@ -121,6 +135,7 @@ class SnapshotInputs:
     instances: int = 1  # Live instances in the cluster.
     isolated: bool = False  # See `lb.control.readiness`.
     admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
+    tickets: TicketSecrets | None = None
 
 
 # Building snapshots, in the controller
@@ -152,6 +167,7 @@ class SnapshotBuilder:
         self._node = node
         self._via = via
         self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
+        self._routes: tuple[object, object, orjson.Fragment] = (None, None, _batched_list(()))
         self._health: tuple[object, bytes] = (None, b"")
         self._ejections: tuple[object, bytes] = (None, b"")
         self._blocks: tuple[object, bytes] = (None, b"")
@@ -176,6 +192,8 @@ class SnapshotBuilder:
             parts[BLOCKS] = self._blocks_part(sources.registry.blocks)
         if sources.registry.purges:
             parts[PURGES] = self._purges_part(sources.registry.purges)
+        if sources.tickets is not None:
+            parts[TICKETS] = orjson.dumps(sources.tickets)
         parts.update(sources.certificates.parts)
         parts.update(self._plugin_parts(sources.config))
         if extra:
@@ -197,7 +215,12 @@ class SnapshotBuilder:
         inputs = sources.certificates, count, registry.splits, sources.isolated
         last, body = self._config
         if any(map(is_not, last, (config, *inputs))):
-            body = orjson.dumps(build_worker_config(config, self._node, self._via, *inputs))
+            if self._routes[0] is not config or self._routes[1] is not registry.splits:
+                self._routes = config, registry.splits, _batched_list(build_routes(config, registry.splits))
+            rest = build_config_without_routes(
+                config, self._node, self._via, sources.certificates, count, isolated=sources.isolated
+            )
+            body = _encode_config(rest, self._routes[2])
             self._config = (config, *inputs), body
         return body
 
@@ -260,6 +283,31 @@ class SnapshotBuilder:
         return _EncodedUpstream(
             source, forced, names, resolutions, rows, bodies, sources.admins, upstream.tls.discovered
         )
+
+
+def _batched_list(items: Sequence[object]) -> orjson.Fragment:
+    """
+    Encode a JSON array with newlines around its content, and tabs between batches of its items.
+
+    orjson writes no whitespace itself, so a worker can find the batches without parsing them. For
+    other versions of Accord, which read this part after a downgrade, it is an ordinary array.
+    """
+    starts = range(0, len(items), BATCH_ITEMS_MAX)
+    batches = [orjson.dumps(items[start : start + BATCH_ITEMS_MAX])[1:-1] for start in starts]
+    return orjson.Fragment(b"[\n%b\n]" % b",\t".join(batches) if batches else b"[]")
+
+
+def _encode_config(config: WorkerConfig, routes: orjson.Fragment) -> bytes:
+    """Write the `config` part, with `routes` in place of the routes of `config`."""
+    with_encoded: Callable[..., Any] = replace  # The fields then no longer have their declared types.
+    listeners = [
+        with_encoded(each, tls=with_encoded(each.tls, certificates=_batched_list(each.tls.certificates)))
+        if each.tls is not None
+        else each
+        for each in config.listeners
+    ]
+    upstreams = _batched_list(config.upstreams)
+    return orjson.dumps(with_encoded(config, listeners=listeners, routes=routes, upstreams=upstreams))
 
 
 def _dns_results(names: Iterable[str], sources: SnapshotInputs) -> tuple[object, ...]:
@@ -385,6 +433,12 @@ def decode_config(body: bytes) -> WorkerConfig:
     return config
 
 
+def decode_ticket_secrets(body: bytes) -> TicketSecrets:
+    """Read the `tickets` part."""
+    secrets: TicketSecrets = _make_json_to_model_converter(TicketSecrets)(orjson.loads(body))
+    return secrets
+
+
 @cache
 def _make_json_to_model_converter(kind: Any) -> Callable[[Any], Any]:
     """Return a function that converts parsed JSON to `kind`, a type used in `lb.model`."""
@@ -394,7 +448,9 @@ def _make_json_to_model_converter(kind: Any) -> Callable[[Any], Any]:
         return _identity if read is _identity else lambda data: data and read(data)
     if get_origin(kind) is tuple:
         read = _make_json_to_model_converter(kinds[0])
-        return tuple if read is _identity else lambda data: tuple(map(read, data))
+        if read is _identity:
+            return tuple
+        return lambda data: data if isinstance(data, tuple) else tuple(map(read, data))  # A tuple is done.
     if not (isinstance(kind, type) and is_dataclass(kind)):
         return _identity
     readers = {name: _make_json_to_model_converter(each) for name, each in get_type_hints(kind).items()}
@@ -459,7 +515,7 @@ def decode_ejections(body: bytes) -> dict[str, dict[str, Ejection]]:
 
 
 _DECODERS: dict[str, Callable[[bytes], Any]] = {
-    CONFIG: decode_config,
+    TICKETS: decode_ticket_secrets,
     HEALTH: decode_health,
     EJECTIONS: decode_ejections,
     BLOCKS: orjson.loads,  # Expiry time by client.
@@ -485,14 +541,16 @@ class SnapshotDelta:
     sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `config`.
     blocks: dict[str, float] | None = None
     purges: list[list[object]] | None = None
+    tickets: TicketSecrets | None = None
 
 
 class SnapshotAssembler:
     """
     Collects parts as they arrive, and combines them into a snapshot at each commit.
 
-    Each `put` decodes one part, so yield to the event loop between calls. Memory use is limited by
-    the sender, which has only a few snapshots in flight.
+    Each `put` decodes one part, so yield to the event loop between calls. Only the `config` part can
+    be large, and `put_config` decodes it in steps. Memory use is limited by the sender, which has only
+    a few snapshots in flight.
     """
 
     def __init__(self) -> None:
@@ -501,10 +559,21 @@ class SnapshotAssembler:
         self._parts: dict[str, Any] = {}
         self._changed: set[str] = set()
         self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
+        self._lists: dict[str, tuple[object, ...]] = {}  # The config's batched lists, by digest.
+
+    @property
+    def config(self) -> WorkerConfig:
+        """The `config` part of the next snapshot."""
+        config: WorkerConfig = self._parts[CONFIG]
+        return config
 
     def put(self, name: str, body: bytes) -> None:
         """Decode and store one part of the next snapshot."""
         if name.startswith(CONTROL):
+            return
+        if name == CONFIG:
+            for _ in self.put_config(body):
+                pass
             return
         if name.startswith((TLS, PLUGIN)):
             self._parts[name] = body
@@ -516,6 +585,39 @@ class SnapshotAssembler:
             return  # An unknown part, written by another version.
         self.digests[name] = digest(body)
         self._changed.add(name)
+
+    def put_config(self, body: bytes) -> Iterator[None]:
+        """
+        Decode and store the `config` part, and yield after each small step.
+
+        A list that has not changed remains the same object. If the iterator is abandoned, nothing
+        is stored.
+        """
+        pieces = body.split(b"\n")  # Every second piece is the content of a `_batched_list`.
+        yield
+        data = orjson.loads(b"".join(b"%d" % at if at % 2 else each for at, each in enumerate(pieces)))
+        places: list[tuple[dict[str, Any], str, type]] = [
+            (data, "routes", Route),
+            (data, "upstreams", Upstream),
+        ]
+        places += [
+            (each["tls"], "certificates", CertificateRef) for each in data["listeners"] if each.get("tls")
+        ]
+        lists = {}
+        for parent, key, kind in places:
+            if parent[key] and isinstance(parent[key][0], int):
+                content = pieces[parent[key][0]]
+                found = digest(content)
+                yield
+                items: list[object] = []
+                for batch in () if found in self._lists else content.split(b",\t"):
+                    items += map(_make_json_to_model_converter(kind), orjson.loads(b"[%b]" % batch))
+                    yield
+                parent[key] = lists[found] = self._lists.get(found) or tuple(items)
+        config, found = _make_json_to_model_converter(WorkerConfig)(data), digest(body)
+        yield
+        self._parts[CONFIG], self.digests[CONFIG], self._lists = config, found, lists
+        self._changed.add(CONFIG)
 
     def remove_part(self, name: str) -> None:
         """Remove a part from the next snapshot."""
@@ -544,6 +646,7 @@ class SnapshotAssembler:
             sources=self._parts_by_digest(PLUGIN) if CONFIG in changed else None,
             blocks=self._parts.get(BLOCKS, {}) if BLOCKS in changed else None,
             purges=self._parts.get(PURGES, []) if PURGES in changed else None,
+            tickets=self._parts.get(TICKETS) if TICKETS in changed else None,
         )
 
     def load(self, snapshot: ConfigSnapshot) -> SnapshotDelta:

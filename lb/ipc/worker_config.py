@@ -69,15 +69,25 @@ def build_worker_config(
     isolated: bool = False,
 ) -> WorkerConfig:
     """Build the workers' config. `splits` holds the traffic splits that were set at runtime."""
+    rest = build_config_without_routes(config, node, via, certificates, instances, isolated=isolated)
+    return replace(rest, routes=build_routes(config, splits or {}))
+
+
+def build_config_without_routes(
+    config: schema.Config,
+    node: str,
+    via: str,
+    certificates: LoadedCertificates,
+    instances: int,
+    *,
+    isolated: bool,
+) -> WorkerConfig:
+    """Build the workers' config without its routes, which are slow to build and change less often."""
     return WorkerConfig(
         node=node,
         via=via,
         listeners=tuple(_build_listener(name, each, certificates) for name, each in config.listener.items()),
-        routes=tuple(
-            _apply_split(_build_route(name, each, path, config), (splits or {}).get(name), config)
-            for name, each in config.route.items()
-            for path in each.paths()  # Workers get one Route per path, all with the same name.
-        ),
+        routes=(),
         upstreams=tuple(_build_upstream(name, each, certificates) for name, each in config.upstream.items()),
         access_log=_to_model(config.access_log),
         plugins=_build_plugin_entries("plugins", config.plugins.use),
@@ -89,6 +99,15 @@ def build_worker_config(
         private=tuple(config.node.private),
         public_only=tuple(config.plugins.public_only),
         cache_memory=config.cache.memory if any(each.cache for each in config.route.values()) else 0,
+    )
+
+
+def build_routes(config: schema.Config, splits: Mapping[str, Split]) -> tuple[model.Route, ...]:
+    """Build the workers' routes. A route with several paths becomes one per path, with the same name."""
+    return tuple(
+        _apply_split(_build_route(name, each, path, config), splits.get(name), config)
+        for name, each in config.route.items()
+        for path in each.paths()
     )
 
 

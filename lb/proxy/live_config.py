@@ -1,8 +1,8 @@
 """
 A worker's active config: the listeners, routes and upstreams of the current snapshot.
 
-`install` applies the parts that changed. In-flight requests keep the route and plugins that they
-started with.
+`prepare` does the slow work for a new config in small steps, and `install` applies the parts that
+changed. In-flight requests keep the route and plugins that they started with.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.host import PluginHost
+from lb.proxy.prepared_config import PreparedConfig
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls_contexts import ServerTls
@@ -103,6 +104,9 @@ class LiveConfig:
         self._route_contexts: dict[tuple[str, str, str], RouteContext] = {}
         self._log: AccessLogWriter | None = None
         self._config: WorkerConfig | None = None
+        self._tables: PreparedConfig | None = None  # The lookup tables of `_config`.
+        self._next_tables: PreparedConfig | None = None  # The result of `prepare`.
+        self._tls_revocations = table("tls")
         self._pem_data: dict[str, bytes] = {}
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         self._health: dict[str, dict[str, Health]] = {}
@@ -155,6 +159,28 @@ class LiveConfig:
 
     # Applying config snapshots.
 
+    def prepare(self, config: WorkerConfig) -> Iterator[None]:
+        """Build the lookup tables for a later `install` of `config`, and yield after each small step."""
+        names = {each.name for each in config.upstreams}
+        current = {each.name for each in config.listeners}
+        removed = [
+            replace(each, upstream=each.upstream if each.upstream in names else None)
+            for each in self._listeners.values()
+            if each.name not in current
+        ]
+        tables = PreparedConfig(config, [*config.listeners, *removed])
+        yield from tables.build(self._tables)
+        self._next_tables = tables
+
+    def _take_tables(self, config: WorkerConfig) -> PreparedConfig:
+        """Return the lookup tables for `config`, and build them now if it was not prepared."""
+        if self._next_tables is None or self._next_tables.config is not config:
+            for _ in self.prepare(config):
+                pass
+        tables, self._next_tables = self._next_tables, None
+        assert tables is not None, "internal error: the config has no lookup tables"
+        return tables
+
     def install(
         self,
         config: WorkerConfig | None,
@@ -190,8 +216,10 @@ class LiveConfig:
                         if upstreams.get(name) != self._endpoints.get(name)}  # fmt: skip
             self._endpoints = upstreams
         if config is not None:
-            self._install_config(config, sources or {})
-            changed |= self.upstreams.keys()
+            tables, balancers = self._take_tables(config), self.plugins.balancers
+            self._install_config(tables, sources or {})
+            same_balancers = balancers == self.plugins.balancers
+            changed.update(tables.changed_upstreams if same_balancers else self.upstreams)
         if self._config is None:
             return
         for policy in self._config.upstreams:
@@ -208,16 +236,18 @@ class LiveConfig:
         if config is not None:
             self._reset_route_cache()
 
-    def _install_config(self, config: WorkerConfig, sources: dict[str, bytes]) -> None:
-        self._config = config
+    def _install_config(self, tables: PreparedConfig, sources: dict[str, bytes]) -> None:
+        config = self._config = tables.config
+        self._tables = tables
         self._worker.via = config.via.encode()
         self.isolated = config.isolated
         self.acme_hosts, self.acme_thumbprint = frozenset(config.acme_hosts), config.acme_thumbprint
         names = {upstream.name for upstream in config.upstreams}
         self._install_listeners(config.listeners, names)
+        self._install_tls(tables)
         self.plugins.apply_config(config, sources, self._listeners.values())
-        self._static_roots.apply_config(config, tuple(self._listeners.values()))
-        self.router = Router(config.routes, tuple(self._listeners.values()), names)
+        self._static_roots.apply_config(config, tables.guards)
+        self.router = tables.router
         for name in self.upstreams.keys() - names:
             removed = self.upstreams.pop(name)
             removed.start_drain()
@@ -264,16 +294,15 @@ class LiveConfig:
             for name, listener in self._listeners.items()
             if listener.trusted_proxies
         }
-        self._install_tls()
 
-    def _install_tls(self) -> None:
+    def _install_tls(self, tables: PreparedConfig) -> None:
         """Configure TLS for each listener. Removed listeners keep their loaded certificates."""
         previous, self.tls = self.tls, {}
         for name, listener in self._listeners.items():
             if listener.tls is not None:
-                tls = previous.get(name) or ServerTls(self._worker, name)
+                tls = previous.get(name) or ServerTls(self._worker, name, self._tls_revocations)
                 if name in self._configured.values():
-                    tls.configure(listener, listener.tls, self._pem_data)
+                    tls.configure(listener, listener.tls, tables.certificates[name], self._pem_data)
                 self.tls[name] = tls
 
     def _reset_route_cache(self) -> None:

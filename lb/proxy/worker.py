@@ -16,13 +16,15 @@ import random
 import socket
 import sys
 from collections import deque
+from collections.abc import Iterator
+from time import monotonic
 
 import orjson
 
 from lb.ipc import channel, child_process
 from lb.ipc.channel import Frame, FrameStream, Message
 from lb.ipc.child_process import SupervisorLink
-from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotDelta, unpack
+from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta, unpack
 from lb.ipc.shared_table import SharedTableMemory
 from lb.proxy.cache.purges import PurgeScope
 from lb.proxy.explain_cache import explain_cache
@@ -39,7 +41,8 @@ log = logging.getLogger(__name__)
 GC_AFTER_OBJECTS = 50_000
 FREED_BYTES_MAX = 4 * 1024 * 1024  # Freed memory that malloc keeps for reuse by later bodies.
 MESSAGES_MAX = 1024  # Pending commands from the supervisor.
-FRAMES_MAX = 65_536  # Frames not yet applied. The publisher may have two snapshots in flight.
+FRAMES_MAX = 262_144  # Frames not yet applied. The publisher may have two snapshots in flight.
+APPLY_SLICE_S = 0.002  # Time per loop iteration for applying frames; requests are served in between.
 
 # An accept queue: the address as written in the config, and the worker slot that owns it.
 AcceptQueue = tuple[str, int]
@@ -56,6 +59,7 @@ class Worker:
         self._closing_queues: dict[AcceptQueue, bool] = {}  # Queues to close; True if permanently.
         self._addresses: frozenset[str] = frozenset()  # The addresses in the latest snapshot.
         self._frames: deque[Frame] = deque()
+        self._steps: Iterator[None] | None = None  # The remaining work, while `_frames` is being applied.
         self._assembly = SnapshotAssembler()
         self._active_snapshot = 0
         self._serving = False
@@ -272,6 +276,7 @@ class Worker:
         if self._stream is not None:
             self._stream.close()
         self._frames.clear()  # Drop the old controller's frames; the new one resends the rest.
+        self._steps = None
         self._stream = await channel.open_frame_stream(
             socket.socket(fileno=fds[0]), self._on_frame, self._on_controller_lost
         )
@@ -292,27 +297,40 @@ class Worker:
             return  # The frame is from a controller that has been replaced.
         assert len(self._frames) < FRAMES_MAX, "internal error: too many config updates are queued"
         self._frames.append(frame)
-        if len(self._frames) == 1:
-            self._loop.call_soon(self._apply_next_frame)
+        if self._steps is None:
+            self._steps = self._apply_frames()
+            self._loop.call_soon(self._run_steps, self._steps)
 
-    def _apply_next_frame(self) -> None:
-        """Apply one frame, then yield to the event loop so that requests are not delayed."""
-        if not self._frames:
-            return
-        frame = self._frames[0]
-        applied = False
+    def _run_steps(self, steps: Iterator[None]) -> None:
+        """Apply frames for a short time, then yield to the event loop so that requests are not delayed."""
+        if steps is not self._steps:
+            return  # The controller has been replaced.
+        until = monotonic() + APPLY_SLICE_S
         try:
-            self._apply_frame(frame)
-            applied = True
-        finally:
-            if not applied and self._stream is not None:
-                # Keep serving with the current snapshot. The controller sees the stream close and
-                # has this worker replaced.
-                self._frames.clear()
+            for _ in steps:
+                if monotonic() >= until:
+                    self._loop.call_soon(self._run_steps, steps)
+                    return
+        except BaseException:
+            # Keep serving with the current snapshot. The controller sees the stream close and has
+            # this worker replaced.
+            self._frames.clear()
+            if self._stream is not None:
                 self._stream.close()
-        self._frames.popleft()
-        if self._frames:
-            self._loop.call_soon(self._apply_next_frame)
+            raise
+        self._steps = None
+
+    def _apply_frames(self) -> Iterator[None]:
+        """Apply the queued frames in order, and yield after each small step."""
+        while self._frames:
+            frame = self._frames.popleft()
+            if frame.kind == "part" and frame.fields["name"] == CONFIG:
+                assert self._server is not None, "internal error: the worker is not initialized"
+                yield from self._assembly.put_config(frame.body)
+                yield from self._server.config.prepare(self._assembly.config)
+            else:
+                self._apply_frame(frame)
+            yield
 
     def _apply_frame(self, frame: Frame) -> None:
         match frame.kind:
@@ -363,6 +381,8 @@ class Worker:
             change.ejections,
             change.sources,
         )
+        if change.tickets is not None:
+            self._server.worker.ticket_secrets = change.tickets
         if change.blocks is not None:
             self._server.config.set_blocklist(change.blocks)
         if change.purges is not None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.http.local_reply import Reply, render_reply
 from lb.http2.memory_budget import MemoryBudget
-from lb.model import Listener
+from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.sockets.deadlines import DeadlineTimer
@@ -52,6 +52,7 @@ class WorkerState:
         self.log: AccessLogWriter | None = None
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
         self.log_wants_head = False
+        self.ticket_secrets: TicketSecrets | None = None
         self.error_pages: dict[tuple[str, int], str] = {}  # The error pages, keyed by listener and status.
         self.buffer_budget = BUFFERED_BYTES_MAX  # remaining body budget in bytes; may be negative
         self.budget = MemoryBudget()  # limits the memory held for HTTP/2 clients

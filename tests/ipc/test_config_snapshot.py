@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from itertools import islice
 from typing import Any
 
 import orjson
@@ -13,6 +14,7 @@ from lb.errors import InternalError
 from lb.ipc import backend_endpoints as endpoints
 from lb.ipc import config_snapshot as editions
 from lb.ipc.config_snapshot import (
+    BATCH_ITEMS_MAX,
     ConfigSnapshot,
     SnapshotAssembler,
     SnapshotBuilder,
@@ -23,7 +25,9 @@ from lb.ipc.config_snapshot import (
     pack,
     unpack,
 )
-from lb.model import Endpoint, Health, Respond, State, WorkerConfig, endpoint_authority
+from lb.ipc.worker_config import LoadedCertificates, build_worker_config
+from lb.model import CertificateRef, Endpoint, Health, Respond, State, WorkerConfig, endpoint_authority
+from lb.proxy.prepared_config import PreparedConfig
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
 
 STATUSES = b'{"app":{"10.0.0.1:80":"healthy","10.0.0.2:80":"checking"}}'
@@ -404,3 +408,65 @@ def test_a_starting_endpoint_is_written_so_that_older_workers_can_read_it() -> N
 
     assert decode_health(body) == statuses
     assert b'"starting"' not in body
+
+
+# Large configs
+
+EMPTY_REGISTRY = Registry("id")
+
+
+def large_config(routes: int) -> Config:
+    """Return a config whose values contain the separators of batched lists."""
+    respond = {"status": 200, "body": "a\n,\tb"}
+    return Config.model_validate(
+        {
+            "listener": {"web": {"address": ":1", "tls": {"cert": "a", "key": "a"}}},
+            "route": {f"r{number}": {"path": f"/{number}", "respond": respond} for number in range(routes)},
+            "upstream": {"app": {"backends": []}},
+        }
+    )
+
+
+def with_certificate(config: Config, digest: str) -> SnapshotInputs:
+    loaded = LoadedCertificates({("a", "a"): CertificateRef(digest, ("a.example",))})
+    return SnapshotInputs(config, EMPTY_REGISTRY, certificates=loaded)
+
+
+@pytest.mark.parametrize("routes", [0, 1, BATCH_ITEMS_MAX, BATCH_ITEMS_MAX + 1, 10 * BATCH_ITEMS_MAX])
+def test_config_is_decoded_in_steps_and_remains_plain_json(routes: int) -> None:
+    inputs = with_certificate(large_config(routes), "old")
+    body = SnapshotBuilder("n", "lb-0").build(inputs, 1).parts["config"]
+    expected = build_worker_config(inputs.config, "n", "lb-0", inputs.certificates)
+    assembler = SnapshotAssembler()
+
+    assert len(list(assembler.put_config(body))) > routes / BATCH_ITEMS_MAX
+    assert assembler.config == expected
+    assert orjson.loads(body) == orjson.loads(orjson.dumps(expected))
+
+
+def test_renewal_reuses_the_routes_and_the_router() -> None:
+    config, builder, assembler = large_config(100), SnapshotBuilder("n", "lb-0"), SnapshotAssembler()
+    tables: list[PreparedConfig] = []
+    for each, digest in ((config, "old"), (config, "new"), (large_config(101), "new")):
+        assembler.load(builder.build(with_certificate(each, digest), 1))
+        prepared = PreparedConfig(assembler.config, assembler.config.listeners)
+        list(prepared.build(tables[-1] if tables else None))
+        tables.append(prepared)
+
+    first, renewed, reloaded = tables
+    assert renewed.certificates["web"].default.digests == ("new",)
+    assert renewed.router is first.router
+    assert reloaded.router is not first.router
+    assert [each.changed_upstreams for each in tables] == [{"app"}, set(), set()]
+
+
+def test_abandoned_config_is_not_stored() -> None:
+    assembler = SnapshotAssembler()
+    assembler.load(whole())
+    before = dict(assembler.digests)
+    body = SnapshotBuilder("n", "lb-0").build(with_certificate(large_config(100), "old"), 2).parts["config"]
+
+    list(islice(assembler.put_config(body), 4))
+
+    assert assembler.digests == before
+    assert assembler.commit(2).config is None

@@ -8,12 +8,22 @@ without a new listening socket.
 
 Records are decrypted and encrypted immediately. Nothing is queued here, so backpressure and buffer
 limits are those of the socket's transport.
+
+OpenSSL exchanges ciphertext with this module through two memory buffers, which never shrink. All
+connections of a thread therefore share one pair (docs/decisions/0070). Two rules keep their data
+apart:
+
+- Every call into OpenSSL is preceded by `_claim_buffers`, which discards anything that an exception
+  has left behind. Isolation depends only on this rule, and not on any cleanup.
+- The buffers are emptied before the socket, the observer or the application is called, because
+  those may use another connection.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ssl
+import threading
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -63,7 +73,11 @@ class AppProtocol(Protocol):
 
 
 class HandshakeObserver(Protocol):
-    """Receives the result of a handshake."""
+    """Follows the progress of a handshake."""
+
+    def on_handshake_data(self, data: bytes) -> None:
+        """Inspect the peer's bytes just before OpenSSL processes them."""
+        ...
 
     def on_handshake_done(self, transport: TlsTransport) -> None:
         """Handle a successful handshake, before the application protocol is notified."""
@@ -76,6 +90,17 @@ class HandshakeObserver(Protocol):
         `error` is None if the peer simply closed the connection.
         """
         ...
+
+
+class _SharedBuffers(threading.local):
+    """The ciphertext buffers of one thread. OpenSSL runs without the GIL, so threads cannot share."""
+
+    def __init__(self) -> None:
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
+
+
+_BUFFERS: Final = _SharedBuffers()
 
 
 class TlsPhase(Enum):
@@ -98,6 +123,7 @@ class TlsTransport(asyncio.Transport):
         "_close_notify_sent",
         "_eof_seen",
         "_error",
+        "_first_context",
         "_incoming",
         "_observer",
         "_outgoing",
@@ -132,9 +158,12 @@ class TlsTransport(asyncio.Transport):
         self._app = app
         self._observer = observer
         self._raw: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
+        self._incoming = _BUFFERS.incoming
+        self._outgoing = _BUFFERS.outgoing
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server, name, session)
+        # OpenSSL calls this context's SNI callback again after a HelloRetryRequest, but Python drops
+        # its reference as soon as the callback has selected another context.
+        self._first_context: ssl.SSLContext | None = context
         self._phase = _HANDSHAKING
         self._preface = preface
         self._close_notify_sent = False  # We have sent close_notify.
@@ -150,14 +179,13 @@ class TlsTransport(asyncio.Transport):
         if self._preface:
             transport.write(self._preface)
         if not self._tls.server_side:
-            self._advance_handshake()
+            self._advance_handshake(b"")
 
     def data_received(self, data: bytes) -> None:
-        self._incoming.write(data)
         if self._phase is _HANDSHAKING:
-            self._advance_handshake()
-        if self._phase is _OPEN:
-            self._deliver_plaintext()
+            data = self._advance_handshake(data)
+        if data and self._phase is _OPEN:
+            self._deliver_plaintext(data)
 
     def eof_received(self) -> bool:
         if self._phase is not _OPEN:
@@ -199,11 +227,17 @@ class TlsTransport(asyncio.Transport):
     def write(self, data: Any) -> None:
         if data and self._phase is _OPEN and not self._close_notify_sent:
             try:
+                self._claim_buffers()
                 self._tls.write(data)
+                records = self._outgoing.read()
             except ssl.SSLError as error:
+                self._flush()
                 self._close_on_error(error)
+            except BaseException:
+                self.abort()  # Records may be lost, so the peer could not decrypt later ones.
+                raise
             else:
-                self._raw.write(self._outgoing.read())
+                self._raw.write(records)
 
     def can_write_eof(self) -> bool:
         return True
@@ -306,23 +340,37 @@ class TlsTransport(asyncio.Transport):
 
     # Internals.
 
-    def _advance_handshake(self) -> None:
+    def _claim_buffers(self) -> None:
+        """Discard what another connection has left in the shared buffers."""
+        if self._incoming.pending:
+            self._incoming.read()
+        if self._outgoing.pending:
+            self._outgoing.read()
+
+    def _advance_handshake(self, data: bytes) -> bytes:
+        """Continue the handshake with the peer's `data`. Return the bytes that follow its end."""
+        self._observer.on_handshake_data(data)
+        self._claim_buffers()
+        self._incoming.write(data)
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             self._flush()
-            return
+            return b""
         except ssl.SSLError as error:
             self._flush()  # Send the alert, so that the peer also learns the reason.
             self._fail_handshake(error)
             self._raw.close()
-            return
+            return b""
+        rest = self._incoming.read()
         self._flush()
+        self._first_context = None
         self._phase = _OPEN
         self.deadline = NEVER
         self._observer.on_handshake_done(self)
         if self._phase is _OPEN:  # The observer may have aborted the connection.
             self._app.connection_made(self)
+        return rest
 
     def _fail_handshake(self, error: Exception | None) -> None:
         """Report a handshake failure, if the handshake was still in progress."""
@@ -333,8 +381,10 @@ class TlsTransport(asyncio.Transport):
             if reply and not self._raw.is_closing():
                 self._raw.write(reply)
 
-    def _deliver_plaintext(self) -> None:
+    def _deliver_plaintext(self, data: bytes) -> None:
         """Decrypt the received records and deliver their plaintext."""
+        self._claim_buffers()
+        self._incoming.write(data)
         pieces: list[bytes] = []
         ended, failure = self._decrypt_records(pieces)
         if self._outgoing.pending:
@@ -349,7 +399,12 @@ class TlsTransport(asyncio.Transport):
                 self.close()
 
     def _decrypt_records(self, pieces: list[bytes]) -> tuple[bool, ssl.SSLError | None]:
-        """Decrypt complete records into `pieces`. Return (close_notify seen, error or None)."""
+        """
+        Decrypt complete records into `pieces`. Return (close_notify seen, error or None).
+
+        OpenSSL keeps an incomplete record in the connection's own memory. Bytes remain in the shared
+        buffer only after close_notify or an error, when they no longer matter.
+        """
         read, incoming = self._tls.read, self._incoming
         try:
             while piece := read(RECORD_BYTES):
@@ -367,19 +422,20 @@ class TlsTransport(asyncio.Transport):
     def _send_close_notify(self) -> None:
         if self._phase is _OPEN and not self._close_notify_sent:
             self._close_notify_sent = True
+            self._claim_buffers()
             with suppress(ssl.SSLError):  # The peer's close_notify need not have arrived.
                 self._tls.unwrap()
             self._flush()
 
     def _close_on_error(self, error: ssl.SSLError) -> None:
         """Close after a fatal TLS error, because no later data can be trusted."""
-        self._flush()
         alert = alert_name_from_error(error)
         self._error = TlsAlertError(alert) if alert else ConnectionResetError(format_tls_error(error))
         self._phase = _CLOSED
         self._raw.close()
 
     def _flush(self) -> None:
+        """Send the output of the OpenSSL call that this connection has just made."""
         data = self._outgoing.read()
         if data and not self._raw.is_closing():
             self._raw.write(data)
@@ -392,6 +448,9 @@ class _HandshakeWaiter:
 
     def __init__(self, future: asyncio.Future[None]) -> None:
         self._future = future
+
+    def on_handshake_data(self, data: bytes) -> None:
+        pass
 
     def on_handshake_done(self, transport: TlsTransport) -> None:
         if not self._future.done():

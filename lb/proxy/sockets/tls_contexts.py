@@ -6,8 +6,8 @@ versions and the session ticket keys. From the context selected by SNI, OpenSSL 
 server certificate and the client CAs, which are the same in every context. So no server name can
 bypass `client_auth`.
 
-The base context is kept while those settings are unchanged; otherwise every new certificate would
-invalidate all sessions. A change applies to new connections.
+A certificate's context takes about a millisecond to build, so it is built when a client first asks
+for it, and is kept until the certificate or the settings change. A change applies to new connections.
 """
 
 from __future__ import annotations
@@ -15,17 +15,20 @@ from __future__ import annotations
 import logging
 import ssl
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from time import monotonic, time  # noqa: TID251  # certificate validity is in wall-clock time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from lb.http.client_info import ClientCertificate
 from lb.http.local_reply import Reply
-from lb.model import CertificateRef, Listener, ListenerTls
+from lb.model import Listener, ListenerTls
 from lb.net.tls import ALPN, HTTP2, format_sans, format_subject_dn, load_cert_and_key, new_context
+from lb.plugin import Table
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
+from lb.proxy.sockets.certificate_index import CertificateGroup, CertificateIndex, wildcard_for
+from lb.proxy.sockets.session_tickets import TicketKeys
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
 from lb.proxy.worker_state import WorkerState
 from lb.support.log_throttle import LogThrottle
@@ -37,24 +40,89 @@ PLAIN_HTTP: Final = "HTTP_REQUEST"  # OpenSSL's reason code for plain HTTP sent 
 NO_CERTIFICATE: Final = "PEER_DID_NOT_RETURN_A_CERTIFICATE"
 _VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _CLIENT_AUTH: Final = {"none": ssl.CERT_NONE, "request": ssl.CERT_OPTIONAL, "require": ssl.CERT_REQUIRED}
+_NEVER_EVICTED: Final = 1e12  # A full shared table evicts its smallest values, which are mostly times.
+RELEASE_BATCH: Final = 20  # Contexts freed per loop iteration. Each takes about 50 microseconds.
 
 PemByDigest = Mapping[str, bytes]  # PEM data by digest
 
 
-class ServerTls:
-    """The TLS state of one listener in one worker."""
+class _Settings(NamedTuple):
+    """The settings that all contexts of a listener have in common."""
 
-    def __init__(self, worker: WorkerState, listener: str) -> None:
+    minimum: str
+    client_auth: str
+    client_ca: str
+    http2: bool
+
+
+class _Contexts:
+    """
+    The contexts that have been built for one listener with one set of settings.
+
+    A handshake uses only the object that it started with. Otherwise, a client could be verified by a
+    new CA and receive a ticket for the previous one.
+    """
+
+    def __init__(self, settings: _Settings) -> None:
+        self.settings = settings
+        self.index = CertificateIndex()
+        self.pem_data: PemByDigest = {}
+        self.groups: dict[ssl.SSLContext, CertificateGroup] = {}  # the certificates of each context
+        self._by_digests: dict[tuple[str, ...], ssl.SSLContext] = {}
+
+    def for_server_name(self, name: str | None) -> ssl.SSLContext:
+        """Return the context for an SNI name, or the default. Raises OSError if it cannot be built."""
+        group = (self.index.find(name.lower().rstrip(".")) if name else None) or self.index.default
+        context = self._by_digests.get(group.digests)
+        if context is None:
+            context = self._by_digests[group.digests] = self.build(group.digests)
+            self.groups[context] = group
+        return context
+
+    def build(self, digests: Iterable[str]) -> ssl.SSLContext:
+        """Create a context with these certificates."""
+        settings = self.settings
+        context = new_context(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = _VERSIONS[settings.minimum]
+        context.verify_mode = _CLIENT_AUTH[settings.client_auth]
+        if settings.client_ca in self.pem_data:
+            context.load_verify_locations(cadata=self.pem_data[settings.client_ca].decode())
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        context.num_tickets = 1  # Each resumed handshake issues the next ticket.
+        context.set_alpn_protocols([HTTP2, *ALPN] if settings.http2 else ALPN)
+        for digest in digests:
+            load_cert_and_key(context, self.pem_data[digest])
+        return context
+
+    def remove_unless_in(self, index: CertificateIndex) -> list[ssl.SSLContext]:
+        """Remove and return the contexts whose certificates are not in `index`."""
+        removed = [
+            context
+            for context, group in self.groups.items()
+            if (new := index.groups.get(group.names)) is None or new.digests != group.digests
+        ]
+        for context in removed:
+            del self._by_digests[self.groups.pop(context).digests]
+        return removed
+
+
+class ServerTls:
+    """
+    The TLS state of one listener in one worker.
+
+    `revocations` holds, for each listener, the last time that a worker invalidated its sessions.
+    """
+
+    def __init__(self, worker: WorkerState, listener: str, revocations: Table) -> None:
         self._worker = worker
         self._listener = listener
+        self._revocations = revocations
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._policy: ListenerTls | None = None
-        self._protocols: list[str] = []
+        self._contexts = _Contexts(_Settings("", "", "", http2=False))
         self._base: ssl.SSLContext
-        self._new_base: Callable[[], ssl.SSLContext]
-        self._default: ssl.SSLContext
-        self._by_name: dict[str, ssl.SSLContext] = {}
-        self._names: dict[ssl.SSLContext, set[str]] = {}  # the names that each context covers
+        self._base_inputs: object = None  # What `_base` was built from.
+        self._tickets: TicketKeys
         self._requests_client_cert = False  # whether client certificates are requested
         self.handshake_s = 0.0
         name = "lb_tls_handshakes_total"
@@ -62,45 +130,52 @@ class ServerTls:
             lambda key: worker.meters.counter(name, listener=listener, result=key[0], version=key[1])
         )
 
-    def configure(self, listener: Listener, policy: ListenerTls, pem_data: PemByDigest) -> None:
-        """Apply the listener's TLS settings (`policy`) to new connections."""
+    def configure(
+        self, listener: Listener, policy: ListenerTls, index: CertificateIndex, pem_data: PemByDigest
+    ) -> None:
+        """Apply the listener's TLS settings (`policy`) and certificates to new connections."""
         self.handshake_s = listener.timeouts.header
-        previous, old_protocols = self._policy, self._protocols
-        protocols = self._protocols = [HTTP2, *ALPN] if listener.http2 else ALPN
-        if policy == previous and protocols == old_protocols:
-            return
-        groups = _group_certificates(policy.certificates)
-        contexts = [_server_context(policy, group, pem_data, protocols) for group in groups]
-        self._new_base = partial(_server_context, policy, groups[0], pem_data, protocols)
-        if (
-            previous is None
-            or not previous.certificates
-            or _base_context_settings(previous) != _base_context_settings(policy)
-        ):
-            self._replace_base_context()
+        settings = _Settings(policy.minimum, policy.client_auth, policy.client_ca, listener.http2)
+        previous = self._contexts
+        if settings != previous.settings:
+            self._contexts = _Contexts(settings)
+        self._contexts.index, self._contexts.pem_data = index, pem_data
+        unused = previous.remove_unless_in(index if previous is self._contexts else CertificateIndex())
+        self._worker.loop.call_soon(self._release_gradually, unused)
         self._requests_client_cert = policy.client_auth != "none"
-        self._default = contexts[0]
-        self._by_name, self._names = {}, {}
-        for group, context in zip(groups, contexts, strict=True):
-            self._names[context] = set(group[0].names) if group else set()
-            for name in self._names[context]:
-                self._by_name.setdefault(name, context)
         self._policy = policy
 
-    def _replace_base_context(self) -> None:
-        """Create a new base context, which invalidates all sessions."""
-        base = self._new_base()
-        base.sni_callback = self._select_certificate
-        self._base = base
+    def _release_gradually(self, contexts: list[ssl.SSLContext]) -> None:
+        del contexts[-RELEASE_BATCH:]
+        if contexts:
+            self._worker.loop.call_soon(self._release_gradually, contexts)
+
+    def _current_base_context(self) -> ssl.SSLContext:
+        """Return the base context. Replace it first if its settings or ticket keys have changed."""
+        contexts, secrets = self._contexts, self._worker.ticket_secrets
+        revoked = self._revocations.get(self._listener.encode()) if self._requests_client_cert else 0.0
+        if self._base_inputs != (contexts, secrets, revoked):
+            base, settings = contexts.build(()), contexts.settings
+            base.sni_callback = partial(self._select_certificate, contexts)
+            # A resumed handshake skips the client certificate check, so a ticket must be valid only
+            # where the check is the same.
+            scope = (self._listener, settings.minimum, settings.client_auth, settings.client_ca, revoked)
+            self._base, self._tickets = base, TicketKeys(base, secrets, repr(scope))
+            self._base_inputs = contexts, secrets, revoked
+        return self._base
 
     def wrap(self, client: AppProtocol) -> TlsTransport:
         """Return the TLS protocol for a client's socket, with `client` as its application."""
-        transport = TlsTransport(self._base, client, self, server=True)
+        transport = TlsTransport(self._current_base_context(), client, self, server=True)
         transport.deadline = monotonic() + self.handshake_s
         self._worker.deadlines.watch(transport)
         return transport
 
     # Called by transports.
+
+    def on_handshake_data(self, data: bytes) -> None:
+        """Prepare for a ticket from before the last key rotation."""
+        self._tickets.use_key_named_in(data)
 
     def on_handshake_done(self, transport: TlsTransport) -> None:
         """Count the handshake, and record the client certificate."""
@@ -124,7 +199,9 @@ class ServerTls:
         # OpenSSL does not verify the certificate again when it resumes a session, and it issues a new
         # ticket each time, so a client could otherwise use an expired certificate indefinitely.
         if transport.resumed and ssl.cert_time_to_seconds(fields["notAfter"]) < time():
-            self._replace_base_context()  # Force a full handshake, in which the client can present a new one.
+            # Make every worker require a full handshake, in which the client can present a new one.
+            key = self._listener.encode()
+            self._revocations.put(key, max(self._revocations.get(key) + 1, monotonic() + _NEVER_EVICTED))
             return "the client certificate of the resumed TLS session has expired"
         transport.client_certificate = ClientCertificate(
             transport.peer_certificate_der,
@@ -170,22 +247,28 @@ class ServerTls:
 
     def is_misdirected(self, transport: TlsTransport, name: str) -> bool:
         """Whether host `name` needs a different certificate (421 Misdirected Request)."""
-        expected, presented = self._context_for_host(name), transport.context
+        presented = self._contexts.groups.get(transport.context)
         return (
-            expected is not None
-            and expected is not presented
-            and not {name, f"*.{name.partition('.')[2]}"} & self._names.get(presented, {name})
+            presented is not None
+            and presented.names.isdisjoint((name, wildcard_for(name)))
+            and self._contexts.index.find(name) is not None
         )
 
-    def _context_for_host(self, name: str) -> ssl.SSLContext | None:
-        return self._by_name.get(name) or self._by_name.get(f"*.{name.partition('.')[2]}")
-
-    def _select_certificate(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
-        """Select the certificate by SNI, falling back to the first one."""
-        context = None
-        if name:
-            context = self._context_for_host(name.lower().rstrip("."))
-        tls.context = context or self._default
+    def _select_certificate(
+        self, contexts: _Contexts, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext
+    ) -> int | None:
+        """Select the certificate by SNI, falling back to the first one. Return an alert on failure."""
+        self._tickets.use_current()
+        try:
+            tls.context = contexts.for_server_name(name)
+        except OSError as error:  # For example, the worker has no file descriptor left.
+            if self._log_throttle.allow(monotonic(), "certificate"):
+                log.error(
+                    "listener %s: a handshake failed because the certificate for %r could not be loaded: %s",
+                    *(self._listener, name or "", error),
+                )
+            return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
+        return None
 
 
 def suppress_sni_decode_tracebacks() -> None:
@@ -204,30 +287,3 @@ def suppress_sni_decode_tracebacks() -> None:
             previous(unraisable)
 
     sys.unraisablehook = hook
-
-
-def _base_context_settings(policy: ListenerTls) -> tuple[str, str, str]:
-    return policy.minimum, policy.client_auth, policy.client_ca
-
-
-def _group_certificates(certificates: Iterable[CertificateRef]) -> list[list[CertificateRef]]:
-    """Group certificates with the same names, so that a handshake can choose the key type."""
-    groups: dict[frozenset[str], list[CertificateRef]] = {}
-    for each in certificates:
-        groups.setdefault(frozenset(each.names), []).append(each)
-    return list(groups.values()) or [[]]  # With no readable certificate, every handshake fails.
-
-
-def _server_context(
-    policy: ListenerTls, group: Iterable[CertificateRef], pem_data: PemByDigest, protocols: list[str]
-) -> ssl.SSLContext:
-    context = new_context(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = _VERSIONS[policy.minimum]
-    context.verify_mode = _CLIENT_AUTH[policy.client_auth]
-    if policy.client_ca in pem_data:
-        context.load_verify_locations(cadata=pem_data[policy.client_ca].decode())
-    context.options |= ssl.OP_NO_RENEGOTIATION
-    context.set_alpn_protocols(protocols)
-    for each in group:
-        load_cert_and_key(context, pem_data[each.digest])
-    return context

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Final
 
 from lb.http.file_guards import FileGuardFactory
 from lb.http.static_mounts import Mount
-from lb.model import Files, Listener, Route, WorkerConfig
+from lb.model import Files, Route, WorkerConfig
 from lb.proxy.route_context import StaticHook
 from lb.proxy.static.accel_redirect import AccelRedirectTargets, InternalRoute
 from lb.proxy.static.file_cache import MEMORY_BYTES_MAX, OPEN_MAX, FileCache
@@ -29,8 +28,8 @@ class StaticRoots:
         self._private: tuple[str, ...] = ()
         self._internal: list[Route] = []
 
-    def apply_config(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
-        """Apply a new config. `listeners` includes those that are being removed."""
+    def apply_config(self, config: WorkerConfig, guards: FileGuardFactory | None) -> None:
+        """Apply a new config. `guards` is None if it has no route with files."""
         previous, self._caches = self._caches, {}
         # A reload does not make the previous release's config, or a log that is still open, public.
         current = set(config.private)
@@ -44,7 +43,7 @@ class StaticRoots:
                 cache.close()
                 cache = None
             self._caches[files] = cache or FileCache(self._loop, files, private)
-        self._guards = FileGuardFactory(config, listeners) if self._caches else None
+        self._guards = guards
         for cache in previous.values():
             cache.close()
         for cache in self._caches.values():

@@ -1,0 +1,74 @@
+"""
+The lookup tables of a config, which a worker builds in small steps while it serves the previous one.
+
+With thousands of routes and certificates, building them in one piece would delay every request.
+Preparing has no effect on the active config, so the switch to the new one remains atomic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from lb.http.file_guards import FileGuardFactory
+from lb.http.routing import Router
+from lb.model import Listener, Upstream, WorkerConfig
+from lb.proxy.sockets.certificate_index import CertificateIndex
+
+
+class PreparedConfig:
+    """
+    The tables for `config`, which are complete once `build` has been exhausted.
+
+    `listeners` are those of the config, and the removed ones that may still have clients.
+
+    Attributes:
+        guards: The access checks for static files, or None if no route serves files.
+        certificates: The certificate index of each TLS listener.
+        changed_upstreams: The upstreams that are new or have new settings.
+    """
+
+    def __init__(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
+        self.config = config
+        self.router = Router((), (), ())
+        self.guards: FileGuardFactory | None = None
+        self.certificates: dict[str, CertificateIndex] = {}
+        self.changed_upstreams: set[str] = set()
+        self._listeners = listeners
+        self._upstreams: dict[str, Upstream] = {each.name: each for each in config.upstreams}
+
+    def build(self, previous: PreparedConfig | None) -> Iterator[None]:
+        """Build the tables, and yield after each small step. `previous` belongs to the active config."""
+        if previous is not None and self._has_same_routing(previous):
+            self.router, self.guards = previous.router, previous.guards
+        else:
+            yield from self._build_routing()
+        for listener in self.config.listeners:
+            if listener.tls is not None:
+                index = self.certificates[listener.name] = CertificateIndex()
+                for certificate in listener.tls.certificates:
+                    index.add(certificate)
+                    yield None
+        for name, upstream in self._upstreams.items():
+            known = None if previous is None else previous._upstreams.get(name)
+            if known is not upstream and known != upstream:
+                self.changed_upstreams.add(name)
+            yield None
+
+    def _build_routing(self) -> Iterator[None]:
+        config = self.config
+        router = self.router = Router((), self._listeners, self._upstreams)
+        if any(route.files or route.internal_files for route in config.routes):
+            self.guards = FileGuardFactory((), config.plugins, self._listeners)
+        for route in config.routes:
+            router.add(route)
+            if self.guards is not None:
+                self.guards.add(route)
+            yield None
+
+    def _has_same_routing(self, other: PreparedConfig) -> bool:
+        """Whether the routing tables would be the same, as they are after a certificate renewal."""
+        return self.config.routes is other.config.routes and self._route_context() == other._route_context()
+
+    def _route_context(self) -> object:
+        listeners = [(each.name, each.upstream, each.plugins) for each in self._listeners]
+        return listeners, self.config.plugins, list(self._upstreams)

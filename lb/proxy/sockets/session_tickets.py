@@ -1,0 +1,119 @@
+"""
+Session ticket keys that all workers of an instance share (RFC 8446 4.6.1, RFC 5077).
+
+The controller gives every worker the same rotating secrets, and each listener derives its keys from
+them. The ssl module cannot set ticket keys, so this module calls OpenSSL through ctypes. Where that
+is not possible, each context keeps the random keys that OpenSSL has generated, and a session can be
+resumed only on the worker that created it (docs/decisions/0072).
+"""
+
+from __future__ import annotations
+
+import _ssl
+import ctypes
+import hmac
+import logging
+import ssl
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import Final
+
+from lb.model import TicketSecrets
+
+log = logging.getLogger(__name__)
+
+KEY_NAME_BYTES: Final = 16  # A ticket starts with the name of its key, which is not secret.
+KEY_BYTES: Final = 80  # The name, an HMAC key and an AES key.
+# The last version whose SSLContext object is known to start with its SSL_CTX pointer. In a version
+# with another layout, using that field as a pointer could crash the worker.
+PYTHON_VERSION_MAX: Final = (3, 14)
+_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in <openssl/tls1.h>
+
+KeySetter = Callable[[ssl.SSLContext, bytes], bool]  # Returns whether OpenSSL accepted the key.
+
+
+def derive_ticket_key(secret: str, scope: str) -> bytes:
+    """Derive a ticket key in OpenSSL's format. The keys of different scopes are unrelated."""
+    blocks = (hmac.digest(secret.encode(), f"{number} {scope}".encode(), "sha512") for number in (1, 2))
+    return b"".join(blocks)[:KEY_BYTES]
+
+
+class TicketKeys:
+    """
+    The current and the previous ticket key of one context.
+
+    OpenSSL holds one key per context. It decrypts the client's ticket before the SNI callback, and
+    issues the new ticket after it. The previous key is therefore installed only between those two
+    points, and only for a ClientHello that names it.
+
+    Args:
+        context: The context that connections start with.
+        secrets: The instance's secrets, or None to keep the context's random key.
+        scope: Describes everything that a session was checked against. A ticket from another scope
+            is ignored, and the client performs a full handshake.
+    """
+
+    def __init__(self, context: ssl.SSLContext, secrets: TicketSecrets | None, scope: str) -> None:
+        self._context = context
+        self._set_key = find_key_setter() if secrets is not None else None
+        self._installed = self._current = self._previous = b""
+        if secrets is not None:
+            self._current = derive_ticket_key(secrets.current, scope)
+            self._previous = derive_ticket_key(secrets.previous or secrets.current, scope)
+            self.use_current()
+
+    def use_key_named_in(self, data: bytes) -> None:
+        """Install the key for the ticket in the handshake bytes `data`."""
+        self._install(self._previous if self._previous[:KEY_NAME_BYTES] in data else self._current)
+
+    def use_current(self) -> None:
+        """Install the key for new tickets."""
+        self._install(self._current)
+
+    def _install(self, key: bytes) -> None:
+        if key != self._installed and self._set_key is not None and self._set_key(self._context, key):
+            self._installed = key
+
+
+@cache
+def find_key_setter() -> KeySetter | None:
+    """Return a function that sets a context's ticket key. Log once and return None if there is none."""
+    try:
+        return _load_key_setter()
+    except (AttributeError, OSError, NotImplementedError) as error:
+        log.warning(
+            "this Python cannot share TLS session tickets between workers (%s), so more returning clients"
+            " perform a full handshake; to avoid that, use the standalone bundle or the Debian package",
+            error,
+        )
+        return None
+
+
+def _load_key_setter() -> KeySetter:
+    """Find and test the OpenSSL function. Raise AttributeError, OSError or NotImplementedError."""
+    if sys.implementation.name != "cpython" or sys.version_info[:2] > PYTHON_VERSION_MAX:
+        raise NotImplementedError("its version is not supported")
+    # The lookup includes the module's dependencies. If it is built in, None means the executable.
+    library = ctypes.PyDLL(getattr(_ssl, "__file__", None))
+    library.OpenSSL_version_num.restype = ctypes.c_ulong
+    if library.OpenSSL_version_num() != ssl.OPENSSL_VERSION_NUMBER:
+        raise NotImplementedError("the ssl module uses another copy of OpenSSL")
+    control, count_tickets = library.SSL_CTX_ctrl, library.SSL_CTX_get_num_tickets
+    control.argtypes = ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p
+    control.restype = ctypes.c_long
+    count_tickets.argtypes, count_tickets.restype = (ctypes.c_void_p,), ctypes.c_size_t
+
+    def set_key(context: ssl.SSLContext, key: bytes) -> bool:
+        return bool(control(_ssl_ctx_pointer(context), _SET_TICKET_KEYS, len(key), key) == 1)
+
+    # Before anything is written through the pointer, check that it leads to this context.
+    probe = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    probe.num_tickets = 0x5EED
+    if count_tickets(_ssl_ctx_pointer(probe)) != probe.num_tickets or not set_key(probe, bytes(KEY_BYTES)):
+        raise NotImplementedError("its TLS library did not accept a ticket key")
+    return set_key
+
+
+def _ssl_ctx_pointer(context: ssl.SSLContext) -> ctypes.c_void_p:
+    return ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
