@@ -142,6 +142,7 @@ newest: ## Run all tests with the latest dependency versions, in a separate envi
 bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 25 minutes)
 	@mkdir -p $(dir $(RESULT))
 	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
+	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb >>$(RESULT) && echo >>$(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
 	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \

@@ -60,6 +60,7 @@ ROWS = {
     "mem-h1": Row("Idle HTTP/1.1 connection: KiB", 1.7),
     "mem-h2": Row("Idle HTTP/2 connection after one request: KiB", 1.75),
     "mem-h2-page": Row("Idle HTTP/2 connection after a page load: KiB", 1.7),
+    "mem-h2-upload": Row("Idle HTTP/2 connection after an upload: KiB", 1.7, "haproxy"),
     "mem-ws": Row("Idle WebSocket: KiB", 1.5),
     "resume-4w": Row("Sessions resumed with four workers: %", 0.99, "nginx", higher_is_better=True),
     "certs-start": Row("Start with many certificates: ms", 2.0, "nginx"),

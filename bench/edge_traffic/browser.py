@@ -219,6 +219,13 @@ def http2_script(requests: Iterable[list[Header]]) -> Script:
     ]
 
 
+def upload_script(user: int) -> Script:
+    """Return one HTTP/2 POST of 60 KB, which fits into the initial flow-control window."""
+    headers = [(":method", "POST"), *next(visit(user, ["/1k"]))[1:], ("content-length", "60000")]
+    body = [frame(DATA, flags, 1, bytes(15_000)) for flags in (0, 0, 0, END_STREAM)]
+    return [frame(HEADERS, END_HEADERS, 1, HpackEncoder().encode(headers)) + b"".join(body)]
+
+
 def http1_script(requests: Iterable[list[Header]], connection: str = "Connection: keep-alive") -> Script:
     """Encode requests as HTTP/1.1. `connection` holds the header lines that follow `Host`."""
     script = []

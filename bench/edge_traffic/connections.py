@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from proxy_configs import BenchError
 
-from edge_traffic.browser import Script, http1_script, http2_script, visit
+from edge_traffic.browser import Script, http1_script, http2_script, upload_script, visit
 from edge_traffic.client import CONNECT_BATCH, Client, close, connect, poll_until_done, run_scripts
 from edge_traffic.testbed import Samples, Server, Testbed
 
@@ -25,6 +25,7 @@ MEMORY_WORKLOADS: dict[str, tuple[str, Callable[[int], Script]]] = {
     "mem-h1": ("http/1.1", lambda user: http1_script(visit(user, ["/1k"]))),
     "mem-h2": ("h2", lambda user: http2_script(visit(user, ["/1k"]))),
     "mem-h2-page": ("h2", lambda user: http2_script(visit(user, _PAGE))),
+    "mem-h2-upload": ("h2", upload_script),
     "mem-ws": ("http/1.1", lambda user: http1_script(visit(user, ["/push"]), _WEBSOCKET_HEADERS)),
 }
 
@@ -36,7 +37,7 @@ def _open_idle_connections(testbed: Testbed, proxy: Server, row: str, count: int
         batch = connect(proxy.ports.web, protocol, CONNECT_BATCH)
         clients += batch
         if row != "mem-ws":
-            run_scripts(batch, scripts, 4 if row == "mem-h2-page" else CONNECT_BATCH)
+            run_scripts(batch, scripts, 4 if row.startswith("mem-h2-") else CONNECT_BATCH)
             continue
         for client, script in zip(batch, scripts, strict=True):
             client.in_flight = 1

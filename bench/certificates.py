@@ -1,0 +1,171 @@
+"""
+How long a certificate renewal or a reload blocks a worker, and the idle CPU, with many sites.
+
+    python bench/certificates.py [--lb COMMAND] [--sites 20,2000,10000]
+
+Each site has a certificate and 2.5 routes. A client sends one request after another to the only
+worker while the config changes. The stall is the most CPU time that the worker spent during one
+request, which other load on the machine hardly affects. The wait is the longest response time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+
+from many_certificates import issue, site_name, sites_config
+
+TIMEOUT_S = 180.0
+IDLE_S = 10.0
+CHECK_INTERVAL_S = 0.2  # Between the handshakes that check whether a change has been applied.
+AFTER_CHANGE_S = 1.0  # The measurement continues for this long, to include deferred work.
+HANDSHAKE_S_MAX = 0.015  # A check in which the worker used less CPU time is not counted.
+REQUEST = f"GET /p0/ HTTP/1.1\r\nHost: {site_name(0)}\r\n\r\n".encode()
+CLIENT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+CLIENT.check_hostname, CLIENT.verify_mode = False, ssl.CERT_NONE
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return a process's CPU time from its CPU clock, which is finer than /proc."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def descendants(pid: int) -> list[int]:
+    """Return a process and all processes below it."""
+    children = (each.read_text().split() for each in Path(f"/proc/{pid}/task").glob("*/children"))
+    return [pid, *(each for some in children for child in some for each in descendants(int(child)))]
+
+
+def ask(sock: ssl.SSLSocket) -> int:
+    """Send a request, and return the status of its response, which has no body."""
+    sock.sendall(REQUEST)
+    return int(sock.recv(4096).split()[1])
+
+
+class Instance:
+    """An instance with one worker and `sites` sites."""
+
+    def __init__(self, directory: Path, sites: int) -> None:
+        self.directory, self.sites = directory, sites
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.port = free.getsockname()[1]
+        self.path = directory / "lb.toml"
+        self.write_config(200)
+
+    def write_config(self, status: int) -> None:
+        """Write a config in which every route responds with `status`."""
+        self.path.write_text(
+            f'[node]\nworkers = 1\ndata_dir = "{self.directory}/data"\n[access_log]\noutput = "off"\n'
+            f'[admin]\naddress = "unix:{self.directory}/admin"\n'
+            + sites_config(self.directory, self.port, self.sites, self.sites * 5 // 2, status)
+        )
+
+    def connect(self) -> ssl.SSLSocket:
+        """Connect to the first site."""
+        raw = socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S)
+        return CLIENT.wrap_socket(raw, server_hostname=site_name(0))
+
+    def wait_until_serving(self, process: subprocess.Popen[bytes]) -> None:
+        """Wait for the first response."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while process.poll() is None and time.monotonic() < deadline:
+            with suppress(OSError), self.connect() as sock:
+                ask(sock)
+                return
+            time.sleep(CHECK_INTERVAL_S)
+        sys.exit(f"Accord did not start:\n{(self.directory / 'log').read_text()}")
+
+    def longest_stall(self, worker: int, is_applied: Callable[[ssl.SSLSocket], bool]) -> str:
+        """Send requests until a new connection `is_applied`. Return the longest stall and wait in ms."""
+        stall = wait = check_at = 0.0
+        end, applied = time.monotonic() + TIMEOUT_S, False
+        with self.connect() as sock:
+            cpu, now = cpu_seconds(worker), time.monotonic()
+            while now < end:
+                if not applied and now >= check_at:
+                    with self.connect() as fresh:
+                        applied, check_at = is_applied(fresh), now + CHECK_INTERVAL_S
+                    end = time.monotonic() + AFTER_CHANGE_S if applied else end
+                    continue_from = cpu_seconds(worker), time.monotonic()
+                    # A handshake takes several loop iterations, but a long stall must not hide in it.
+                    if continue_from[0] - cpu < HANDSHAKE_S_MAX:
+                        cpu, now = continue_from
+                time.sleep(0.001)
+                ask(sock)
+                before = cpu, now
+                cpu, now = cpu_seconds(worker), time.monotonic()
+                stall, wait = max(stall, cpu - before[0]), max(wait, now - before[1])
+        if not applied:
+            sys.exit(f"the change was not applied:\n{(self.directory / 'log').read_text()}")
+        return f"{stall * 1000:.1f} ({wait * 1000:.0f})"
+
+
+def idle_percent(supervisor: int) -> float:
+    """Return the instance's CPU use in percent of a core, once the work after its start has ended."""
+    samples = []
+    for _ in range(round(IDLE_S / 2)):
+        with suppress(OSError):  # A config parser has exited.
+            pids = descendants(supervisor)
+            before = sum(map(cpu_seconds, pids))
+            time.sleep(2.0)
+            samples.append((sum(map(cpu_seconds, pids)) - before) * 50)
+    return sorted(samples)[len(samples) // 2]
+
+
+def measure(command: list[str], directory: Path, sites: int) -> str:
+    """Return the table row for `sites` sites."""
+    for number in range(sites):
+        issue(directory, number)
+    instance, started = Instance(directory, sites), time.monotonic()
+    with open(directory / "log", "wb") as log:
+        process = subprocess.Popen([*command, "run", "-c", instance.path], stderr=log, start_new_session=True)
+    try:
+        instance.wait_until_serving(process)
+        start_s = time.monotonic() - started
+        worker = next(
+            pid
+            for pid in descendants(process.pid)
+            if b"lb.proxy.worker" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        )
+        renewed = issue(directory, 0)
+        renewal = instance.longest_stall(worker, lambda sock: sock.getpeercert(binary_form=True) == renewed)
+        instance.write_config(201)
+        process.send_signal(signal.SIGHUP)
+        reload = instance.longest_stall(worker, lambda sock: ask(sock) == 201)
+        idle = idle_percent(process.pid)
+    finally:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+    return f"| {sites:,} | {sites * 5 // 2:,} | {start_s:.1f} | {renewal} | {reload} | {idle:.2f} |"
+
+
+def main() -> None:
+    """Print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--lb", default=f"{sys.executable} -m lb.cli", help="the command that runs Accord")
+    parser.add_argument("--sites", default="20,2000,10000", help="numbers of sites, separated by commas")
+    options = parser.parse_args()
+    print(
+        "| Certificates | Routes | Start (s) | Renewal: longest stall (wait) in ms"
+        " | Reload: longest stall (wait) in ms | Idle CPU (% of a core) |\n|---:|---:|---:|---:|---:|---:|"
+    )
+    for sites in options.sites.split(","):
+        with tempfile.TemporaryDirectory(prefix="certificates-") as directory:
+            print(measure(shlex.split(options.lb), Path(directory), int(sites)), flush=True)
+
+
+if __name__ == "__main__":
+    main()
