@@ -1,7 +1,7 @@
 """
 A Hatch build hook that compiles the request path and the cluster's write path with mypyc.
 
-The source remains plain Python and also runs uncompiled. Compiling takes less than a minute.
+The source remains plain Python and also runs uncompiled. Compiling takes a few minutes.
 Without a C compiler or Python's headers, a pure Python wheel is built. `ACCORD_COMPILE=0` disables
 compiling, and `1` makes a failure to compile an error. An editable install is never compiled.
 """

@@ -1,10 +1,9 @@
 # Lists the dependencies to bundle, with hashes: `awk -f bundled_requirements.awk run.txt dev.txt`.
-# It takes all of run.txt except the build tools. From dev.txt, it takes the libraries for the
-# bundled plugins and the clients for external stores.
+# It takes all of run.txt except the build tools. From dev.txt, it takes the clients for external stores.
 /^[a-z]/ && NR == FNR {
   include = !/^(editables|hatchling|packaging|pathspec|pluggy|tomlkit|trove-classifiers)==/
 }
 /^[a-z]/ && NR != FNR {
-  include = /^(argon2-cffi|argon2-cffi-bindings|bcrypt|pyjwt|zstandard|async-timeout|kazoo|redis)==/
+  include = /^(async-timeout|kazoo|redis)==/
 }
 include

@@ -1,20 +1,23 @@
 """
 Smoke test for an installed `lb`: `python packaging/smoke_test.py /path/to/lb …`.
 
-It starts a backend and `lb run`, sends ten requests, reloads to add a route, and stops `lb`. The
-command runs with no compiler on its PATH and nothing in its environment that refers to the
-checkout.
+It creates and tests a plugin, starts a backend and `lb run`, sends ten requests, reloads to add
+routes, uses each plugin that needs a library, and stops `lb`. The command runs with no compiler on
+its PATH and nothing in its environment that refers to the checkout.
 """
 
 from __future__ import annotations
 
+import hmac
 import http.client
+import json
 import os
 import socket
 import subprocess
 import sys
 import tempfile
 import time
+from base64 import b64encode, urlsafe_b64encode
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -36,10 +39,27 @@ address = "127.0.0.1:{port}"
 [upstream.app]
 backends = ["127.0.0.1:{backend}"]
 """
-ROUTE = """\
+JWT_SECRET = "a secret that only the smoke test uses"
+# The password of both users is "x".
+ROUTES = f"""\
+[route.basic]
+path = "/basic"
+upstream = "app"
+[[route.basic.plugins]]
+use = "basic_auth"
+users.bcrypt = "$2b$04$tmDzGkrQoQBd9g4r8.TgBew.UZ/y9ftKdhNJt3DXUBIdMqAs6fTmO"
+users.argon2 = "$argon2id$v=19$m=8,t=1,p=1$o3QRnv+y1nY$JAKS03CXUEBMorRsmuCtMg"
+[route.jwt]
+path = "/jwt"
+upstream = "app"
+plugins = [{{ use = "jwt", algorithms = "HS256", secret = "{JWT_SECRET}" }}]
+[route.compress]
+path = "/compress"
+upstream = "app"
+plugins = [{{ use = "compress", size_min = "1B" }}]
 [route.new]
 path = "/new"
-respond = { status = 204 }
+respond = {{ status = 204 }}
 """
 
 
@@ -52,6 +72,7 @@ class Backend(BaseHTTPRequestHandler):
         """Send the response."""
         self.send_response(200)
         self.send_header("Content-Length", "5")
+        self.send_header("Content-Type", "text/plain")
         self.end_headers()
         self.wfile.write(b"hello")
 
@@ -86,6 +107,8 @@ def smoke_test(command: Sequence[str]) -> str:
             return result.stdout
 
         version = lb("version")
+        lb("plugin", "new", "example")
+        lb("plugin", "test")
         backend = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Backend))
         Thread(target=backend.serve_forever, daemon=True).start()
         stack.callback(backend.shutdown)
@@ -99,11 +122,12 @@ def smoke_test(command: Sequence[str]) -> str:
         )
         try:
             wait_for(port, "/", 200, process, Path(log.name))
-            statuses = [get_status(port, "/") for _ in range(REQUESTS)]
+            statuses = [get(port, "/").status for _ in range(REQUESTS)]
             assert statuses == [200] * REQUESTS, statuses
-            config.write_text(text + ROUTE)
+            config.write_text(text + ROUTES)
             lb("reload", "--admin", f"127.0.0.1:{admin}")
             wait_for(port, "/new", 204, process, Path(log.name))
+            check_plugin_libraries(port)
             process.terminate()
             exit_status = process.wait(STOP_TIMEOUT_S)
             output = Path(log.name).read_text()
@@ -116,6 +140,27 @@ def smoke_test(command: Sequence[str]) -> str:
     return version.splitlines()[0]
 
 
+def check_plugin_libraries(port: int) -> None:
+    """Send a request through each library that a bundled plugin uses."""
+    for user in ("bcrypt", "argon2"):
+        credentials = b64encode(f"{user}:x".encode()).decode()
+        status = get(port, "/basic", {"Authorization": f"Basic {credentials}"}).status
+        assert status == 200, f"basic_auth returned {status} for the {user} user"
+    status = get(port, "/jwt", {"Authorization": f"Bearer {json_web_token()}"}).status
+    assert status == 200, f"jwt returned {status} for a valid token"
+    for coding in ("zstd", "br", "gzip"):
+        used = get(port, "/compress", {"Accept-Encoding": coding}).getheader("Content-Encoding")
+        assert used == coding, f"compress used {used} instead of {coding}"
+
+
+def json_web_token() -> str:
+    """Return a token that is signed with `JWT_SECRET` and valid for an hour (RFC 7519)."""
+    parts = ({"alg": "HS256"}, {"sub": "smoke-test", "exp": int(time.time()) + 3600})
+    message = b".".join(urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=") for part in parts)
+    signature = urlsafe_b64encode(hmac.digest(JWT_SECRET.encode(), message, "sha256")).rstrip(b"=")
+    return (message + b"." + signature).decode()
+
+
 def free_ports(count: int) -> list[int]:
     """Return `count` loopback ports that are currently free."""
     with ExitStack() as stack:
@@ -123,12 +168,14 @@ def free_ports(count: int) -> list[int]:
         return [sock.getsockname()[1] for sock in socks]
 
 
-def get_status(port: int, path: str) -> int:
-    """Send one GET request on a new connection, and return the status."""
+def get(port: int, path: str, headers: dict[str, str] | None = None) -> http.client.HTTPResponse:
+    """Send one GET request on a new connection, and return the response without its body."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=READY_TIMEOUT_S)
     try:
-        connection.request("GET", path)
-        return connection.getresponse().status
+        connection.request("GET", path, headers=headers or {})
+        response = connection.getresponse()
+        response.read()
+        return response
     finally:
         connection.close()
 
@@ -138,7 +185,7 @@ def wait_for(port: int, path: str, status: int, process: subprocess.Popen[bytes]
     deadline = time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline and process.poll() is None:
         with suppress(OSError):
-            if get_status(port, path) == status:
+            if get(port, path).status == status:
                 return
         time.sleep(0.02)
     sys.exit(f"{path} did not return status {status}. Log of lb run:\n{log.read_text()}")

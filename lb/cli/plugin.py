@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
+import sys
 import tomllib
 from pathlib import Path
 from time import perf_counter
@@ -21,7 +23,7 @@ from lb.config.plugin_sections import iter_plugin_entries
 from lb.config.plugin_settings import check_settings
 from lb.config.plugins import discover_plugins, plugin_error_to_diagnostic, read_plugin_file
 from lb.config.value_types import NAME
-from lb.errors import OperatorError
+from lb.errors import ExitCode, OperatorError
 from lb.plugin.api import HOOKS, Plugin, is_async_hook
 from lb.plugin.loader import (
     PluginError,
@@ -205,8 +207,35 @@ def new(name: str, folder: str) -> None:
     except OSError as error:
         raise OperatorError(f"cannot write to {directory}: {error.strerror}") from None
     echo_err(f"wrote {', '.join(map(str, files))}")
-    echo_err(f"test it with `lb plugin check {directory / f'{stem}.py'}` and `python -m pytest {directory}`")
+    plugin_file, test_file = (shlex.quote(str(each)) for each in files)
+    echo_err(f"test it with `lb plugin check {plugin_file}` and `lb plugin test {test_file}`")
     echo_err(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
+
+
+@plugin.command(name="test")
+@click.argument("paths", metavar="[PATH]...", nargs=-1)
+def run_tests(paths: tuple[str, ...]) -> None:
+    """Run the tests of your plugins.
+
+    Each PATH is a test file, or a directory with files named test_*.py. The default is the
+    directory "plugins". Tests are functions named test_*, and do not need pytest.
+
+    \b
+    Examples:
+      lb plugin test
+      lb plugin test plugins/test_my_filter.py
+    """
+    import unittest  # noqa: PLC0415  # Only this command needs it.
+
+    from lb.cli.plugin_tests import find_tests  # noqa: PLC0415
+
+    if sys.flags.optimize:
+        raise OperatorError("Python ignores assertions, so no test could fail", "unset PYTHONOPTIMIZE")
+    suite = unittest.TestSuite(find_tests(paths or ["plugins"]))
+    # A failed `assert` does not show the values that it compared, but the local variables do.
+    result = unittest.TextTestRunner(sys.stdout, verbosity=2, tb_locals=True).run(suite)
+    if not result.wasSuccessful():
+        sys.exit(ExitCode.FAILURE)
 
 
 def _plugin_summary(code: dict[str, str], kind: str, name: str) -> str:
@@ -325,7 +354,7 @@ class CLASS(Plugin["CLASS.Config"]):
         res.headers.set(self.config.header, "seen")
 '''
 
-TEST_TEMPLATE = '''"""Tests for the NAME plugin. Run them with `python -m pytest`."""
+TEST_TEMPLATE = '''"""Tests for the NAME plugin. Run them with `lb plugin test`."""
 
 from pathlib import Path
 

@@ -55,7 +55,7 @@ TYPED = {
 # escaping.
 OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
-    *("plugin check", "plugin new", "top", "stop", "upgrade", "store migrate", "cluster cert"),
+    *("plugin check", "plugin new", "plugin test", "top", "stop", "upgrade", "store migrate", "cluster cert"),
     *("cluster bootstrap", "cluster recover", "cluster bump-revision", "wal verify", "wal dump"),
 }
 

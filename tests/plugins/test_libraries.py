@@ -1,8 +1,11 @@
-"""Plugins whose optional library is missing explain how to install it."""
+"""The libraries of the bundled plugins are dependencies, and a missing one is reported clearly."""
 
 from __future__ import annotations
 
+import re
 import sys
+import tomllib
+from importlib.metadata import packages_distributions
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +18,18 @@ from lb.testing import call, make
 PLUGIN_DIR = Path(__file__).parents[2] / "plugins"
 HASH = bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()
 URL = "http://127.0.0.1:9/"
+
+
+def test_every_library_of_a_bundled_plugin_is_a_required_dependency() -> None:
+    imports = re.compile(r'(?:^import |^from (?=\S+ import )|(?:library|import_module)[(,] ?")(\w+)', re.M)
+    modules = {name for file in PLUGIN_DIR.glob("*.py") for name in imports.findall(file.read_text())}
+    modules -= {*sys.stdlib_module_names, "lb", "yarl"}  # aiohttp requires yarl.
+    project = tomllib.loads((PLUGIN_DIR.parent / "pyproject.toml").read_text())["project"]
+    required = {each.partition(">")[0] for each in project["dependencies"]}
+    distributions = packages_distributions()
+
+    assert {"argon2", "bcrypt", "jwt", "zstandard"} <= modules
+    assert {distributions[name][0].lower() for name in modules} <= required
 
 
 @pytest.mark.parametrize(
