@@ -668,6 +668,7 @@ def test_unused_large_file_is_closed(folder: Path) -> None:
 
         def an_hour_later() -> None:
             served._entries["many.bin"].used_at -= 3600.0
+            served._closed_at -= 3600.0  # A check for idle files may have just run.
 
         proxy.call(an_hour_later)
         until(lambda: proxy.call(lambda: served._open_files) == 0, "no file open")

@@ -188,13 +188,15 @@ def stall(sock: socket.socket) -> None:
     ],
 )
 def test_invalid_handshake_is_closed_and_counted(octets: bytes, result: str, answer: bytes) -> None:
-    listener = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3))
-    with serving(listener=listener) as (proxy, _):
+    short_timeout = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3))
+    with serving(listener=short_timeout if result == "timeout" else LISTENER) as (proxy, _):
         with proxy.connect() as sock:
             sock.sendall(octets)
             assert read_all(sock).startswith(answer)
         until(lambda: handshakes(proxy, result) == 1, "a count")
         until(lambda: proxy.clients == 0, "the client's end")
+        # On a busy machine, a valid handshake can take longer than the short timeout.
+        proxy.install(replace(proxy._plans, listeners=(replace(proxy.listener, timeouts=LISTENER.timeouts),)))
         with connected(proxy) as good:
             assert ask(good)[1] == b"ok"
 
