@@ -44,7 +44,9 @@ INTEGRATION = {
     "admin", "chaos", "cluster", "control", "e2e", "http2", "simulator", "soak", "supervisor", "wire",
 }  # fmt: skip
 # and any other test file that imports a harness for running Accord or one of its servers.
-HARNESS_IMPORT = re.compile(r"^from (e2e|wire\.harness|admin_harness|store_servers)\b", re.MULTILINE)
+HARNESS_IMPORT = re.compile(
+    r"^from (e2e|wire\.harness|admin_harness|acme_servers|store_servers)\b", re.MULTILINE
+)
 LEFT_SECONDS = 10.0
 ASYNC_SECONDS_MAX = 60.0  # Timeout for one async test.
 SETTLED_SECONDS = 1.0  # Time allowed for closed resources to be released.

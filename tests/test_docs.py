@@ -76,6 +76,7 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
         authority.cert_pem.write_to_path(directory / f"{name}-ca.pem")
     for name in ("agent", "ops"):
         (directory / f"{name}.token").write_text(name * 8)
+    (directory / "dns.token").write_text("c2VjcmV0" * 4)
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory
 

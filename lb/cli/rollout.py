@@ -56,8 +56,8 @@ def apply(file: str, confirm_within: float | None) -> None:
     Each instance validates FILE with its own environment variables and certificates, and then
     votes. A single rejection cancels the rollout.
 
-    The [node], [cluster], [admin], [log] and [access_log] sections are not rolled out. Each
-    instance keeps reading them from its own config file.
+    The [node], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
+    not rolled out. Each instance keeps reading them from its own config file.
 
     \b
     Examples:

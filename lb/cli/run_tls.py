@@ -126,8 +126,8 @@ def build_tls_setup(
     for name in acme_names:
         if name.startswith("*."):
             raise UsageError(
-                f'"{name}" is a wildcard and needs the ACME DNS challenge, which Accord does not support',
-                "list each name, or obtain the certificate with certbot; see docs/how-to/tls.md",
+                f'"{name}" is a wildcard and needs the ACME DNS-01 challenge, which requires a config file',
+                "list each name, or configure [acme_dns]; see docs/how-to/wildcard-certificates.md",
             )
     try:
         http_address = str(parse_listen_address(http)) if http else None

@@ -1,36 +1,41 @@
-"""Schema of `[acme]` and of listener certificates, which come from files or from an ACME CA."""
+"""Schema of `[acme]`, `[acme_dns]` and listener certificates, which come from files or an ACME CA."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from pydantic import model_validator
 
-from lb.config.addresses import is_http_url
+from lb.config.addresses import is_host_name, is_host_name_or_ip, is_http_url
 from lb.config.http_types import HostPattern
 from lb.config.plugin_sections import SectionWithInternalFields
 from lb.config.secrets import UnhashedSecret
-from lb.config.section import File, OneOrMany, Section, String, internal_field, setting
-from lb.config.value_types import Text, ValueType, quote_value, value_error
+from lb.config.section import File, OneOrMany, PositiveSeconds, Section, String, internal_field, setting
+from lb.config.value_types import Choice, DnsServer, Text, ValueType, quote_value, value_error
+from lb.support.host_port import split_host_port
+
+PROPAGATION_TIMEOUT_MAX_S: Final = 1800.0
+# The keys of `[acme_dns]` that only some providers use.
+_PROVIDER_KEYS: Final = {
+    "rfc2136": ("server", "key_name", "key_algorithm", "token", "token_file"),
+    "cloudflare": ("token", "token_file"),
+    "command": ("command",),
+}
 
 
 @dataclass(frozen=True, slots=True)
 class AcmeHostName(HostPattern):
-    """A host name that can be validated with the HTTP-01 challenge."""
+    """A host name or wildcard that a CA can issue a certificate for."""
 
-    description = 'host name, such as "example.com"'
+    description = 'host name, such as "example.com" or "*.example.com"'
 
     def parse(self, value: object) -> str:
-        """Parse a host name, rejecting wildcards and IP addresses."""
+        """Parse a host name, rejecting IP addresses."""
         name = HostPattern.parse(self, value)
-        if name.startswith("*."):
-            raise value_error(
-                f"{quote_value(name)} is a wildcard, which requires the unsupported DNS-01 challenge",
-                "list each host name, or obtain the certificate with certbot: see docs/how-to/tls.md",
-            )
         if name.startswith("[") or name.rpartition(".")[2].isdigit():
             raise value_error(
                 f"{quote_value(name)} is an IP address",
@@ -56,6 +61,25 @@ class AcmeDirectoryUrl(ValueType):
         return text
 
 
+@dataclass(frozen=True, slots=True)
+class DnsUpdateServer(ValueType):
+    """The host name or IP address of a DNS server, with an optional port."""
+
+    description = 'address, such as "ns1.example.com" or "10.0.0.2:53"'
+
+    def parse(self, value: object) -> str:
+        """Parse `host` or `host:port`."""
+        text = self.require_str(value)
+        host, port = split_host_port(text)
+        if (
+            not is_host_name_or_ip(host)
+            or not re.fullmatch("[0-9]{0,5}", port)
+            or not 0 < int(port or 53) < 65536
+        ):
+            raise value_error(f"{quote_value(text)} is not a server address", 'write "ns1.example.com:53"')
+        return text
+
+
 class Certificate(SectionWithInternalFields):
     """A TLS certificate and its private key, from files or from an ACME CA."""
 
@@ -70,7 +94,7 @@ class Certificate(SectionWithInternalFields):
     acme: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
         "Host names to obtain and renew certificates for automatically, instead of using cert and"
-        " key. Each name gets its own certificate from the CA in [acme].",
+        " key. Each name gets its own certificate from the CA in [acme]. Wildcards require [acme_dns].",
         ["example.com", "www.example.com"],
     )
     folder: str = internal_field("", "*folder")  # the directory that stores ACME certificates
@@ -100,7 +124,7 @@ class Certificate(SectionWithInternalFields):
         if not self.acme:
             yield self.cert, self.key
         for name in self.acme:
-            stem = os.path.join(self.folder, name)
+            stem = os.path.join(self.folder, name.replace("*", "_"))
             yield f"{stem}.pem", f"{stem}.key"
 
 
@@ -119,6 +143,11 @@ class Acme(Section):
         None,
         "CA certificates (PEM file) for verifying the HTTPS certificate of a private ACME server.",
         "internal-ca.pem",
+    )
+    profile: String | None = setting(
+        None,
+        "Certificate profile to request, from those that the CA offers. If it is not set, the CA chooses.",
+        "shortlived",
     )
     secret: Annotated[str, UnhashedSecret()] = setting(
         "",
@@ -146,3 +175,74 @@ class Acme(Section):
                 "external account binding requires both eab_id and its key", "add eab_id and eab_key_file"
             )
         return self
+
+
+class AcmeDns(Section):
+    """How this instance publishes the TXT records of DNS-01 challenges (RFC 8555 8.4)."""
+
+    noun = "[acme_dns]"
+
+    provider: Annotated[str, Choice(tuple(_PROVIDER_KEYS))] = setting(
+        ..., "How to change DNS records: by dynamic updates, Cloudflare's API, or a program.", "rfc2136"
+    )
+    server: Annotated[str, DnsUpdateServer()] | None = setting(
+        None, "For rfc2136: the primary DNS server, which receives the updates over TCP.", "ns1.example.com"
+    )
+    key_name: String | None = setting(None, "For rfc2136: the name of the TSIG key.", "accord")
+    key_algorithm: Annotated[
+        str, Choice(("hmac-sha1", "hmac-sha224", "hmac-sha256", "hmac-sha384", "hmac-sha512"))
+    ] = setting("hmac-sha256", "For rfc2136: the algorithm of the TSIG key.")
+    token: Annotated[str, UnhashedSecret()] = setting(
+        "", "The TSIG secret in Base64 for rfc2136, or the API token for cloudflare.", repr=False
+    )
+    token_file: File | None = setting(
+        None, "File that contains the TSIG secret or API token, as an alternative to `token`.", "dns.token"
+    )
+    command: File | None = setting(
+        None,
+        "For command: the program to run, without a shell. Its arguments are `present` or `cleanup`,"
+        " the name of the TXT record, and its value.",
+        "/usr/local/bin/dns-hook",
+    )
+    names: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
+        [],
+        'Further host names to validate through DNS. "*.example.com" selects all names below that'
+        " domain. Wildcard certificates and their base domains always use DNS.",
+        ["*.internal.example.com"],
+    )
+    resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
+        [],
+        "DNS servers for finding the zone, its name servers and CNAME records. Defaults to node.resolver.",
+        ["1.1.1.1"],
+    )
+    propagation_servers: OneOrMany[Annotated[str, DnsServer()]] = setting(
+        [],
+        "DNS servers that must return the TXT record before the CA validates it. Defaults to all"
+        " authoritative servers of the zone.",
+        ["10.0.0.2", "10.0.0.3"],
+    )
+    propagation_timeout: PositiveSeconds = setting(
+        120.0, "Maximum time to wait for those servers to return the TXT record, up to 30 minutes.", "10m"
+    )
+
+    @model_validator(mode="after")
+    def _check_provider_keys(self) -> AcmeDns:
+        own, fields = _PROVIDER_KEYS[self.provider], type(self).model_fields
+        for key in (key for keys in _PROVIDER_KEYS.values() for key in keys if key not in own):
+            if getattr(self, key) != fields[key].default:
+                raise value_error(f'provider "{self.provider}" does not use {key}', "remove it", at=(key,))
+        for key in own:
+            if getattr(self, key) is None and not (key == "token_file" and self.token):
+                example = quote_value((fields[key].examples or [""])[0])
+                raise value_error(f'provider "{self.provider}" requires {key}', f"add {key} = {example}")
+        if self.key_name and not is_host_name(self.key_name):
+            raise value_error("a TSIG key name must be a DNS name", 'for example "accord"', at=("key_name",))
+        if self.propagation_timeout > PROPAGATION_TIMEOUT_MAX_S:
+            raise value_error("this duration is too long", "the maximum is 30m", at=("propagation_timeout",))
+        return self
+
+    def validates(self, name: str, acme_names: Collection[str]) -> bool:
+        """Return whether `name` uses DNS-01. `acme_names` are all names that listeners request."""
+        if name.startswith("*.") or f"*.{name}" in acme_names:  # Both have the same challenge record.
+            return True
+        return any(name == each or (each[0] == "*" and name.endswith(each[1:])) for each in self.names)

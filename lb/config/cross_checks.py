@@ -16,7 +16,7 @@ from lb.config.lint_auth_bypass import (
     find_spoofable_header_matches,
 )
 from lb.config.lint_shadowed_routes import find_shadowed_routes
-from lb.config.schema import Cluster, Config, Listener, ListenerLimits, Route
+from lb.config.schema import Cluster, Config, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME, did_you_mean, quote_value
@@ -66,6 +66,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     findings += _check_route_conflicts(config, {} if error_free else _get_table(tree, "route"))
     if error_free and not findings:
         findings += [*_check_listener_upstreams(config), *_check_not_empty(config)]
+        findings += _check_acme_wildcards(config)
         findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_ineffective_settings(config))
         findings += [*_check_accel_redirects(config), *_check_exposed_internal_directories(config)]
     return findings
@@ -180,6 +181,18 @@ def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErr
             "a cluster that other machines can reach requires tls or a secret to authenticate members",
             'add secret_file = "cluster.secret", or tls',
         )
+
+
+def _check_acme_wildcards(config: Config) -> Iterator[ConfigErrorAtKey]:
+    for name, listener in config.listener.items():
+        wildcards = [host for pair in listener.tls for host in pair.acme if host.startswith("*.")]
+        if wildcards and config.acme_dns is None:
+            yield ConfigErrorAtKey(
+                ("listener", name, "tls"),
+                f"{quote_value(wildcards[0])} is a wildcard, which requires the DNS-01 challenge",
+                "add [acme_dns] with your DNS provider to each instance's config file: see"
+                " docs/how-to/wildcard-certificates.md",
+            )
 
 
 def _check_acme_cluster_secret(config: Config) -> Iterator[ConfigErrorAtKey]:
@@ -304,7 +317,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
                 yield f"listener.{name} has no upstream, so it returns 404 for every request"
     if not config.listener:
         yield "no listener is defined, so no clients can connect"
-    yield from _acme_port_warnings(config.listener)
+    yield from _acme_challenge_warnings(config)
     unused = [f"upstream.{name}" for name in config.upstream if name not in used]
     yield from _warn_for_each(unused, "is not used by any listener or route")
     redirected = {target for route in config.route.values() for target in route.x_accel_redirect}
@@ -333,12 +346,17 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _warn_for_each(unchecked, 'has neither path nor type = "tcp", so no health checks run')
 
 
-def _acme_port_warnings(listeners: Mapping[str, Listener]) -> Iterator[str]:
-    """Warn if ACME is used without a plain listener on port 80 for HTTP-01 challenges."""
+def _acme_challenge_warnings(config: Config) -> Iterator[str]:
+    """Warn if HTTP-01 challenges have no plain listener on port 80, or if no name uses DNS-01."""
+    listeners, dns = config.listener, config.acme_dns
+    hosts = {host for each in listeners.values() for pair in each.tls for host in pair.acme}
+    dns_hosts = {host for host in hosts if dns and dns.validates(host, hosts)}
+    if dns and not dns_hosts:
+        yield "[acme_dns] is not used, because no listener requests a wildcard or a name in acme_dns.names"
     plain = [each for each in listeners.values() if not each.tls]
     ports = {parse_listen_address(text).port for listener in plain for text in listener.address}
     for name, listener in listeners.items():
-        if any(pair.acme for pair in listener.tls) and 80 not in ports:
+        if 80 not in ports and not all(dns_hosts.issuperset(pair.acme) for pair in listener.tls):
             yield (
                 f"listener.{name} uses ACME, but no plain HTTP listener is on port 80, where the"
                 ' CA sends its challenges: add a listener with address = ":80", unless port 80 is'

@@ -16,7 +16,7 @@ from lb.config.find_file import find_config, state_directory
 from lb.config.plugins import validate_plugins
 from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_digest
 from lb.config.schema import Config, Node
-from lb.config.secret_files import read_secrets
+from lb.config.secret_files import find_dns_token_leaks, read_secrets
 from lb.config.sources import CandidateFile, ConfigFiles
 from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_never_served_paths
 from lb.config.validate import (
@@ -93,6 +93,7 @@ def load(
         *pages.findings,
         *plugins.findings,
         *find_variable_leaks(files, local_secrets),
+        *(find_dns_token_leaks(config, files.tree, directory) if rollout else ()),
     ]
     if findings or files.problems:
         raise build_config_errors(files, findings)
@@ -105,8 +106,7 @@ def load(
         *secrets.warnings,
         *cert_warnings,
         *plugins.warnings,
-        *unreadable_file_warnings(config),
-        *hidden_file_warnings(config),
+        *_file_warnings(config),
     )
     if not at_start:  # At startup, the log writer reports this itself.
         all_warnings += tuple(_missing_log_dir_warnings(config))
@@ -139,6 +139,18 @@ def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
         directory = os.path.dirname(output)
         if directory and not os.path.isdir(directory):
             yield (f"{key}.output: directory {directory} does not exist, so the log cannot be written")
+
+
+def _file_warnings(config: Config) -> Iterator[str]:
+    """Warn about files that are needed only later: static files, and the DNS provider's program."""
+    yield from unreadable_file_warnings(config)
+    yield from hidden_file_warnings(config)
+    command = config.acme_dns.command if config.acme_dns else None
+    if command and not (os.path.isfile(command) and os.access(command, os.X_OK)):
+        yield (
+            f"acme_dns.command: {command} is not an executable file, so DNS-01 challenges will fail;"
+            " give the path of a program, without arguments"
+        )
 
 
 def read_shared_sections_digest(path: str, environ: Mapping[str, str]) -> str:

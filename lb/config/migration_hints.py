@@ -100,6 +100,7 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "stream": "Accord proxies only HTTP, not raw TCP or UDP",
         "tcp": "Accord proxies only HTTP, not raw TCP or UDP",
     },
+    "[acme]": dict.fromkeys(("dns", "dnsChallenge"), "write [acme_dns], which is a section of its own"),
     "[admin] tls": {"client_ca": "set client_ca in [admin], not inside tls"},
     "a listener's limits": {
         "header_bytes": "write header_size",

@@ -23,7 +23,8 @@ from lb.config.toml_positions import ScanError, scan_positions
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-offered.toml"  # the candidate during the vote
-LOCAL_SECTIONS = ("node", "cluster", "admin", "kubernetes", "log", "access_log")  # instance-local sections
+# The instance-local sections. `acme_dns` can run a program, and says where the DNS credentials are sent.
+LOCAL_SECTIONS = ("node", "cluster", "admin", "kubernetes", "acme_dns", "log", "access_log")
 DIGEST_LENGTH = 16
 HEADER_PREFIX = "# Rolled out by `lb rollout`, which replaces this file: "
 

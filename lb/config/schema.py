@@ -25,7 +25,7 @@ from pydantic import (
 )
 
 from lb.config import static_files
-from lb.config.acme import Acme, Certificate
+from lb.config.acme import Acme, AcmeDns, Certificate
 from lb.config.admin import Admin, AdminTls, Token
 from lb.config.cluster import Cluster, ClusterTls
 from lb.config.http_types import (
@@ -86,6 +86,7 @@ from lb.support.linux import available_cpus
 __all__ = [
     "AccessLog",
     "Acme",
+    "AcmeDns",
     "Admin",
     "AdminTls",
     "Backend",
@@ -519,6 +520,11 @@ class Config(Section):
     )
     acme: Acme = setting(
         Acme(), "The ACME CA for automatic HTTPS certificates. The default is Let's Encrypt."
+    )
+    acme_dns: AcmeDns | None = setting(
+        None,
+        "The DNS provider for the ACME DNS-01 challenge, which wildcard certificates require. This"
+        " section is not part of a rollout.",
     )
     kubernetes: Kubernetes = setting(
         Kubernetes(), "Access to the Kubernetes API, for discovering kubernetes:// backends."

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -14,7 +15,8 @@ from lb.config.admin import Token
 from lb.config.cluster import Cluster
 from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
-from lb.config.schema import Acme, Config
+from lb.config.rollout import LOCAL_SECTIONS
+from lb.config.schema import Acme, AcmeDns, Config
 from lb.config.secrets import (
     WEAK_LENGTH,
     BearerToken,
@@ -25,6 +27,7 @@ from lb.config.secrets import (
 )
 from lb.config.section import Section
 from lb.config.toml_positions import Path
+from lb.config.validate import find_referenced_files
 from lb.config.value_types import ValueType
 from lb.support.safe_open import describe_read_error
 
@@ -45,7 +48,7 @@ def secret_file_paths(config: Config) -> tuple[str, ...]:
     """Return the paths of a config's secret files. A change to one is a config change."""
     cluster, acme = config.cluster, config.acme
     paths = [each.token_file for each in config.admin.tokens]
-    paths += [acme.secret_file, acme.eab_key_file]
+    paths += [acme.secret_file, acme.eab_key_file, config.acme_dns.token_file if config.acme_dns else None]
     paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
     return tuple(filter(None, paths))
 
@@ -56,12 +59,27 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     update: dict[str, Any] = {"admin": reader.load_admin_tokens()}
     if config.acme.secret_file or config.acme.eab_key_file:
         update["acme"] = reader.load_acme_secrets()
+    if config.acme_dns is not None:
+        update["acme_dns"] = reader.load_dns_token(config.acme_dns)
     if config.cluster is not None:
         update["cluster"] = reader.load_cluster_secrets()
     resolved = config.model_copy(update=update)
     warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
     texts = list(reader.texts.values())
     return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], texts)
+
+
+def find_dns_token_leaks(
+    config: Config, tree: Mapping[str, Any], directory: str
+) -> Iterator[ConfigErrorAtKey]:
+    """Find the sections of a rollout that refer to the file with the DNS credentials."""
+    if config.acme_dns is None or config.acme_dns.token_file is None:
+        return
+    token_file = os.path.realpath(config.acme_dns.token_file)
+    for key in tree.keys() - LOCAL_SECTIONS:
+        if token_file in map(os.path.realpath, find_referenced_files({key: tree[key]}, directory)):
+            message = "a rollout must not refer to the file in acme_dns.token_file"
+            yield ConfigErrorAtKey((key,), message, "use a different file", at_key=True)
 
 
 class _SecretReader:
@@ -82,6 +100,19 @@ class _SecretReader:
     def load_acme_secrets(self) -> Acme:
         acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), UnhashedSecret(), "secret")
         return self._fill_from_file(acme, ("acme", "eab_key_file"), UnhashedSecret(), "key")
+
+    def load_dns_token(self, dns: AcmeDns) -> AcmeDns:
+        dns = self._fill_from_file(dns, ("acme_dns", "token_file"), UnhashedSecret(), "token")
+        if dns.provider == "rfc2136":
+            try:
+                base64.b64decode(dns.token.encode(), validate=True)
+            except ValueError:
+                self._add_finding(
+                    ("acme_dns", "token_file" if dns.token_file else "token"),
+                    "the TSIG secret is not valid Base64",
+                    "use only the value of `secret` in the key's definition, without the quotes",
+                )
+        return dns
 
     def load_admin_tokens(self) -> Any:
         admin = self._config.admin

@@ -187,6 +187,11 @@ class ConfigFiles:
             position = source.positions.keys.get(("include",))
             message = "a rollout must be a single file and cannot use include"
             self.problems.append(source.make_problem(position, message, "copy the included files into it"))
+        # The admin API removes this section, but a restored backup could still contain it.
+        if source.tree.pop("acme_dns", None) is not None:
+            position = source.positions.keys.get(("acme_dns",))
+            message = "a rollout must not set [acme_dns]"
+            self.problems.append(source.make_problem(position, message, "put it in each local config file"))
         self.rollout_digest = shared_sections_digest(source.tree)
         self._merge_source(source)
 

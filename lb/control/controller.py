@@ -205,6 +205,7 @@ class Controller:
         gc.freeze()
         self._restarting.start(self.rollouts.run)
         self._restarting.start(self._acme.run)
+        self._restarting.start(self._acme.poll_renewal_info)
         self._restarting.start(self._isolation.run)
         self._restarting.start(lambda: self._address_cache.persist_loop(self._resolver))
         self._restarting.start(lambda: self._changes.run(self))

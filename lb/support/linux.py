@@ -32,6 +32,7 @@ _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _ADD_SEALS = 1033
 _SEAL_SEAL, _SEAL_SHRINK, _SEAL_GROW, _SEAL_WRITE = 1, 2, 4, 8
 _PIDFD_OPEN = 434
+_SET_PDEATHSIG = 1
 _SET_CHILD_SUBREAPER = 36
 _ARGUMENTS = slice(45, 47)  # arg_start and arg_end in /proc/self/stat, counted after the name.
 # mallopt parameters from the glibc headers.
@@ -107,6 +108,11 @@ def _wait_for_exit(pid: int, pipe: int) -> None:
 def set_subreaper(enabled: bool) -> None:
     """Set whether this process is a subreaper, which adopts orphaned descendants."""
     call_libc("prctl", _SET_CHILD_SUBREAPER, int(enabled), 0, 0, 0)
+
+
+def set_parent_death_signal(signum: int) -> None:
+    """Have the kernel send a signal to this process when the thread that started it exits."""
+    call_libc("prctl", _SET_PDEATHSIG, signum, 0, 0, 0)
 
 
 def close_fds_except(*keep: int) -> None:

@@ -31,6 +31,7 @@ PRIVILEGED = [
     'upstream.a.tls.key = "a.key"',
     'upstream_defaults.tls.ca = "a.pem"',
     'upstream.a.backends = [{ address = "unix:/run/a.sock" }]',
+    'acme.secret = "a-secret-that-the-sender-knows"',
     'acme.secret_file = "a"',
     'acme.eab_key_file = "a"',
     'acme.directory = "https://a.example/"',

@@ -5,6 +5,10 @@ from __future__ import annotations
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from lb.config.diff import diff
+from lb.config.load import ConfigErrors, LoadedConfig, load
+from lb.config.rollout import StoredRollout
+from lb.config.secret_files import secret_file_paths
 
 PLAIN = '[listener.plain]\naddress = ":80"\nupstream = "app"\n'
 GROUP = '[cluster]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'
@@ -36,8 +40,10 @@ def test_unused_section_is_not_serialized(folder: ConfigDir) -> None:
     [
         (
             '{ acme = "*.a.example" }',
-            '"*.a.example" is a wildcard, which requires the unsupported DNS-01 challenge',
+            '"*.a.example" is a wildcard, which requires the DNS-01 challenge',
         ),
+        ('{ acme = "*.*.a.example" }', '"*.*.a.example" is not a host'),
+        ('{ acme = "a.*.example" }', '"a.*.example" is not a host'),
         ('{ acme = "192.0.2.1" }', '"192.0.2.1" is an IP address'),
         ('{ acme = "a.example", key = "a.key" }', "a certificate must use either acme or cert and key"),
         ('{ cert = "a.pem" }', "a certificate requires key"),
@@ -48,7 +54,7 @@ def test_invalid_acme_settings_are_reported(folder: ConfigDir, tls: str, message
     [found] = folder.errors(ordering(tls))
     assert found.message.startswith(message)
     assert found.line == 5
-    assert found.hint
+    assert found.hint or "is not a host" in message
 
 
 def test_cluster_members_need_a_shared_secret(folder: ConfigDir) -> None:
@@ -61,3 +67,96 @@ def test_cluster_members_need_a_shared_secret(folder: ConfigDir) -> None:
 def test_missing_port_80_listener_is_reported(folder: ConfigDir) -> None:
     [warning] = folder.load(ordering(more="")).warnings
     assert "no plain HTTP listener is on port 80" in warning
+
+
+TOKEN = "dGhlIFRTSUcgc2VjcmV0IG9mIHRoZSB0ZXN0cw=="
+RFC2136 = '[acme_dns]\nprovider = "rfc2136"\nserver = "ns1.a.example"\nkey_name = "accord"\n'
+WILDCARD = '{ acme = ["a.example", "*.a.example"] }'
+
+
+def test_wildcard_and_its_domain_need_no_port_80(folder: ConfigDir) -> None:
+    loaded = folder.load(ordering(WILDCARD, f'{RFC2136}token = "{TOKEN}"'))
+    assert loaded.warnings == ()
+    [pair] = loaded.config.listener["web"].tls
+    assert list(pair.file_pairs())[1][0] == str(folder.path / "lb-data/acme/_.a.example.pem")
+
+
+@pytest.mark.parametrize(
+    ("names", "uses_dns"),
+    [('"b.c.example"', True), ('"*.example"', True), ('"*.b.c.example"', False), ('"c.example"', False)],
+)
+def test_names_selects_further_hosts(folder: ConfigDir, names: str, uses_dns: bool) -> None:
+    loaded = folder.load(ordering('{ acme = "b.c.example" }', f'{RFC2136}token = "{TOKEN}"\nnames = {names}'))
+    expected = [] if uses_dns else ["[acme_dns] is not used", "listener.web uses ACME"]
+    assert [each.partition(",")[0] for each in loaded.warnings] == expected
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        (RFC2136, 'provider "rfc2136" requires token_file'),
+        ('[acme_dns]\nprovider = "command"', 'provider "command" requires command'),
+        (f'[acme_dns]\nprovider = "rfc2136"\ntoken = "{TOKEN}"', 'provider "rfc2136" requires server'),
+        (f'{RFC2136}token = "{TOKEN}"\ncommand = "hook"', 'provider "rfc2136" does not use command'),
+        (RFC2136.replace("rfc2136", "cloudflare"), 'provider "cloudflare" does not use server'),
+        (f'{RFC2136}token = "{TOKEN};"', "the TSIG secret is not valid Base64"),
+        (f'{RFC2136}token = "{TOKEN}"\npropagation_timeout = "1h"', "this duration is too long"),
+        (RFC2136.replace("ns1.a.example", "ns1:x") + f'token = "{TOKEN}"', '"ns1:x" is not a server address'),
+        (RFC2136.replace("accord", "a b") + f'token = "{TOKEN}"', "a TSIG key name must be a DNS name"),
+        ('[acme.dns]\nprovider = "command"', 'unknown key "dns" in [acme]'),
+    ],
+)
+def test_invalid_dns_settings_are_reported(folder: ConfigDir, section: str, message: str) -> None:
+    [found] = folder.errors(ordering(WILDCARD, section))
+    assert found.message == message
+    assert found.hint
+    assert TOKEN[:12] not in str(found)
+
+
+def test_missing_command_causes_a_warning(folder: ConfigDir) -> None:
+    section = '[acme_dns]\nprovider = "command"\ncommand = "hook --verbose"'
+    [warning] = folder.load(ordering(WILDCARD, section)).warnings
+    assert "hook --verbose is not an executable file" in warning
+
+
+def test_token_file_is_watched_and_never_shown(folder: ConfigDir) -> None:
+    configs = []
+    for token in (TOKEN, TOKEN.replace("dGhl", "VGhl")):
+        folder.write(f"{token}\n", "dns.token")
+        configs.append(folder.load(ordering(WILDCARD, f'{RFC2136}token_file = "dns.token"')).config)
+    assert secret_file_paths(configs[0]) == (str(folder.path / "dns.token"),)
+    [change] = diff(*configs).changed
+    assert change.startswith("acme_dns.token")
+    assert TOKEN[4:] not in f"{change} {configs[0]!r} {configs[0].model_dump_json()}"
+
+
+def load_rollout(text: str) -> LoadedConfig:
+    return load("lb.toml", {"TSIG": TOKEN}, rolled_out=lambda _: StoredRollout(1, "new.toml", text))
+
+
+@pytest.mark.parametrize(
+    ("local", "rollout", "message"),
+    [
+        ("", '[acme_dns]\nprovider = "command"\ncommand = "/bin/true"', "must not set [acme_dns]"),
+        (
+            f'{RFC2136}token = "{TOKEN}"',
+            '["acme\\u005fdns"]\nserver = "192.0.2.1"',
+            "must not set [acme_dns]",
+        ),
+        (RFC2136 + 'token = "${TSIG}"', '[acme]\nemail = "${TSIG}"', "one of the instance's own secrets"),
+        (
+            f'{RFC2136}token_file = "dns.token"',
+            '[acme]\neab_id = "a"\neab_key_file = "./dns.token"',
+            "must not refer to the file in acme_dns.token_file",
+        ),
+    ],
+)
+def test_rollout_cannot_set_the_provider_or_use_its_credentials(
+    folder: ConfigDir, local: str, rollout: str, message: str
+) -> None:
+    folder.write(TOKEN, "dns.token")
+    folder.write(SMALLEST + local)
+    with pytest.raises(ConfigErrors) as raised:
+        load_rollout(SMALLEST + rollout)
+    assert message in str(raised.value)
+    assert TOKEN not in str(raised.value)

@@ -67,6 +67,7 @@ BASE: dict[str, Any] = {
 }
 CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "s" * 16}
 TOKEN = {"name": "a", "role": "register", "upstreams": "x"}
+RFC2136 = {"provider": "rfc2136", "server": "127.0.0.1:1", "key_name": "a"}
 HTTPS = {"backends": "https://127.0.0.1:1", "health": {"path": "/"}}
 # Settings that a key needs next to it, by the longest prefix of the key. None removes a key of BASE.
 CONTEXTS: dict[str, dict[str, Any]] = {
@@ -81,6 +82,9 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "cluster.store_tls": {"cluster": CLUSTER | {"store": "redis://a", "store_tls": PAIR}},
     "acme.eab_id": {"acme": {"eab_key": "a"}},
     "acme.eab_key": {"acme": {"eab_id": "a"}},
+    "acme_dns": {"acme_dns": RFC2136 | {"token": "c2VjcmV0"}},
+    "acme_dns.token_file": {"acme_dns": {"provider": "cloudflare"}},
+    "acme_dns.command": {"acme_dns": {"provider": "command"}},
     "cache": {"route": {"x": {"cache": True}}},
     "listener.tls": {"listener": {"x": {"tls": PAIR}}},
     "listener.tls.acme": {},

@@ -27,8 +27,8 @@ from lb.control.acme.renewal import (
     OrderFailure,
     TransientError,
     most_urgent_hostname,
-    needs_renewal,
 )
+from lb.control.acme.schedule import needs_renewal
 from lb.control.certificates import CertificateStore
 from lb.registry import AcquireLock, Actor, Lock, LockRequest, Outcome, Refusal, RefusalCode, Reply
 from waiting import async_until
@@ -55,11 +55,13 @@ def lasts(left: float, whole: float = 90.0) -> CertKeyPair:
         (lasts(31), False),
         (lasts(29), True),
         (lasts(-1), True),
-        (lasts(3, whole=6), False),
-        (lasts(1, whole=6), True),
+        (lasts(3.1, whole=6), False),
+        (lasts(2.9, whole=6), True),
     ],
 )
-def test_renewal_starts_with_a_third_of_the_lifetime_left(pair: CertKeyPair | None, due: bool) -> None:
+def test_renewal_starts_with_a_third_or_half_of_the_lifetime_left(
+    pair: CertKeyPair | None, due: bool
+) -> None:
     assert needs_renewal(pair, NOW) is due
 
 
@@ -152,7 +154,9 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
 ) -> None:
     """Earlier versions let any writer take the lock. It is ignored only after a delay."""
     name, asked = "a.example", list[str]()
-    config: Any = SimpleNamespace(acme=SimpleNamespace(directory="https://x/dir"), cluster=True)
+    config: Any = SimpleNamespace(
+        acme=SimpleNamespace(directory="https://x/dir"), acme_dns=None, cluster=True
+    )
     lock = Lock(LockRequest("x", 30.0, "k", Actor(source=holder)), 7, NOW - held_for) if holder else None
 
     async def propose(command: AcquireLock) -> Reply:
@@ -178,7 +182,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
 
 async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
     certificates: Any = SimpleNamespace(has_file_error=lambda _: True)
-    config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
+    config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d", profile=None), acme_dns=None)
     one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
     one._files_config, one._files_cache = config, {"a.example": ("a.pem", "a.key")}
     one.restore(orjson.dumps({"a.example": ["d", 9, NOW - 3601, "no", True]}))

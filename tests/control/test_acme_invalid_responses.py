@@ -142,7 +142,7 @@ def question_for(liar: Liar) -> dict[str, Any]:
 
 
 def ordered(liar: Liar) -> str:
-    return order_certificate(question_for(liar))["pem"]
+    return order_certificate(question_for(liar), pytest.fail)["pem"]
 
 
 def test_ordered_certificate_is_stored(liar: Liar) -> None:

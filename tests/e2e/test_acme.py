@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import socket
 import ssl
 import time
-import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -18,73 +16,13 @@ from typing import Any
 
 import pytest
 import trustme
+from acme_servers import Pebble
 from dns_server import DnsServer
-from store_servers import Server
 
 from e2e.conftest import Make, MakeGroup
 from e2e.harness import PATIENCE, Backend, Daemon, ask, free_ports, until
 from e2e.programs import Command, lb
 from lb.control.acme.renewal import BACKOFFS_S
-
-CUSTOMER_KEY = "a2V5" * 16
-
-
-class Authority(Server):
-    """
-    An ACME CA at `directory`, trusted through `ca`, that validates hosts on `port_asked`.
-
-    It resolves names through `dns`. With `customers_only`, it requires external account binding.
-    """
-
-    kind = "pebble"
-
-    def __init__(
-        self, work_dir: Path, dns: DnsServer, port_asked: int, *, customers_only: bool = False
-    ) -> None:
-        super().__init__(work_dir, "-dnsserver", dns.address)
-        own = trustme.CA()
-        self.ca = self.folder / "ca.pem"
-        own.cert_pem.write_to_path(self.ca)
-        own.issue_cert("localhost", "127.0.0.1").private_key_and_cert_chain_pem.write_to_path(
-            self.folder / "own.pem"
-        )
-        config = {
-            "listenAddress": self.address,
-            "managementListenAddress": self.peers_at,
-            "certificate": "own.pem",
-            "privateKey": "own.pem",
-            "httpPort": port_asked,
-            "tlsPort": self.votes_port,
-            "externalAccountBindingRequired": customers_only,
-            "externalAccountMACKeys": {"kid-1": CUSTOMER_KEY},
-        }
-        self._eab = f'eab_id = "kid-1"\neab_key = "{CUSTOMER_KEY}"\n' if customers_only else ""
-        (self.folder / "config.json").write_text(json.dumps({"pebble": config}))
-
-    @property
-    def directory(self) -> str:
-        return f"https://{self.address}/dir"
-
-    @property
-    def section(self) -> str:
-        """Return the config section that selects this CA."""
-        return f'[acme]\ndirectory = "{self.directory}"\nca = "{self.ca}"\n{self._eab}'
-
-    def command(self) -> Sequence[str]:
-        # By default the CA adds random delays and rejects one request in twenty.
-        told = ("PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0")
-        return ["env", *told, "pebble", "-config", "config.json", *self.more]
-
-    def root(self) -> str:
-        """Return the CA's root certificate, which changes at each start."""
-        trust = ssl.create_default_context(cafile=self.ca)
-        with urllib.request.urlopen(f"https://{self.peers_at}/roots/0", context=trust) as answer:
-            return str(answer.read().decode())
-
-    def said(self, words: str) -> int:
-        """Return the number of log lines that contain the text."""
-        return sum(words in line for line in (self.folder / "log").read_text().splitlines())
-
 
 QUESTION = "/.well-known/acme-challenge/" + 43 * "a"
 
@@ -95,7 +33,7 @@ class Web:
     def __init__(self, work_dir: Path, *, customers_only: bool) -> None:
         [self.port] = free_ports(1)  # Stands in for port 80.
         self.dns = DnsServer()
-        self.authority = Authority(work_dir, self.dns, self.port, customers_only=customers_only)
+        self.authority = Pebble(work_dir, self.dns.address, self.port, requires_eab=customers_only)
 
     def lead(self, name: str, address: str = "127.0.0.1") -> None:
         self.dns.records |= {(f"{name}.", "A"): [address], (f"{name}.", "AAAA"): []}
@@ -137,7 +75,7 @@ def serves(daemon: Daemon, name: str, root: str) -> dict[str, Any]:
     return until(lambda: shown(daemon, name, root), lambda: f"{name}\n{daemon.log()}")
 
 
-def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
+def ordered_before(ca: Pebble, daemon: Daemon, name: str, *, left: int) -> str:
     """Install a 90-day certificate with the given days left, and return its identifier."""
     now, authority = datetime.now(UTC), trustme.CA()
     pair = authority.issue_cert(
@@ -145,7 +83,8 @@ def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
     )
     work_dir = daemon.data_dir / "acme"
     work_dir.mkdir(parents=True, exist_ok=True)
-    mark = f"# {web.authority.directory}\n".encode()
+    mark = f"# {ca.directory}\n".encode()
+    name = name.replace("*", "_")
     (work_dir / f"{name}.pem").write_bytes(mark + pair.cert_chain_pems[0].bytes())
     (work_dir / f"{name}.key").write_bytes(pair.private_key_pem.bytes())
     return authority.cert_pem.bytes().decode()
@@ -160,7 +99,7 @@ def test_instance_obtains_missing_certificates(web: Web, daemon: Make, backends:
 
     for name in names:
         assert serves(one, name, root)["subjectAltName"] == (("DNS", name),)
-    assert web.authority.said("Issued certificate") == 2
+    assert web.authority.count_log_lines("Issued certificate") == 2
     status = lb(one, "status").out
     assert "certificate" not in status, status
     assert 'lb_tls_cert_expiry_timestamp_seconds{listener="web",names="a.example"}' in (
@@ -175,7 +114,7 @@ def test_instance_obtains_missing_certificates(web: Web, daemon: Make, backends:
     assert one.admin("/v1/config/reload", "POST").status == 200
     assert shown(one, "a.example", root)["subjectAltName"] == (("DNS", "a.example"),)
     serves(one, "c.example", root)
-    assert web.authority.said("Issued certificate") == 3
+    assert web.authority.count_log_lines("Issued certificate") == 3
     assert "PRIVATE" not in one.log()
 
 
@@ -184,12 +123,12 @@ def test_certificate_is_renewed_before_it_expires(web: Web, daemon: Make, backen
     """The old certificate is served until the new one is loaded, also after a restart."""
     web.lead("a.example")
     one = daemon(web.config(["a.example"], backends[0]).replace("HERE", "127.0.0.1"))
-    old = ordered_before(web, one, "a.example", left=29)
+    old = ordered_before(web.authority, one, "a.example", left=29)
     one.start()
     assert shown(one, "a.example", old)
 
     first = serves(one, "a.example", web.authority.root())
-    assert web.authority.said("Issued certificate") == 1
+    assert web.authority.count_log_lines("Issued certificate") == 1
 
     for file in (one.data_dir / "acme").glob("a.example.*"):
         file.unlink()
@@ -230,7 +169,7 @@ def test_cluster_shares_a_single_order(web: Web, group: MakeGroup, backends: lis
     for instance in three:
         for name in names:
             serves(instance, name, root)
-    assert web.authority.said("Issued certificate") == 3
+    assert web.authority.count_log_lines("Issued certificate") == 3
 
     web.lead("d.example", "127.0.0.3")
     for number, instance in enumerate(three, 1):
@@ -264,8 +203,8 @@ def test_certificate_near_expiry_is_renewed_without_a_quorum(
     one = group(web.config(names, backends[0]).replace("HERE", "127.0.0.1"))["a"]
     for name in names:
         web.lead(name)
-    ordered_before(web, one, "short.example", left=14)
-    old = ordered_before(web, one, "long.example", left=29)
+    ordered_before(web.authority, one, "short.example", left=14)
+    old = ordered_before(web.authority, one, "long.example", left=29)
     one.start()
     serves(one, "short.example", web.authority.root())
     assert shown(one, "long.example", old)
@@ -319,7 +258,7 @@ def test_run_without_config_orders_once_and_stores_the_certificate(web: Web, run
             assert asked.headers["location"] == "https://a.example/x"
 
     assert len(numbers) == 1
-    assert web.authority.said("Issued certificate") == 1
+    assert web.authority.count_log_lines("Issued certificate") == 1
 
 
 def test_failed_order_is_reported_without_a_self_signed_fallback(runs: Runs, tmp_path: Path) -> None:

@@ -36,6 +36,8 @@ LINES = [  # Each line has at least one secret, and one has a plugin with two.
     f'directory = "https://ops:{secret()}@127.0.0.1:1/"',
     f'secret = "{secret()}"',
     f'eab_id = "x"\neab_key = "{secret()}"',
+    "[acme_dns]",
+    f'provider = "cloudflare"\ntoken = "{secret()}"',
     "[upstream.app]",
     'backends = ["127.0.0.1:9"]',
     "[listener.web]",

@@ -120,4 +120,4 @@ def test_https_tutorial(terminal: Terminal, tmp_path: Path) -> None:
 
         terminal.follow("https.md", replacements)
 
-        assert web.authority.said("Issued certificate") == 1
+        assert web.authority.count_log_lines("Issued certificate") == 1

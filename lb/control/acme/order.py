@@ -1,10 +1,10 @@
 """
-A subprocess that orders one certificate from an ACME CA (RFC 8555).
+A subprocess that orders one certificate from an ACME CA (RFC 8555), or fetches renewal information.
 
 The `acme` library blocks on I/O and is needed only here, so it runs in a short-lived process whose
 memory is freed on exit. The request arrives as JSON on stdin, and the certificate or the error is
-written as JSON to stdout. This process does not serve the challenges: every worker in the cluster
-can (see `lb.control.acme.account`).
+written as JSON to stdout. This process publishes DNS-01 challenges, but does not serve HTTP-01
+challenges: every worker in the cluster can (see `lb.control.acme.account`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import ssl
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import Any, Final
@@ -30,14 +30,19 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
+from josepy.b64 import b64encode
 from josepy.errors import DeserializationError
+from josepy.json_util import field
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
 from lb import __version__
+from lb.control.acme.dns_challenge import published_challenge
+from lb.control.acme.dns_providers import DnsChallengeError, root_cause
 from lb.errors import error_reason
+from lb.support.linux import set_parent_death_signal
 
 ORDER_TIMEOUT_S: Final = 150
 RESPONSE_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
@@ -47,6 +52,7 @@ RETRY_DELAYS_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
 # Once a certificate may have been issued, a new order would count against the CA's rate limits.
 FINALIZE_DELAYS_S: Final = (*RETRY_DELAYS_S, *[4.0] * 7)
 BAD_NONCES_MAX: Final = 20  # Per request. Each is retried immediately (RFC 8555, section 6.5).
+ARI_INVALID_RETRY_AFTER_S: Final = 6 * 3600  # Used in place of a malformed Retry-After.
 TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
 
 
@@ -126,12 +132,32 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
         return checked
 
 
-class CappedPollIntervalClient(client.ClientV2):
-    """Keeps polling an order: the library would sleep for as long as Retry-After says."""
+class ReplacingOrder(messages.NewOrder):
+    """A new order that names the certificate that it renews (RFC 9773 5)."""
+
+    replaces: str = field("replaces")
+
+
+class AcmeClient(client.ClientV2):
+    """The library's client. `replaces` is the ARI identifier of the certificate being renewed."""
+
+    replaces = ""
+
+    def _post(self, *args: Any, **kwargs: Any) -> Response:
+        if self.replaces and isinstance(order := args[1], messages.NewOrder):
+            try:
+                return super()._post(args[0], ReplacingOrder(**order, replaces=self.replaces), **kwargs)
+            except errors.TimeoutError:
+                raise
+            except errors.Error:
+                # CAs use different statuses if the certificate is already replaced (409), belongs
+                # to another account (403) or is unknown (500). Any other error will occur again.
+                self.replaces = ""
+        return super()._post(*args, **kwargs)
 
     @classmethod
     def retry_after(cls, response: Response, default: int) -> datetime:
-        """Return when to poll next."""
+        """Return when to poll next. The library would sleep for as long as Retry-After says."""
         latest = datetime.now() + timedelta(seconds=POLL_MAX_S)
         try:
             return min(super().retry_after(response, default), latest)
@@ -149,7 +175,7 @@ def is_transient(error: Exception) -> bool:
         case messages.Error():
             return error.code in TRANSIENT_CODES
         case exceptions.ConnectionError():
-            return not isinstance(_root_cause(error), ssl.SSLCertVerificationError)
+            return not isinstance(root_cause(error), ssl.SSLCertVerificationError)
         case _:
             return isinstance(error, _TRANSIENT)
 
@@ -166,9 +192,10 @@ _TRANSIENT: Final = (
 )
 
 
-def order_certificate(request: dict[str, Any]) -> dict[str, str]:
-    """Place the order, and return the certificate, its chain and its key under `pem`."""
-    signer = JWKEC(key=load_pem_private_key(request["account"].encode(), None))
+def _connect(
+    request: dict[str, Any], signer: JWKEC | None = None
+) -> tuple[AcmeClient, RetryingAcmeHttpClient]:
+    """Fetch the CA's directory. Without `signer`, only unauthenticated requests are possible."""
     net = RetryingAcmeHttpClient(
         signer,
         alg=ES256,
@@ -179,28 +206,93 @@ def order_certificate(request: dict[str, Any]) -> dict[str, str]:
     # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
     del net.session.adapters["http://"]
     net.session.mount("https://", SizeLimitedAdapter())
-    ca = CappedPollIntervalClient(CappedPollIntervalClient.get_directory(request["directory"], net), net)
+    return AcmeClient(AcmeClient.get_directory(request["directory"], net), net), net
+
+
+def order_certificate(request: dict[str, Any], warn: Callable[[str], None]) -> dict[str, str]:
+    """
+    Place the order, and return the certificate, its chain and its key under `pem`.
+
+    `warn` receives problems that do not prevent the order.
+    """
+    signer = JWKEC(key=load_pem_private_key(request["account"].encode(), None))
+    ca, net = _connect(request, signer)
+    profile, offered = request.get("profile"), ca.directory.meta.profiles or {}
+    if profile and profile not in offered:
+        choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
+        raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
     _register_account(ca, signer, request)
+    if request.get("replaces") and hasattr(ca.directory, "renewalInfo"):
+        ca.replaces = ari_identifier(request["replaces"])
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
     )
-    placed = ca.new_order(make_csr(key, [request["name"]]))
-    for each in placed.authorizations:
-        if each.body.status == messages.STATUS_PENDING:
-            http01 = [one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)]
-            if not http01:
-                raise errors.Error(
-                    "the CA does not offer the HTTP-01 challenge, the only type that Accord supports"
-                )
+    placed = ca.new_order(make_csr(key, [request["name"]]), profile)
+    dns = request.get("dns")
+    kind = challenges.DNS01 if dns else challenges.HTTP01
+    with ExitStack() as records:
+        for each in placed.authorizations:
+            if each.body.status != messages.STATUS_PENDING:
+                continue
+            challenge = next((one for one in each.body.challenges if isinstance(one.chall, kind)), None)
+            if challenge is None:
+                raise errors.Error(f"the CA does not offer the {kind.typ.upper()} challenge for this name")
+            if dns:
+                value = challenge.validation(signer)
+                records.enter_context(published_challenge(dns, request["name"], value, warn))
             with _ignore_order_state_errors(net):
-                ca.answer_challenge(http01[0], http01[0].response(signer))
-    until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
-    placed = ca.poll_authorizations(placed, until)
+                ca.answer_challenge(challenge, challenge.response(signer))
+        until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
+        placed = ca.poll_authorizations(placed, until)
     net.delays = FINALIZE_DELAYS_S
     with _ignore_order_state_errors(net):
         ca.begin_finalization(placed)
     done = ca.poll_finalization(placed, until)
     return {"pem": f"{_validate_chain(done.fullchain_pem, key, request['name'])}{key.decode()}"}
+
+
+def ari_identifier(pem: str) -> str:
+    """Return a certificate's ARI identifier (RFC 9773 4.1), or "" if it does not name its issuer's key."""
+    cert = x509.load_pem_x509_certificate(pem.encode())
+    try:
+        issuer = cert.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
+    except x509.ExtensionNotFound:
+        return ""
+    serial = cert.serial_number.to_bytes(cert.serial_number.bit_length() // 8 + 1, signed=True)  # As in DER.
+    return f"{b64encode(issuer).decode()}.{b64encode(serial).decode()}" if issuer else ""
+
+
+def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
+    """
+    Query the CA about the PEM `certificates` of the request, which are keyed by hostname.
+
+    Under `renewal_info`, return for each hostname the `window` (two Unix times) and the seconds
+    until the next query as `interval_s`, or an `error`. All are omitted if the CA has no advice.
+    """
+    ca, net = _connect(request)
+    found: dict[str, dict[str, Any]] = {}
+    base_url = getattr(ca.directory, "renewalInfo", None)
+    for name, pem in request["certificates"].items():
+        found[name] = {}
+        if not base_url or not (identifier := ari_identifier(pem)):
+            continue
+        try:
+            response = net.get(f"{base_url.rstrip('/')}/{identifier}")
+            window = response.json()["suggestedWindow"]
+            start, end = (datetime.fromisoformat(window[key].upper()).timestamp() for key in ("start", "end"))
+            if end <= start:
+                raise errors.Error("the renewal window does not end after its start")
+            found[name] = {"window": (start, end)}
+            if "Retry-After" in response.headers:
+                next_query = client.ClientV2.retry_after(response, ARI_INVALID_RETRY_AFTER_S)
+                found[name]["interval_s"] = (next_query - datetime.now()).total_seconds()
+        except errors.TimeoutError:
+            raise
+        except (errors.Error, RequestException) as error:
+            found[name]["error"] = format_error(error)
+        except (LookupError, TypeError, AttributeError, ValueError, OverflowError):
+            found[name]["error"] = "the response is not valid renewal information"
+    return {"renewal_info": found}
 
 
 @contextmanager
@@ -255,7 +347,7 @@ def format_error(error: Exception) -> str:
         case messages.Error():
             return f"{error.detail or error.description} ({error.code or error.typ})"
         case RequestException():
-            return f"cannot reach the CA: {error_reason(_root_cause(error))}"
+            return f"cannot reach the CA: {error_reason(root_cause(error))}"
         case errors.ClientError(args=[Response() as response, *_]):
             return f"the CA returned {response.status_code} {response.reason}".rstrip()
         case errors.TimeoutError():
@@ -269,32 +361,42 @@ def _challenge_errors(error: errors.ValidationError) -> list[messages.Error]:
     return [one.error for body in bodies for one in body.challenges if one.error]
 
 
-def _root_cause(error: BaseException) -> BaseException:
-    """Return the root cause, because the wrapping exceptions describe it by class names."""
-    while error.__context__ is not None:
-        error = error.__context__
-    return error
+def run_order(request: dict[str, Any]) -> dict[str, Any]:
+    """
+    Place an order, or fetch renewal information if the request lists `certificates`.
 
-
-def run_order(request: dict[str, Any]) -> dict[str, str]:
-    """Order; return `pem`, or the reason for the failure as `transient`, `refused` or `error`."""
+    Return the result, or the reason for the failure as `transient`, `refused` or `error`. In both
+    cases, there may also be a list of `warnings`.
+    """
+    warnings: list[str] = []
     try:
-        return order_certificate(request)
-    except (errors.Error, DeserializationError, ValueError, OSError) as error:
+        if "certificates" in request:
+            return fetch_renewal_info(request)
+        outcome = order_certificate(request, warnings.append)
+    except (errors.Error, DnsChallengeError, DeserializationError, ValueError, OSError) as error:
         kind = "refused" if isinstance(error, errors.Error) else "error"
-        return {"transient" if is_transient(error) else kind: format_error(error)}
+        outcome = {"transient" if is_transient(error) else kind: format_error(error)}
+    return {**outcome, "warnings": warnings} if warnings else outcome
 
 
 def _raise_timeout(*_: object) -> None:
     raise errors.TimeoutError
 
 
+def _exit_after_cleanup(*_: object) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: None)  # A second signal must not interrupt the cleanup.
+    sys.exit("terminated")
+
+
 def main() -> int:
     """Read one request from stdin, run the order, and print the outcome."""
     signal.signal(signal.SIGALRM, _raise_timeout)
-    # Some CAs stall for hours, and the parent may no longer be there to kill this process.
-    signal.alarm(ORDER_TIMEOUT_S + 10)
-    print(json.dumps(run_order(json.load(sys.stdin))))  # noqa: T201  # The controller reads stdout.
+    # If the controller stops or crashes, the certificate would be lost, so remove the challenge record.
+    signal.signal(signal.SIGTERM, _exit_after_cleanup)
+    set_parent_death_signal(signal.SIGTERM)
+    request = json.load(sys.stdin)
+    signal.alarm(ORDER_TIMEOUT_S + 10 + int(request.get("dns_time_s", 0)))  # Some CAs stall for hours.
+    print(json.dumps(run_order(request)))  # noqa: T201  # The controller reads stdout.
     return 0
 
 

@@ -6,8 +6,8 @@ queries the other members. If none has a newer certificate, the instance takes t
 that hostname, queries them again, and places the order. Members also share the CA's refusals,
 because the CA counts failures towards its rate limits.
 
-`order` talks to the CA, the workers serve the challenges, and `certificates` loads the files
-that this module writes.
+`schedule` decides when a certificate is due, `order` talks to the CA and to the DNS provider, the
+workers serve HTTP-01 challenges, and `certificates` loads the files that this module writes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import logging
 import os
 import sys
 from asyncio.subprocess import PIPE
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,11 +26,14 @@ from uuid import uuid4
 
 import orjson
 
+from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
+from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
 from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount
+from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo, needs_renewal
 from lb.control.certificates import CertificateStore
 from lb.errors import OperatorError, error_reason
 from lb.ipc.worker_config import acme_cert_paths
@@ -49,8 +52,16 @@ RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
 BACKOFF_RECHECK_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
 PEER_TIMEOUT_S: Final = 3.0
 ORDER_TIMEOUT_S: Final = 180.0
-LOCK_TTL_S: Final = ORDER_TIMEOUT_S + 30  # TTL of the lock. After it, another member may try.
-RENEW_FRACTION: Final = 1 / 3  # Renew when this fraction of the lifetime remains.
+DNS_UPDATES_S: Final = 150.0  # Further time for adding and removing a DNS-01 record, without propagation.
+CLEANUP_S: Final = 2.0  # How long a cancelled order may take to remove its DNS-01 record.
+LOCK_TTL_S: Final = 30.0  # The holder renews the lock. If it dies, another member may try after this time.
+LOCK_HELD_MAX_S: Final = ORDER_TIMEOUT_S + DNS_UPDATES_S + PROPAGATION_TIMEOUT_MAX_S + LOCK_TTL_S
+ARI_POLL_S: Final = 3.0
+ARI_BATCH_MAX: Final = 100  # Certificates that one process asks the CA about.
+ARI_BATCH_FRACTION: Final = 0.9  # A query joins a batch after this fraction of its interval.
+# After a renewal, the CA's advice is ignored for this long. Otherwise a CA that declares every new
+# certificate due would cause an endless series of orders.
+ARI_RENEWAL_GAP_S: Final = 6 * 3600.0
 URGENT_FRACTION: Final = 1 / 6  # Without the cluster lock, renew only when this fraction remains.
 # How long to wait for the cluster lock if there is no certificate at all. Also how long to wait for
 # members whose config lacks the hostname, since the CA may send them the challenge.
@@ -68,6 +79,8 @@ RELOAD_FAILURES_MAX: Final = 4  # A reload caps the failure count at this value:
 
 RESERVED_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
 WRITE_ERRORS: Final = (OSError, NotDurableError)
+PROFILE_COMMENT: Final = b"# profile: "  # Starts the second line of a certificate file, if it has a profile.
+KEY_MARKER: Final = b"-----BEGIN PRIVATE KEY-----"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,22 +117,19 @@ class OrderFailure:
         return self.ca, self.count, self.at, self.reason, self.refused
 
 
-def needs_renewal(pair: CertKeyPair | None, now: float, fraction: float = RENEW_FRACTION) -> bool:
-    """
-    Return whether the certificate is missing or has less than `fraction` of its lifetime left.
-    """
-    return pair is None or pair.not_after - now < (pair.not_after - pair.not_before) * fraction
-
-
 def most_urgent_hostname(
-    pairs: Mapping[str, CertKeyPair | None], failures: Mapping[str, OrderFailure], now: float
+    pairs: Mapping[str, CertKeyPair | None],
+    failures: Mapping[str, OrderFailure],
+    now: float,
+    early: Container[str] = (),
 ) -> str | None:
     """
     Return the hostname whose certificate to obtain next, or None if none is due.
 
     Missing certificates come first, then those that expire soonest. Hostnames that have failed come
     after all others, in order of failure count: an order can take minutes, and hundreds of
-    hostnames may point elsewhere by now. `now` is Unix time.
+    hostnames may point elsewhere by now. `now` is Unix time. The hostnames in `early` are due
+    regardless of their remaining lifetime.
     """
 
     def priority(name: str) -> tuple[bool, int, float]:
@@ -129,12 +139,26 @@ def most_urgent_hostname(
             return False, 0, ends
         return failure.in_backoff(now, pair), failure.count + failure.transient, ends
 
-    return min((name for name, pair in pairs.items() if needs_renewal(pair, now)), key=priority, default=None)
+    due = (name for name, pair in pairs.items() if name in early or needs_renewal(pair, now))
+    return min(due, key=priority, default=None)
+
+
+def is_newer_certificate(response: JsonDict, ours: CertKeyPair | None, now: float) -> bool:
+    """
+    Return whether a member's response has a certificate that should replace `ours`.
+
+    The latest certificate wins even if it expires sooner, because the other one may have been
+    revoked or have another profile. Older versions report only the expiry.
+    """
+    ends: float = response.get("ends", 0.0)
+    if ours is None or "starts" not in response or ends <= now:
+        return ends > (ours.not_after if ours else 0.0)
+    return bool((response["starts"], ends) > (ours.not_before, ours.not_after))
 
 
 def is_locked_for_order(lock: Lock | None, now: float) -> bool:
     """Return whether a member holds the lock for a current order, rather than an API client."""
-    return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_TTL_S
+    return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_HELD_MAX_S
 
 
 class CaRefusedError(OperatorError):
@@ -171,6 +195,9 @@ class AcmeManager:
         self._failures: dict[str, OrderFailure] = {}
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
         self._waiting_since: dict[str, float] = {}  # When each hostname began to wait for other members.
+        self._renewal_info: dict[str, RenewalInfo] = {}
+        self._renewed_at: dict[str, float] = {}  # When each certificate was last replaced (loop clock).
+        self._order_settings: tuple[str | None, AcmeDns | None] | None = None
 
     def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""
@@ -184,6 +211,17 @@ class AcmeManager:
 
     def shorten_backoffs(self) -> None:
         """Shorten long backoffs, because a reload may have fixed the cause."""
+        previous, config = self._order_settings, self._config()
+        self._order_settings = config.acme.profile, config.acme_dns
+        if previous is not None and previous != self._order_settings:
+            # The CA has not counted local errors, such as a wrong DNS key, so retry them now. A
+            # refusal may have been for the previous profile.
+            has_new_profile = previous[0] != config.acme.profile
+            for name in [
+                name for name, each in self._failures.items() if has_new_profile or not each.refused
+            ]:
+                self._record_outcome(name, None)
+                self._next_check.pop(name, None)
         for name, each in self._failures.items():
             self._failures[name] = replace(each, count=min(each.count, RELOAD_FAILURES_MAX))
 
@@ -196,6 +234,7 @@ class AcmeManager:
             return {}
         pair, failure = self._served_cert(name), self._last_failure(name)
         return {
+            "starts": pair.not_before if pair else 0.0,
             "ends": pair.not_after if pair else 0.0,
             "pair": account.encrypt(pair.pem, name) if pair else "",
             "failure": failure.to_tuple() if failure and failure.refused else None,
@@ -211,7 +250,8 @@ class AcmeManager:
                 name: self._usable_cert(name) for name in self._cert_paths() if name not in self._next_check
             }
             failures = {name: known for name in pairs if (known := self._last_failure(name))}
-            name = most_urgent_hostname(pairs, failures, self._wall_clock())
+            early = {name for name, pair in pairs.items() if pair and self._is_due_early(name, pair)}
+            name = most_urgent_hostname(pairs, failures, self._wall_clock(), early)
             if name is not None and self._certificates.account is not None:
                 self._next_check[name] = now + self._next_check_delay(name)
                 ca = self._config().acme.directory
@@ -219,6 +259,61 @@ class AcmeManager:
                     await self._obtain_certificate(name, self._certificates.account)
                 except WRITE_ERRORS as error:
                     self._record_failure(name, ca, error)
+
+    async def poll_renewal_info(self) -> None:
+        """Ask the CA when to renew each certificate (ARI, RFC 9773), until cancelled."""
+        while True:
+            await asyncio.sleep(ARI_POLL_S)
+            await self._refresh_renewal_info()
+
+    async def _refresh_renewal_info(self) -> None:
+        """If any advice is missing or stale, fetch it in one process, with all that is nearly stale."""
+        now = self._wall_clock()
+        pairs = {
+            name: pair
+            for name in self._cert_paths()
+            if (pair := self._served_cert(name)) and pair.not_after > now
+        }
+        known = self._renewal_info = {
+            name: info for name, pair in pairs.items() if (info := self._advice_for(name, pair))
+        }
+        if all(name in known and not known[name].is_stale(now) for name in pairs):
+            return
+        names = [name for name in pairs if name not in known or known[name].is_stale(now, ARI_BATCH_FRACTION)]
+        chains = {name: _chain_text(pairs[name]) for name in names[:ARI_BATCH_MAX]}
+        acme = self._config().acme
+        try:
+            request = {"directory": acme.directory, "ca": acme.ca, "certificates": chains}
+            results = (await _run_order_process(request))["renewal_info"]
+        except OperatorError as error:
+            results = {name: {"error": error.message} for name in chains}
+        for name, result in results.items():
+            window, interval_s = result.get("window"), result.get("interval_s", ARI_INTERVAL_S)
+            if "error" in result:
+                window, interval_s = known[name].window if name in known else None, ARI_ERROR_INTERVAL_S
+            known[name] = RenewalInfo(pairs[name].digest, window and (window[0], window[1]), now, interval_s)
+        if failed := [name for name, result in results.items() if "error" in result]:
+            log.warning(
+                "%s: cannot fetch renewal information from %s, so a revocation would go unnoticed: %s;"
+                " next attempt in an hour",
+                failed[0] + (f" and {len(failed) - 1} more" if failed[1:] else ""),
+                acme.directory,
+                results[failed[0]]["error"],
+            )
+
+    def _advice_for(self, name: str, pair: CertKeyPair) -> RenewalInfo | None:
+        """Return the CA's advice for this certificate, but not for its predecessor."""
+        info = self._renewal_info.get(name)
+        return info if info is not None and info.digest == pair.digest else None
+
+    def _is_due_early(self, name: str, pair: CertKeyPair) -> bool:
+        """Return whether a change of profile or the CA's advice requires a new certificate."""
+        if _stored_profile(pair.pem) != self._config().acme.profile:
+            return True
+        if self._clock() - self._renewed_at.get(name, -ARI_RENEWAL_GAP_S) < ARI_RENEWAL_GAP_S:
+            return False
+        info = self._advice_for(name, pair)
+        return info is not None and info.is_due(self._wall_clock())
 
     async def _obtain_certificate(self, name: str, account: AcmeAccount) -> None:
         """Copy the certificate from another member, or order it while holding the cluster lock."""
@@ -248,13 +343,22 @@ class AcmeManager:
                 reason = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
                 await self._order_without_lock_if_urgent(name, account, reason)
             return
+        renewing = asyncio.get_running_loop().create_task(self._keep_lock(lock, held.token))
         try:
             if not await self._copy_from_peers_or_defer(name, account):
                 await self._place_order(name, account)
         finally:
+            renewing.cancel()
             release = ReleaseLock(lock=lock, token=held.token, by=by, at=self._wall_clock())
             with suppress(*PROPOSAL_ERRORS):  # The lock expires anyway.
                 await asyncio.shield(self._cluster.propose(release))
+
+    async def _keep_lock(self, lock: str, token: int) -> None:
+        """Renew the lock until cancelled, because DNS propagation can take many minutes."""
+        while True:
+            await asyncio.sleep(LOCK_TTL_S / 6)
+            with suppress(*PROPOSAL_ERRORS):  # At worst, another member orders the certificate too.
+                await LeaderRpc(self._cluster).renew_lock(lock, token)
 
     async def _order_without_lock_if_urgent(self, name: str, account: AcmeAccount, reason: str) -> None:
         """Order without the cluster lock if there is no time left to wait for it."""
@@ -271,7 +375,12 @@ class AcmeManager:
         """Return whether the order is too urgent to wait for the cluster lock."""
         if (pair := self._usable_cert(name)) is None:
             return self._has_waited_too_long(name)
-        return needs_renewal(pair, self._wall_clock(), URGENT_FRACTION)
+        if needs_renewal(pair, self._wall_clock(), URGENT_FRACTION):
+            return True
+        info = self._advice_for(name, pair)
+        return (
+            info is not None and info.is_overdue(pair, self._wall_clock()) and self._has_waited_too_long(name)
+        )
 
     def _has_waited_too_long(self, name: str) -> bool:
         """Return whether `LOCK_WAIT_S` has passed since the first call for this hostname."""
@@ -297,10 +406,9 @@ class AcmeManager:
         That is the case if a newer certificate was copied from a member, if a backoff applies, or
         if a member cannot serve the challenge yet.
         """
-        ours = self._served_cert(name)
         responses = await self._cluster.call_all_members("certificate", {"name": name}, PEER_TIMEOUT_S)
         for member, response in responses.items():
-            if response.get("ends", 0.0) > (ours.not_after if ours else 0.0):
+            if is_newer_certificate(response, self._served_cert(name), self._wall_clock()):
                 pem = account.decrypt(response["pair"], name)
                 if pem is None:
                     log.warning(
@@ -317,7 +425,9 @@ class AcmeManager:
                     self._record_outcome(name, failure)
         if self._in_backoff(name):
             return True
-        # The CA may send the challenge to any member, and some have not been reloaded yet.
+        if self._dns_settings(name):
+            return False
+        # The CA may send an HTTP-01 challenge to any member, and some have not been reloaded yet.
         unable = sorted(member for member, response in responses.items() if not response)
         if unable and name not in self._waiting_since:
             log.info(
@@ -327,11 +437,20 @@ class AcmeManager:
             )
         return bool(unable) and not self._has_waited_too_long(name)
 
+    def _dns_settings(self, name: str) -> JsonDict | None:
+        """Return the `[acme_dns]` settings, with the token, if the hostname uses DNS-01."""
+        config = self._config()
+        dns = config.acme_dns
+        if dns is None or not dns.validates(name, self._cert_paths()):
+            return None
+        return dict(dns) | {"resolver": dns.resolver or config.node.resolver}
+
     async def _place_order(self, name: str, account: AcmeAccount) -> None:
         acme, files = self._config().acme, self._cert_paths().get(name)
         if files is None:
             return  # A reload has removed the hostname in the meantime.
         log.info("%s: requesting a certificate from %s", name, acme.directory)
+        dns, current = self._dns_settings(name), self._served_cert(name)
         request = {
             "name": name,
             "account": account.pem,
@@ -340,13 +459,20 @@ class AcmeManager:
             "email": acme.email,
             "eab_id": acme.eab_id,
             "eab_key": acme.eab_key,
+            "profile": acme.profile,
+            "replaces": _chain_text(current) if current else None,
+            "dns": dns,
+            "dns_time_s": dns["propagation_timeout"] + DNS_UPDATES_S if dns else 0.0,
         }
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
-            pem = _ca_url_comment_line(acme.directory) + (await _run_order_process(request)).encode()
+            pem = _ca_url_comment_line(acme.directory)
+            if acme.profile:
+                pem += PROFILE_COMMENT + f"{acme.profile}\n".encode()
+            pem += (await _run_order_process(request))["pem"].encode()
             if not await self._install_certificate(name, pem) and self._is_configured(name, acme.directory):
                 raise OperatorError(
-                    "the issued certificate is expired or about to expire; check the system clock"
+                    "the issued certificate is not valid yet, or is about to expire; check the system clock"
                 )
         except (OperatorError, *WRITE_ERRORS) as error:
             self._record_failure(name, acme.directory, error)
@@ -383,10 +509,16 @@ class AcmeManager:
         files, ca = self._cert_paths().get(name), self._config().acme.directory
         if files is None or not pem.startswith(_ca_url_comment_line(ca)):
             return False
+        previous = self._served_cert(name)
         await asyncio.to_thread(_write_cert_and_key, *files, pem)
         await self._certificates.poll_files()
-        if needs_renewal(self._usable_cert(name), self._wall_clock()):
+        loaded = self._usable_cert(name)
+        # A certificate that is not valid yet does not replace a valid one.
+        if loaded == previous or needs_renewal(loaded, self._wall_clock()):
             return False
+        if previous is not None:
+            recent = {key: at for key, at in self._renewed_at.items() if key in self._cert_paths()}
+            self._renewed_at = recent | {name: self._clock()}
         self._record_outcome(name, None)
         return True
 
@@ -427,33 +559,57 @@ def _ca_url_comment_line(ca: str) -> bytes:
     return f"# {ca}\n".encode()
 
 
-async def _run_order_process(request: JsonDict) -> str:
-    """Run the order in a subprocess, and return the certificate, chain and key as PEM."""
+def _stored_profile(pem: bytes) -> str | None:
+    """Return the profile that a certificate was ordered with, if any."""
+    _, found, rest = pem.partition(PROFILE_COMMENT)
+    return rest.partition(b"\n")[0].decode(errors="replace") if found else None
+
+
+def _chain_text(pair: CertKeyPair) -> str:
+    """Return a certificate's PEM text without the private key."""
+    return pair.pem.partition(KEY_MARKER)[0].decode(errors="replace")
+
+
+async def _run_order_process(request: JsonDict) -> JsonDict:
+    """Run a request in a subprocess, log its warnings, and return its result; see `order.run_order`."""
+    timeout_s = ORDER_TIMEOUT_S + request.get("dns_time_s", 0.0)
     argv = sys.executable, "-m", "lb.control.acme.order"
     try:
         process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE)
     except OSError as error:
         raise OperatorError(f"cannot start the ACME client process: {error_reason(error)}") from None
     try:
-        async with asyncio.timeout(ORDER_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             response, stderr = await process.communicate(orjson.dumps(request))
     except TimeoutError:
-        raise TransientError(f"the CA did not respond within {ORDER_TIMEOUT_S:.0f} s") from None
+        raise TransientError(f"the CA did not respond within {timeout_s:.0f} s") from None
     finally:
         if process.returncode is None:
-            process.kill()
-            await process.wait()
+            await _stop_process(process)
     if process.returncode:
         last = stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise OperatorError(f"the ACME client process died: {last or process.returncode}")
-    found: dict[str, str] = orjson.loads(response)
+    found: JsonDict = orjson.loads(response)
+    for warning in found.get("warnings", ()):
+        log.warning("%s: %s", request["name"], warning)
     if "refused" in found:
         raise CaRefusedError(found["refused"])
     if "transient" in found:
         raise TransientError(found["transient"])
     if "error" in found:
         raise OperatorError(found["error"])
-    return found["pem"]
+    return found
+
+
+async def _stop_process(process: asyncio.subprocess.Process) -> None:
+    """Stop the order process, after giving it a moment to remove its DNS-01 record."""
+    try:
+        process.terminate()
+        await asyncio.wait_for(process.wait(), CLEANUP_S)
+    except (TimeoutError, ProcessLookupError):
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
 
 
 def _reserve_disk_space(*files: str) -> None:
@@ -465,7 +621,7 @@ def _reserve_disk_space(*files: str) -> None:
 
 def _write_cert_and_key(cert: str, key: str, pem: bytes) -> None:
     """Replace the key, then the certificate. A reader in between sees a mismatched pair."""
-    chain, mark, secret = pem.partition(b"-----BEGIN PRIVATE KEY-----")
+    chain, mark, secret = pem.partition(KEY_MARKER)
     Path(cert).parent.mkdir(DIRECTORY_MODE, exist_ok=True)
     AtomicFileIo().replace(Path(key), mark + secret)
     AtomicFileIo().replace(Path(cert), chain)
