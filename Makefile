@@ -33,6 +33,7 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
+.PHONY: sign publish-image publish
 .PHONY: help run demo demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
@@ -99,6 +100,17 @@ release: $(VENV)/.installed $(BIN)/uv compiler-packages release-packages ## Buil
 
 tag: $(VENV)/.installed ## Check the release prerequisites and tag this commit
 	$(BIN)/python packaging/tag.py
+
+sign: ## Sign the checksums in out/release/ (RELEASE_KEY=FILE)
+	$(PYTHON) packaging/publish.py sign
+
+publish-image: ## Push the images in out/release/ as one multi-architecture image (IMAGE=REGISTRY/NAME)
+	@$(call have_programs,skopeo) || $(call apt_install,skopeo)
+	$(PYTHON) packaging/publish.py image
+
+publish: ## Create a GitHub release with the files in out/release/
+	@$(call have_programs,gh) || $(call apt_install,gh)
+	$(PYTHON) packaging/publish.py files
 
 lint: $(VENV)/.installed-dev ## Check style, format and spelling
 	$(BIN)/ruff check
@@ -211,6 +223,7 @@ $(VENV)/pyvenv.cfg: $(BROKEN_VENV)
 
 test-packages:
 	@$(call have_programs,nginx haproxy wrk curl chromium openssl slowhttptest strace faketime tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble /usr/sbin/named ip) || $(call apt_install,$(TEST_PACKAGES))
+	@$(call have_programs,ssh-keygen) || $(call apt_install,openssh-client)
 
 compiler-packages:
 	@$(call have_programs,cc) && [ -e "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] \
@@ -221,6 +234,9 @@ soak-packages:
 	@# Debian does not package Traefik. Without Traefik or micromamba, its test is skipped.
 	@$(call have_programs,traefik) || [ -x out/traefik/bin/traefik ] || ! command -v micromamba >/dev/null \
 	  || micromamba create --yes --quiet --prefix out/traefik --channel conda-forge traefik
+	@$(call have_programs,skopeo docker-registry) || $(call apt_install,skopeo docker-registry)
+	@$(call have_programs,actionlint) || [ -x out/actionlint/bin/actionlint ] || ! command -v micromamba >/dev/null \
+	  || micromamba create --yes --quiet --prefix out/actionlint --channel conda-forge actionlint
 	@# The LLM client libraries are large and only tests use them, so they get their own environment.
 	@[ -e out/models/ready ] || { $(PYTHON) -m venv out/models \
 	  && out/models/bin/pip install --quiet openai anthropic ollama && touch out/models/ready; }

@@ -2,8 +2,7 @@
 Builds the release artifacts and smoke-tests each one. `make release` runs this script.
 
 Compiled wheels are built for the interpreter paths in RELEASE_PYTHONS. If that is unset, they are
-built for conda-forge's interpreters if micromamba is installed, or else for this one. RELEASE_KEY
-names the SSH key that signs the checksums.
+built for conda-forge's interpreters if micromamba is installed, or else for this one.
 """
 
 from __future__ import annotations
@@ -69,8 +68,6 @@ def main() -> None:
             results[file] = check_in_chroot(WORK / "image", f"/{bundle.INSTALL_DIR}/python/bin/python3")
     sums = "".join(f"{sha256_hex(path.read_bytes())}  {path.name}\n" for path in sorted(OUT.iterdir()))
     (OUT / "SHA256SUMS").write_text(sums)
-    if key := os.environ.get("RELEASE_KEY"):
-        run("ssh-keygen", "-Y", "sign", "-f", key, "-n", "accord-lb", OUT / "SHA256SUMS")
     for file, result in results.items():
         print(f"{file.stat().st_size / 1e6:6.1f} MB  {file.name}  {result}")
     for pattern, prerequisite in PREREQUISITES.items():

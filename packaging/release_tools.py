@@ -20,11 +20,14 @@ WORK = ROOT / "out/release-work"
 FILE_OWNERS = {"var/lib/lb": 900}  # UIDs in the image; root owns everything else.
 
 
-def run(*command: str | Path, cwd: Path = ROOT, environ: dict[str, str] | None = None) -> str:
+def run(
+    *command: str | Path, cwd: Path = ROOT, environ: dict[str, str] | None = None, stdin: str | None = None
+) -> str:
     """Run a command and return its stdout. Its stderr is passed through. Exit if it fails."""
     print("+", *command, file=sys.stderr, flush=True)
     result = subprocess.run(
         [str(argument) for argument in command],
+        input=stdin,
         stdout=subprocess.PIPE,
         text=True,
         check=False,

@@ -87,5 +87,7 @@ Description: HTTP load balancer with built-in clustering
  added, drained and removed at runtime, and a cluster of instances shares these changes.
 END
 mkdir -p "$out"
-dpkg-deb --root-owner-group -Zzstd -z"${DEB_LEVEL:-9}" --build "$root" "$out" >/dev/null
-echo "$out/accord-lb_${version}_$arch.deb"
+# GitHub renames release files that contain "~", and SHA256SUMS would then not list them.
+file=$out/accord-lb_$(echo "$version" | tr -d '~')_$arch.deb
+dpkg-deb --root-owner-group -Zzstd -z"${DEB_LEVEL:-9}" --build "$root" "$file" >/dev/null
+echo "$file"
