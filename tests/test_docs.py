@@ -21,8 +21,9 @@ from reference import decisions
 
 ROOT = Path(__file__).resolve().parent.parent
 SCHEMA = jsonschema_rs.validator_for(json_schema())
-DIRECTORIES = ("docs", "bench", "plugins", "changelog.d")
+DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples")
 PAGES = sorted([*ROOT.glob("*.md"), *(page for name in DIRECTORIES for page in (ROOT / name).rglob("*.md"))])
+PAGES = [page for page in PAGES if ".venv" not in page.relative_to(ROOT).parts]  # Examples create these.
 README_LINES_MAX = 130
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]+)(?:#[^)]*)?\)")
 TARGET = re.compile(r"`make ([a-z-]+)")
