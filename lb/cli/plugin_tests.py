@@ -90,5 +90,5 @@ def _tests_in_file(file: Path) -> Iterator[unittest.TestCase | unittest.TestSuit
             if value.__module__ == module.__name__:
                 yield unittest.defaultTestLoader.loadTestsFromTestCase(value)
         elif name.startswith("Test"):
-            for method in unittest.defaultTestLoader.getTestCaseNames(value):
+            for method in (each for each in dir(value) if each.startswith("test")):
                 yield FunctionTest(f"{file}::{name}::{method}", getattr(value(), method))
