@@ -90,6 +90,7 @@ soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load an
 soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a long time (SECONDS=600 each)
 	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
 	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_fast_parser.py
+	HELLO_EXAMPLES=100000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
 	PLUGIN_EXAMPLES=10000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
 
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
@@ -155,6 +156,7 @@ bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (
 	@mkdir -p $(dir $(RESULT))
 	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
 	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb >>$(RESULT) && echo >>$(RESULT)
+	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
 	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
@@ -231,6 +233,7 @@ compiler-packages:
 
 soak-packages:
 	@$(call have_programs,apache2 uwsgi node keepalived) || $(call apt_install,apache2-bin uwsgi-core uwsgi-plugin-python3 nodejs keepalived)
+	@$(call have_programs,pg_ctlcluster mariadbd sshd ssh) || $(call apt_install,postgresql mariadb-server openssh-server openssh-client)
 	@# Debian does not package Traefik. Without Traefik or micromamba, its test is skipped.
 	@$(call have_programs,traefik) || [ -x out/traefik/bin/traefik ] || ! command -v micromamba >/dev/null \
 	  || micromamba create --yes --quiet --prefix out/traefik --channel conda-forge traefik

@@ -28,6 +28,7 @@ DATA_PATH_PACKAGES: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "l
 DATA_PATH_MODULES: Final = (
     "lb/ipc/shared_table.py",
     "lb/net/cidr.py",
+    "lb/net/client_hello.py",
     "lb/net/ip.py",
     "lb/plugin/message_state.py",
     "lb/support/file_stamp.py",

@@ -21,6 +21,7 @@ ElectionAlgorithm = Literal["raft", "paxos"]  # The cluster's election algorithm
 HTTPS = "https://"  # The address prefix of a backend that uses TLS.
 ENABLE_TLS_HINT: Final = "prefix its address with https://, or set the upstream's tls if it is discovered"
 PURGES_MAX: Final = 1_000  # Purges retained. Responses cached before the oldest are invalid.
+TCP: Final = "tcp"  # The `protocol` of a listener that relays connections without parsing them.
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
 _HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
 
@@ -232,6 +233,8 @@ class Listener:
     plugins: tuple[PluginUse, ...] = ()
     error_pages: tuple[tuple[int, str], ...] = ()  # status, and the digest of a page
     replace_errors: tuple[int, ...] = ()  # statuses for which backend responses also get the page
+    protocol: str = "http"  # `http` or `tcp`
+    allow: tuple[str, ...] = ()  # The networks that may connect to a TCP listener. Empty means all.
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,6 +315,8 @@ class Route:
         internal_files: The files of an internal route, which only X-Accel-Redirect can reach. To
             clients, such a route is a fixed 404 response without `files`.
         x_accel_redirect: The names of the internal routes to which backends may redirect.
+        passthrough: Relay whole TLS connections, selected by SNI, without decrypting them.
+        allow: The networks that may use a route for TCP connections. Empty means all.
     """
 
     name: str
@@ -335,6 +340,8 @@ class Route:
     cookies: tuple[tuple[str, str], ...] = ()
     query: tuple[tuple[str, str], ...] = ()
     access_log: bool = True
+    passthrough: bool = False
+    allow: tuple[str, ...] = ()
 
     def value_patterns(self) -> list[tuple[str, str]]:
         """Return the patterns for headers (by name), `cookie:NAME` and `query:NAME`."""
@@ -462,6 +469,7 @@ class Upstream:
     underscores_in_headers: bool = False  # whether to forward headers with `_` in their names
     protocol: str = "http/1.1"  # The backend protocol: `http/1.1` or `h2`.
     buffer: Buffer | None = None  # The buffering settings for slow clients.
+    close_unhealthy: bool = False  # Reset the TCP connections of endpoints that fail their health check.
 
 
 @dataclass(frozen=True, slots=True)

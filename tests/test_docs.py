@@ -112,7 +112,9 @@ def test_documented_commands_exist(page: Path) -> None:
     assert {" ".join(words): unknown for words in lines if (unknown := unknown_in(words))} == {}
 
 
-@pytest.mark.parametrize("script", ["compare", "files", "time_to_first_response", "cluster_vs_etcd", "scale"])
+@pytest.mark.parametrize(
+    "script", ["compare", "files", "time_to_first_response", "cluster_vs_etcd", "scale", "tcp"]
+)
 def test_documented_benchmark_options_exist(script: str) -> None:
     page = (ROOT / "bench/README.md").read_text()
     lines = re.findall(rf"^\.venv/bin/python bench/{script}\.py ([^#\n]*)", page, re.MULTILINE)

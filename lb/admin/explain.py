@@ -20,15 +20,17 @@ from lb.balance.outlier import Ejected
 from lb.config.addresses import BadAddressError, parse_listen_address
 from lb.errors import ClientError
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
-from lb.http.routing import Match, MatchKind, Router, normalise_host, pick_split_upstream
+from lb.http.routing import Match, MatchKind, Router, host_matches, normalise_host, pick_split_upstream
+from lb.http.sni_routing import SniRouter, build_sni_routers
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
-from lb.model import UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
+from lb.model import TCP, UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
 from lb.plugin import Networks
 
 CANDIDATES_MAX = 1_000  # Maximum number of backends listed in one response.
 HEADERS_MAX = 100
+BLOCKED_REASON = "the client is temporarily blocked; see `lb client list`"
 
 Headers = Sequence[tuple[str, str]]
 
@@ -112,6 +114,70 @@ def explain_request(
         "candidates": [],
         "plugins": [],
     }
+    upstreams = [each.name for each in config.upstreams]
+    sni_router = build_sni_routers(config.routes, [listener], upstreams).get(listener.name)
+    if sni_router is not None and (listener.protocol == TCP or sni_router.is_passed_through(host)):
+        return result | _explain_connection(request, host.removesuffix("."), listener, sni_router, decoded)
+    return _explain_http_request(request, result, listener, decoded, stopping=stopping)
+
+
+def _explain_connection(
+    request: ExplainRequest, name: str, listener: Listener, router: SniRouter, decoded: DecodedSnapshot
+) -> dict[str, Any]:
+    """Explain a connection that is relayed. `name` is the server name (SNI) that it would send."""
+    route = router.find(name)
+    result: dict[str, Any] = {
+        "method": "TCP",
+        "path": "",
+        "route": None if route is None else route.name,
+        "routes": [_explain_sni_match(each, name) for each in router.routes],
+    }
+    if refusal := _connection_refusal(request.client, listener, route, decoded):
+        return result | {"answer": "refuse", "status": 403, "reason": refusal}
+    if route is None and router.default_upstream is None:
+        reason = (
+            f"no route matches, and listener {listener.name} has no upstream, so the connection is closed"
+        )
+        return result | {"answer": "refuse", "status": 404, "reason": reason}
+    chosen = f"the default upstream of listener {listener.name}" if route is None else f"route {route.name}"
+    how = "after Accord has terminated TLS" if listener.tls is not None else "unchanged"
+    if route is not None and route.passthrough:
+        how = "without being decrypted (TLS passthrough)"
+    result |= {"answer": "forward", "status": None, "reason": f"{chosen} gets the connection {how}"}
+    return _with_upstream(
+        result, route, route.upstream if route else router.default_upstream, request, decoded
+    )
+
+
+def _explain_sni_match(route: Route, name: str) -> api.RouteMatch:
+    if not route.hosts:
+        return {"name": route.name, "matches": True, "reason": "the route matches all connections"}
+    matches = any(host_matches(pattern, name) for pattern in route.hosts)
+    required = f"the route requires the server name {' or '.join(route.hosts)}, not {name or 'none'}"
+    return {"name": route.name, "matches": matches, "reason": f"server name {name}" if matches else required}
+
+
+def _connection_refusal(
+    client: str, listener: Listener, route: Route | None, decoded: DecodedSnapshot
+) -> str:
+    """Return why a client's connection would be refused, or "" if it is admitted or unknown."""
+    if client in decoded.blocked:
+        return BLOCKED_REASON
+    for kind, section in (("listener", listener), ("route", route)):
+        if client and section is not None and section.allow and client not in Networks(section.allow):
+            return f"the client is not in {kind}.{section.name}.allow"
+    return ""
+
+
+def _explain_http_request(
+    request: ExplainRequest,
+    result: dict[str, Any],
+    listener: Listener,
+    decoded: DecodedSnapshot,
+    *,
+    stopping: bool,
+) -> dict[str, Any]:
+    config, host, path = decoded.config, result["host"], result["path"]
     # Workers compare the readiness path before normalizing it.
     is_ready_probe = path == listener.ready_path and "?" not in request.url
     try:
@@ -125,8 +191,7 @@ def explain_request(
         return result | {"answer": "respond", "status": 200, "reason": because}
 
     if request.client in decoded.blocked:
-        because = "the client is temporarily blocked; see `lb client list`"
-        return result | {"answer": "refuse", "status": 403, "reason": because}
+        return result | {"answer": "refuse", "status": 403, "reason": BLOCKED_REASON}
 
     values = request.values().get
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
@@ -145,13 +210,23 @@ def explain_request(
         result["reason"] += _stripped_upgrade_note(match.route, values("upgrade"))
     uses = (*config.plugins, *listener.plugins, *(match.route.plugins if match.route else ()))
     result["plugins"] = [{"name": use.plugin, "at": use.place} for use in uses]
-    upstream = match.upstream
-    if match.route is not None and match.route.split:
-        upstream = _pick_split_upstream(match.route, request)
-        result["split"] = dict(match.route.split)
+    return _with_upstream(result, match.route, match.upstream, request, decoded)
+
+
+def _with_upstream(
+    result: dict[str, Any],
+    route: Route | None,
+    upstream: str | None,
+    request: ExplainRequest,
+    decoded: DecodedSnapshot,
+) -> dict[str, Any]:
+    """Add the route's traffic split, if any, and the backends of the upstream that is selected."""
+    if route is not None and route.split:
+        upstream = _pick_split_upstream(route, request)
+        result["split"] = dict(route.split)
         if upstream is None:
-            parts = " and ".join(f"{share * 100:g}% to {name}" for name, share in match.route.split)
-            result["reason"] += f", split by {match.route.split_by}: {parts}"
+            parts = " and ".join(f"{share * 100:g}% to {name}" for name, share in route.split)
+            result["reason"] += f", split by {route.split_by}: {parts}"
     return result | (explain_upstream(upstream, decoded) if upstream is not None else {})
 
 
@@ -350,7 +425,9 @@ def _select_listener(request: ExplainRequest, listeners: Sequence[Listener], por
         return listeners[0]
     by_port = [each for each in listeners if port in map(_listen_port, each.addresses)]
     if not by_port and port in (80, 443):  # A proxy or NAT may map these to other ports.
-        by_port = [each for each in listeners if (each.tls is not None) == (port == 443)]
+        by_port = [
+            each for each in listeners if each.protocol != TCP and (each.tls is not None) == (port == 443)
+        ]
     if port is None or len(by_port) != 1:
         names = ", ".join(each.name for each in listeners)
         raise ApiProblem(

@@ -48,6 +48,7 @@ from lb.config.schema import Config, Route
 from lb.config.value_types import Percentage
 from lb.http.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import runtime_split_shares
+from lb.model import TCP
 from lb.registry import BackendEntry, Split, UpstreamEntry
 from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
@@ -270,6 +271,8 @@ class _UpstreamRowBuilder:
         self._reading = span.now.reading
         self._troubled = recent.problem_backends(self._reading)
         self._find = wanted.find.lower()
+        tcp, http = instance.config.upstreams_by_use()
+        self._tcp_only = tcp - http
         self._rows = max(1, wanted.rows // max(1, upstreams)) if wanted.rows else 0
         both = "upstream", "backend"
         self._rates = span.rates("lb_backend_requests_total", *both)
@@ -305,7 +308,11 @@ class _UpstreamRowBuilder:
             "revision": entry.revision,
             "configured": configured is not None,
             "balance": None if configured is None else configured.balance,
-            "protocol": None if configured is None else configured.protocol,
+            "protocol": TCP
+            if name in self._tcp_only
+            else None
+            if configured is None
+            else configured.protocol,
             "panic": self._reading.total("lb_upstream_panic", upstream=name) > 0,
             "usable": sum(each.usable for each in state.values()),
             "all": len(state),
@@ -370,11 +377,13 @@ def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[ap
     bytes_out = span.rates("lb_response_bytes_total", "listener")
     http2 = span.rates("lb_http2_streams_total", "listener")
     for name, listener in instance.config.listener.items():
+        uses = (*instance.config.plugins.use, *listener.plugins)
         yield {
             "name": name,
             "addresses": list(listener.address),
+            "protocol": listener.protocol,
             "tls": bool(listener.tls),
-            "plugins": [each.use for each in (*instance.config.plugins.use, *listener.plugins)],
+            "plugins": [] if listener.protocol == TCP else [each.use for each in uses],
             "connections": int(reading.total("lb_connections", listener=name)),
             "connections_max": listener.limits.connections,
             "refused": int(reading.total("lb_connections_refused_total", listener=name)),
@@ -438,6 +447,7 @@ def describe_route_conditions(route: Route) -> list[str]:
             for key, table in tables.items()
             for name, pattern in table.items()
         ),
+        *(["TLS passthrough"] if route.passthrough else []),
     ]
 
 

@@ -44,7 +44,8 @@ def explain(
     """Explain how a request would be routed, or how a recent request was handled.
 
     Given a URL, shows the listener, route, plugins and backends that would handle the request.
-    METHOD defaults to GET. No request is sent to a backend.
+    METHOD defaults to GET. No request is sent to a backend. For a TCP listener or a passthrough
+    route, use tcp://HOST:PORT, where HOST is the TLS server name.
 
     Given a request ID, shows what happened to that request. The ID is the value of the X-Request-Id
     header, or the "id" field in the access log.
@@ -53,6 +54,7 @@ def explain(
     Examples:
       lb explain http://api.example.com/v1/users -H 'x-canary: 1'
       lb explain POST http://api.example.com/v1/users
+      lb explain tcp://db.example.com:5432
       lb explain 9f3c21aa5d0e7b81c400000000000042
     """
     if url is None and (method.startswith("/") or "://" in method):
@@ -106,6 +108,9 @@ def _print_request_record(data: dict[str, Any]) -> None:
     echo(f"received  {data['ts']}, from {data['client']}, on listener {by}")
     echo(f"instance  {data['node']}, worker {data['worker']}")
     echo(f"response  {data['status']}, {_format_outcome(data)}, in {data['duration_ms']:.1f} ms")
+    if data.get("closed_by"):
+        sizes = f"{data['bytes_in']} bytes from the client and {data['bytes_out']} from the backend"
+        echo(f"closed    by the {data['closed_by']}, after {sizes}")
     if data.get("plugin"):
         echo(f"plugin    {data['plugin']} sent the response")
     if data.get("cache"):

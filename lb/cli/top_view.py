@@ -182,12 +182,13 @@ class TopViewState:
             if self.search and not upstream["found"]:
                 continue
             total = sum(upstream[each] for each in ("2xx", "3xx", "4xx", "5xx"))
+            unit = "TCP connections" if upstream.get("protocol") == "tcp" else "requests"
             suffix = " over HTTP/2" if upstream.get("protocol") == "h2" else ""
             suffix += f", {upstream['queue']} queued" if upstream["queue"] else ""
             suffix += ", panic mode: health status is ignored" if upstream["panic"] else ""
             yield Line(
                 f"{upstream['name']}  {upstream['usable']} of {upstream['all']} usable,"
-                f" {total:.1f} requests/s{suffix}",
+                f" {total:.1f} {unit}/s{suffix}",
                 "head" if upstream["usable"] == upstream["all"] else "warn",
             )
             for backend in upstream["backends"]:

@@ -18,10 +18,12 @@ from lb.config.lint_auth_bypass import (
 from lb.config.lint_shadowed_routes import find_shadowed_routes
 from lb.config.schema import Cluster, Config, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
+from lb.config.tcp_checks import find_tcp_errors, tcp_warnings
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME, did_you_mean, quote_value
 from lb.http import routing
 from lb.http.routing import NON_AUTH_PLUGINS
+from lb.model import TCP
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
@@ -67,7 +69,8 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     if error_free and not findings:
         findings += [*_check_listener_upstreams(config), *_check_not_empty(config)]
         findings += _check_acme_wildcards(config)
-        findings += (ConfigErrorAtKey(*each, at_key=True) for each in find_ineffective_settings(config))
+        ineffective = list(find_tcp_errors(config)) or find_ineffective_settings(config)
+        findings += (ConfigErrorAtKey(*each, at_key=True) for each in ineffective)
         findings += [*_check_accel_redirects(config), *_check_exposed_internal_directories(config)]
     return findings
 
@@ -97,6 +100,7 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
     """Return warnings about settings that are valid but probably unintended."""
     return (
         *_routing_warnings(config),
+        *islice(tcp_warnings(config), LISTED_MAX),
         *_undefined_token_upstream_warnings(config),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
@@ -228,7 +232,14 @@ def _check_route_conflicts(config: Config, raw: Mapping[str, Any]) -> Iterator[C
         for name in raw.keys() & config.route.keys()
         if any(key in raw[name] and not getattr(config.route[name], key) for key in MATCH_KEYS)
     }
-    for first, second in routing.find_route_conflicts(build_routes_for_lint(config)):
+    routes = build_routes_for_lint(config)
+    tcp = {name for name, listener in config.listener.items() if listener.protocol == TCP}
+    # A route without `listener` does not apply to TCP listeners, so it cannot conflict with their routes.
+    conflicts = routing.find_route_conflicts(
+        [each for each in routes if not each.listeners or set(each.listeners) - tcp]
+    )
+    conflicts += routing.find_route_conflicts([each for each in routes if tcp.intersection(each.listeners)])
+    for first, second in conflicts:
         if first in invalid or second in invalid:
             continue
         yield ConfigErrorAtKey(
@@ -314,7 +325,10 @@ def _routing_warnings(config: Config) -> Iterator[str]:
         elif not config.route:
             used |= set(config.upstream)
             if not config.upstream:
-                yield f"listener.{name} has no upstream, so it returns 404 for every request"
+                result = (
+                    "closes every connection" if listener.protocol == TCP else "returns 404 for every request"
+                )
+                yield f"listener.{name} has no upstream, so it {result}"
     if not config.listener:
         yield "no listener is defined, so no clients can connect"
     yield from _acme_challenge_warnings(config)
@@ -325,7 +339,8 @@ def _routing_warnings(config: Config) -> Iterator[str]:
         f"route.{name}" for name, each in config.route.items() if each.internal and name not in redirected
     ]
     yield from _warn_for_each(unused, "is internal and no x_accel_redirect names it, so it serves no files")
-    yield from islice(find_shadowed_routes(config.route), LISTED_MAX)
+    http_routes = {name: route for name, route in config.route.items() if not config.relays_tcp(route)}
+    yield from islice(find_shadowed_routes(http_routes), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
     yield from islice(find_spoofable_header_matches(config), LISTED_MAX)
     bouncing = [
@@ -353,7 +368,7 @@ def _acme_challenge_warnings(config: Config) -> Iterator[str]:
     dns_hosts = {host for host in hosts if dns and dns.validates(host, hosts)}
     if dns and not dns_hosts:
         yield "[acme_dns] is not used, because no listener requests a wildcard or a name in acme_dns.names"
-    plain = [each for each in listeners.values() if not each.tls]
+    plain = [each for each in listeners.values() if not each.tls and each.protocol != TCP]
     ports = {parse_listen_address(text).port for listener in plain for text in listener.address}
     for name, listener in listeners.items():
         if 80 not in ports and not all(dns_hosts.issuperset(pair.acme) for pair in listener.tls):

@@ -26,6 +26,7 @@ from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
 from lb.http.routing import normalise_path_pattern, path_matches
+from lb.model import TCP
 from lb.telemetry.access_log_format import COMBINED, HEADER_FIELDS, TEMPLATE_FIELDS, parse_template
 
 # The health check keys that only some types of check use.
@@ -81,20 +82,21 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     They are not errors, because removing the last route or listener that uses one must not make the
     rest of the config invalid.
     """
-    if _non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
+    if non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
         yield "[cache] is not used, because no route has cache = true"
     if not config.cache.memory:  # This turns caching off without a change to each route.
         for name in (name for name, route in config.route.items() if route.cache):
             yield f"route.{name}.cache is not used, because cache.memory is 0"
     certificates = (each for listener in config.listener.values() for each in listener.tls)
-    if _non_default_keys(config.acme) and not any(each.acme for each in certificates):
+    if non_default_keys(config.acme) and not any(each.acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
     if config.cluster is not None and config.cluster.store is not None:
-        for key in _non_default_keys(config.cluster, "voter", "voters", "election"):
+        for key in non_default_keys(config.cluster, "voter", "voters", "election"):
             yield f"cluster.{key} is not used while cluster.store is set, because the members do not vote"
     catch_all = {name: route for name, route in config.route.items() if _matches_everything(route)}
     for name, listener in config.listener.items():
-        routes = [key for key, route in catch_all.items() if not route.listener or name in route.listener]
+        implied = [name] if listener.protocol != TCP else []  # The listeners of a route that names none.
+        routes = [key for key, route in catch_all.items() if name in (route.listener or implied)]
         if routes and listener.upstream not in (None, *catch_all[routes[0]].upstream_names()):
             yield f"listener.{name}.upstream is not used, because route.{routes[0]} matches every request"
 
@@ -108,12 +110,12 @@ def _prepend_key_path(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iter
     return (each._replace(path=(*prefix, *each.path)) for each in found)
 
 
-def _no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> IneffectiveSetting:
+def no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> IneffectiveSetting:
     """Describe a dotted key that has no effect. `reason` continues "KEY has no effect"."""
     return IneffectiveSetting(tuple(key.split(".")), f"{key} has no effect {reason}", hint)
 
 
-def _non_default_keys(section: Section, *keys: str) -> list[str]:
+def non_default_keys(section: Section, *keys: str) -> list[str]:
     """Return those of `keys`, or of all keys, whose value differs from the default."""
     fields = type(section).model_fields
     return [key for key in keys or fields if getattr(section, key) != fields[key].default]
@@ -121,7 +123,7 @@ def _non_default_keys(section: Section, *keys: str) -> list[str]:
 
 def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSetting]:
     for index, token in enumerate(config.admin.tokens):
-        if token.role != "register" and _non_default_keys(token, "weight_max"):
+        if token.role != "register" and non_default_keys(token, "weight_max"):
             yield IneffectiveSetting(
                 ("admin", "tokens", index, "weight_max"),
                 f"weight_max has no effect on a token with role {token.role}",
@@ -137,8 +139,8 @@ def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSet
                 f'add the user, as in "{store.kind}://accord@{store.servers[0]}"',
             )
     kubernetes = config.kubernetes
-    if (kubernetes.server or "").startswith("http://") and _non_default_keys(kubernetes, "ca"):
-        yield _no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
+    if (kubernetes.server or "").startswith("http://") and non_default_keys(kubernetes, "ca"):
+        yield no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
 
 
 def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
@@ -160,7 +162,7 @@ def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
 def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
     limits = listener.limits
     if limits.request_line > max(limits.header_size, ListenerLimits().request_line):
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "limits.request_line",
             f"above limits.header_size ({Size().serialize(limits.header_size)}), which includes the"
             " request line",
@@ -168,7 +170,7 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
         )
     on_unix = [address.startswith("unix:") for address in listener.address]
     if all(on_unix) and limits.connections_per_client and not listener.proxy_protocol:
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "limits.connections_per_client",
             "on a Unix socket, whose clients have no IP address",
             "use limits.connections, or enable proxy_protocol",
@@ -185,25 +187,25 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
 
 def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     upstreams = [config.upstream[name] for name in route.upstream_names()]
-    has_upgrades = bool(route.upgrade and _non_default_keys(route, "upgrade"))
+    has_upgrades = bool(route.upgrade and non_default_keys(route, "upgrade"))
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
-        for key in _non_default_keys(route, "split_by", "body_max") + ["upgrade"] * has_upgrades:
-            yield _no_effect_finding(key, "on a route without an upstream")
+        for key in non_default_keys(route, "split_by", "body_max") + ["upgrade"] * has_upgrades:
+            yield no_effect_finding(key, "on a route without an upstream")
     elif has_upgrades and all(each.protocol == "h2" for each in upstreams):
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "upgrade",
             'with an upstream that has protocol = "h2", because HTTP/2 has no Upgrade header',
             "remove it, or use an HTTP/1.1 upstream for this route",
         )
     if route.respond is not None and route.timeout:
-        yield _no_effect_finding("timeout", "on a fixed response")
+        yield no_effect_finding("timeout", "on a fixed response")
     methods = set(route.method)
     if methods and not methods & {"GET", "HEAD"}:
         # With `cache`, a write invalidates the responses that other routes have cached.
         keys = ("files", "cache") if methods <= {"OPTIONS", "TRACE"} else ("files",)
-        for key in _non_default_keys(route, *keys):
-            yield _no_effect_finding(
+        for key in non_default_keys(route, *keys):
+            yield no_effect_finding(
                 key, "on a route that matches neither GET nor HEAD", 'add "GET" to method'
             )
 
@@ -215,7 +217,7 @@ def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSett
         for key in ("sample", "service"):
             if key in settings:
                 hint = 'add endpoint = "http://127.0.0.1:4318/v1/traces"'
-                yield _no_effect_finding(key, "without an endpoint to export spans to", hint)
+                yield no_effect_finding(key, "without an endpoint to export spans to", hint)
 
 
 def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
@@ -237,7 +239,7 @@ def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Ite
         )
     elif only_rewrites and "host" in entry.settings:
         if upstreams and all(each.host_header != "preserve" for each in upstreams):
-            yield _no_effect_finding(
+            yield no_effect_finding(
                 "host", "here, because the upstream's host_header replaces it", "remove one of them"
             )
     elif entry.use == "oidc":
@@ -270,7 +272,7 @@ def _check_strip_prefix(index: int, route: Route, config: Config) -> Iterator[In
     except ClientError:
         return  # The plugin reports an invalid path, and also a wildcard.
     if "*" not in written and not any(_may_match_under_prefix(pattern, prefix) for pattern in route.path):
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "strip_prefix",
             f"here, because no path that this route matches is {quote_value(written)} or lies below it",
             "use whole segments from the start of the route's path, or remove it",
@@ -306,34 +308,34 @@ def _has_oidc_route(config: Config, callback: str) -> bool:
 
 
 def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
-    own = partial(_overridden_keys, upstream, defaults)
+    own = partial(overridden_keys, upstream, defaults)
     if upstream.balance != "hash" and own("hash_key"):
-        yield _no_effect_finding("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
+        yield no_effect_finding("hash_key", f'with balance = "{upstream.balance}"', 'add balance = "hash"')
     if upstream.balance == "hash" and own("slow_start"):
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
         )
     if not upstream.limits.requests_per_backend and upstream.limits.queue:
         for key in own("limits.queue", "limits.queue_timeout"):
-            yield _no_effect_finding(
+            yield no_effect_finding(
                 key,
                 "without limits.requests_per_backend, because requests wait only for a backend that is"
                 " at its limit",
                 "add requests_per_backend to limits",
             )
     if upstream.retries.attempts == 1 and upstream.retries.statuses and own("retries.statuses"):
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "retries.statuses",
             "with attempts = 1, which counts the first attempt and so disables retries",
             "set retries.attempts to 2 or more",
         )
     if not upstream.outlier.errors and not defaults.outlier.errors:
         for key in own("outlier.within", "outlier.eject", "outlier.ejected_max"):
-            yield _no_effect_finding(
+            yield no_effect_finding(
                 key, "while [upstream_defaults] disables outlier detection", "add errors = 5 to outlier"
             )
     if upstream.protocol == "h2" and own("keepalive.idle_max"):
-        yield _no_effect_finding(
+        yield no_effect_finding(
             "keepalive.idle_max",
             'with protocol = "h2", because requests share connections',
             "remove it; keepalive.idle sets how long an idle connection stays open",
@@ -345,11 +347,11 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
 
 def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
     """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
-    keys = _overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
+    keys = overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
     if keys and upstream.backends:
         addresses = [parse_backend_address(each.address) for each in upstream.backends]
         if not any(each.secure or (each.service and upstream.tls.discovered) for each in addresses):
-            yield _no_effect_finding(
+            yield no_effect_finding(
                 "tls",
                 "here, because no backend uses TLS, so requests would be sent as plain text",
                 "put https:// before each backend's address, or remove tls",
@@ -364,18 +366,18 @@ def _check_health(
             hint = 'add path = "/healthz", or type = "tcp"'
             if health.service:
                 hint = 'add type = "grpc"'
-            yield _no_effect_finding("health", "without a path or a type, because no health checks run", hint)
+            yield no_effect_finding("health", "without a path or a type, because no health checks run", hint)
         return
     for key, types in _HEALTH_KEY_TYPES.items():
         if health.type not in types and f"health.{key}" in own_keys:
             hint = f'remove it, or set type = "{types[0]}"'
-            yield _no_effect_finding(f"health.{key}", f'on a health check of type "{health.type}"', hint)
+            yield no_effect_finding(f"health.{key}", f'on a health check of type "{health.type}"', hint)
     addresses = [each.address for each in upstream.backends or ()]
     if "health.port" in own_keys and addresses and all(each.startswith("unix:") for each in addresses):
-        yield _no_effect_finding("health.port", "on backends that are Unix sockets")
+        yield no_effect_finding("health.port", "on backends that are Unix sockets")
 
 
-def _overridden_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
+def overridden_keys(upstream: Upstream, defaults: Upstream, *keys: str) -> list[str]:
     """Return the dotted keys whose value is neither inherited nor the built-in default."""
     return [key for key in keys if _value_at(upstream, key) not in _default_values(defaults, key)]
 

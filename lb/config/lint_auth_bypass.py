@@ -30,6 +30,7 @@ def build_routes_for_lint(config: Config) -> list[model.Route]:
             name=name,
             path=path,
             **route.conditions(),
+            passthrough=route.passthrough,
             respond=None if route.respond is None else model.Respond(route.respond.status),
         )
         for name, route in config.route.items()
@@ -53,7 +54,7 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
     if not protected:
         return
     listeners = [
-        model.Listener(name, tuple(listener.address), listener.upstream)
+        model.Listener(name, tuple(listener.address), listener.upstream, protocol=listener.protocol)
         for name, listener in config.listener.items()
     ]
     router = Router(
@@ -119,7 +120,7 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
     values = {key: [pattern.text] for key, pattern in conditions}
     method = route.method[0] if route.method else "GET"
     for name, listener in config.listener.items():
-        if route.listener and name not in route.listener:
+        if listener.protocol == model.TCP or (route.listener and name not in route.listener):
             continue
         required = _auth_kinds(route.plugins) - _auth_kinds([*config.plugins.use, *listener.plugins])
         for host in route.host or [""]:

@@ -84,7 +84,7 @@ class ListenerTimeouts(Section):
     header: PositiveSeconds = setting(
         10.0,
         "Time allowed for receiving a request's headers, counted from its first byte. Slower"
-        " requests get a 408 response.",
+        " requests get a 408 response. It also limits the wait for a TLS ClientHello.",
     )
     stall: PositiveSeconds = setting(
         30.0,
@@ -103,6 +103,16 @@ class Listener(SectionWithInternalFields):
 
     address: Annotated[list[Annotated[str, ListenAddress()]], AcceptScalarAsList(), Field(min_length=1)] = (
         setting(..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080")
+    )
+    protocol: Annotated[str, Choice(("http", "tcp"))] = setting(
+        "http",
+        'With "tcp", the listener relays each connection to a backend without parsing it, for protocols'
+        " such as PostgreSQL, MySQL, SSH and MQTT. If it also has tls, it decrypts the connection first.",
+    )
+    allow: OneOrMany[Annotated[str, Network()]] = setting(
+        [],
+        'Clients that may connect to a TCP listener: networks, IP addresses, or "unix". By default, all may.',
+        ["10.0.0.0/8"],
     )
     upstream: NameStr | None = setting(
         None, "Default upstream, which receives the requests that match no route.", "app"

@@ -29,7 +29,6 @@ BALANCE_HINTS: Final[Mapping[str, str]] = {
 # Other proxies' names for features that are plugins here, on both routes and listeners.
 _PLUGINS: Final[Mapping[str, str]] = {
     "add_header": "headers",
-    "allow": "ip_filter",
     "auth_basic": "basic_auth",
     "auth_request": "forward_auth",
     "basicauth": "basic_auth",
@@ -97,8 +96,8 @@ KEY_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
         "routers": "write [route.NAME]",
         "middlewares": "write plugins in a route or a listener",
         "certificatesResolvers": "write [acme], and tls = { acme = [...] } in the listener",
-        "stream": "Accord proxies only HTTP, not raw TCP or UDP",
-        "tcp": "Accord proxies only HTTP, not raw TCP or UDP",
+        "stream": 'write [listener.NAME] with protocol = "tcp"; UDP is not supported',
+        "tcp": 'write [listener.NAME] with protocol = "tcp"',
     },
     "[acme]": dict.fromkeys(("dns", "dnsChallenge"), "write [acme_dns], which is a section of its own"),
     "[admin] tls": {"client_ca": "set client_ca in [admin], not inside tls"},

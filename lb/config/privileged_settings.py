@@ -2,7 +2,8 @@
 What a rollout may contain when its sender presented no token.
 
 Any local program can reach an admin API on loopback, so such a rollout must be self-contained: it
-may not make the daemon read a file or an environment variable, load code, or open a Unix socket.
+may not make the daemon read a file or an environment variable, load code, open a Unix socket, or
+relay TCP connections.
 The rule covers every use, not only serving, because error messages, TLS handshakes and requests
 to backends also disclose what the daemon has read. The check needs only the text of the rollout.
 """
@@ -28,6 +29,11 @@ _PRIVILEGED: Final[dict[Path, str]] = {
     # Whoever knows the account key can obtain certificates for the names that Accord has validated.
     ("acme", "secret"): "chooses the ACME account key",
 }
+# The keys that can enable TCP proxying, without the table's name, and the values that leave it off.
+_TCP_KEYS: Final[dict[Path, tuple[object, ...]]] = {
+    ("listener", "protocol"): ("http",),
+    ("route", "passthrough"): (False, "false"),
+}
 
 
 def find_settings_requiring_token(value: Any, path: Path = ()) -> Iterator[str]:
@@ -50,6 +56,10 @@ def _reason_token_is_required(value: Any, path: Path) -> str:
         return "is an internal key"
     if path in _PRIVILEGED and value != []:
         return _PRIVILEGED[path]
+    # Unlike a forwarded request, a relayed connection looks to a backend as if it came from the member
+    # itself. It would give remote clients the trust that admin APIs and databases grant to local ones.
+    if value not in _TCP_KEYS.get(path[:1] + path[2:], (value,)):
+        return "relays TCP connections, whose clients look local to a backend"
     return _reason_string_requires_token(value, path) if isinstance(value, str) and value else ""
 
 

@@ -34,6 +34,7 @@ from lb.config.http_types import (
     HostPattern,
     Location,
     Method,
+    Network,
     PathPattern,
     RequestHashKey,
     UpgradeProtocolName,
@@ -81,6 +82,7 @@ from lb.config.value_types import (
     quote_value,
     value_error,
 )
+from lb.model import TCP
 from lb.support.linux import available_cpus
 
 __all__ = [
@@ -329,12 +331,13 @@ class Route(Section):
 
     listener: OneOrMany[NameStr] = setting(
         [],
-        "Match only requests on these listeners. By default, the route applies to all listeners.",
+        "Match only requests on these listeners. By default, the route applies to all HTTP listeners.",
         ["secure"],
     )
     host: OneOrMany[Annotated[str, HostPattern()]] = setting(
         [],
-        'Match only requests for these host names. A name can start with the wildcard "*.".',
+        'Match only requests for these host names. A name can start with the wildcard "*.". On a TCP'
+        " listener or a passthrough route, this is the TLS server name (SNI).",
         ["api.example.com", "*.api.example.com"],
     )
     path: OneOrMany[Annotated[str, PathPattern()]] = setting(
@@ -382,6 +385,17 @@ class Route(Section):
         "Request attribute that keeps a client on the same upstream of a traffic split:"
         ' "client_ip", "cookie:NAME" or "header:NAME". If the cookie or header is missing, the'
         ' client IP address is used. With "request", each request is assigned at random instead.',
+    )
+    passthrough: Bool = setting(
+        False,
+        "Relay TLS connections to the upstream without decrypting them. The route is selected by the"
+        " server name (SNI), so it can share a listener with routes whose TLS is terminated.",
+    )
+    allow: OneOrMany[Annotated[str, Network()]] = setting(
+        [],
+        "Clients that may use a passthrough route or a route of a TCP listener: networks, IP addresses,"
+        ' or "unix". By default, all may.',
+        ["10.0.0.0/8"],
     )
     respond: Respond | None = setting(
         None,
@@ -546,6 +560,26 @@ class Config(Section):
         " backends, and an upstream can override each key.",
         {"balance": "least_requests", "health": {"path": "/healthz"}},
     )
+
+    def relays_tcp(self, route: Route) -> bool:
+        """Whether a route handles whole connections instead of HTTP requests."""
+        listeners = (self.listener.get(name) for name in route.listener)
+        return route.passthrough or any(each is not None and each.protocol == TCP for each in listeners)
+
+    def implicit_upstream(self) -> str | None:
+        """Return the upstream of listeners that name none: the only one, in a config without routes."""
+        return next(iter(self.upstream)) if len(self.upstream) == 1 and not self.route else None
+
+    def upstreams_by_use(self) -> tuple[set[str], set[str]]:
+        """Return the names of the upstreams that get TCP connections, and of those that get requests."""
+        tcp: set[str] = set()
+        http: set[str] = set()
+        for listener in self.listener.values():
+            if name := listener.upstream or self.implicit_upstream():
+                (tcp if listener.protocol == TCP else http).add(name)
+        for route in self.route.values():
+            (tcp if self.relays_tcp(route) else http).update(route.upstream_names())
+        return tcp, http
 
     @model_serializer(mode="wrap")
     def _dump(self, handler: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:

@@ -77,8 +77,8 @@ class Health(Section):
 
     type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
         "http",
-        'Type of health check: "http" requests `path`, "tcp" only opens a connection, and "grpc"'
-        " calls the gRPC health service. Plugins can add other types.",
+        'Type of health check: "http" requests `path`, "tcp" only checks that the port is open, and'
+        ' "grpc" calls the gRPC health service. Plugins can add other types.',
     )
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
@@ -114,6 +114,12 @@ class Health(Section):
         'Service name to query in a "grpc" health check. By default, the health of the whole'
         " server is queried.",
         "helloworld.Greeter",
+    )
+
+    close: Bool = setting(
+        False,
+        "Reset a backend's TCP connections when it becomes unhealthy, so that connection pools leave a"
+        ' demoted primary. This requires panic_threshold = "0%", and does not affect HTTP requests.',
     )
 
     @property
@@ -197,7 +203,7 @@ class UpstreamTimeouts(Section):
     )
     stall: PositiveSeconds = setting(60.0, "Maximum time between two reads of a response body.")
     tunnel: PositiveSeconds = setting(
-        3600.0, "Idle timeout for WebSocket connections and server-sent event streams."
+        3600.0, "Idle timeout for WebSocket connections, server-sent event streams and TCP connections."
     )
 
 
@@ -226,8 +232,8 @@ class Drain(Section):
     )
     force: Seconds = setting(
         300.0,
-        "Time from the start of draining after which the remaining requests and WebSocket"
-        " connections are aborted.",
+        "Time from the start of draining after which the remaining requests, WebSocket"
+        " connections and TCP connections are aborted.",
     )
 
     @model_validator(mode="after")
@@ -247,7 +253,9 @@ class UpstreamLimits(Section):
     noun = "an upstream's limits"
 
     requests_per_backend: Annotated[int, Integer(0, 1_000_000)] = setting(
-        0, "Maximum number of concurrent requests from this instance to each backend. 0 means no limit."
+        0,
+        "Maximum number of concurrent requests and TCP connections from this instance to each backend. 0"
+        " means no limit.",
     )
     queue: Annotated[int, Integer(0, 100_000)] = setting(
         100, "Maximum number of requests that can wait while all backends are at their limit."

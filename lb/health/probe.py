@@ -15,8 +15,9 @@ import os
 import re
 import socket
 import ssl
+import struct
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -51,6 +52,8 @@ PROBE_HEADERS = {
     "Accept": "*/*",
     "Accept-Encoding": "identity",  # `body` cannot be matched against compressed bytes.
 }
+
+_LINGER_RST = struct.pack("ii", 1, 0)  # With this SO_LINGER value, closing a socket sends RST.
 
 TLS_ALERT = r"\\x15\\+x03"  # The start of a TLS alert sent in reply to plain HTTP, as a repr.
 PLAIN_TO_TLS = rb"(?i)plain HTTP request was sent|speaking plain HTTP|HTTP request to an HTTPS"
@@ -381,12 +384,22 @@ class _SingleTargetConnector(aiohttp.BaseConnector):
 
 
 async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
-    (await _open_socket(target)).close()
+    """
+    Check that the port is open, without making the server accept a connection.
+
+    MySQL, MariaDB and OpenSSH lock out an address that keeps connecting without logging in. The probe
+    therefore answers the server's SYN-ACK with RST instead of ACK, and so needs no PROXY header either.
+    """
+    (await _open_socket(target, half_open=not target.address.startswith("unix:"))).close()
     return ProbeResult(True, "connected")
 
 
-async def _open_socket(target: ProbeTarget) -> socket.socket:
-    """Connect to the endpoint, and send the PROXY protocol header if there is one."""
+async def _open_socket(target: ProbeTarget, *, half_open: bool = False) -> socket.socket:
+    """
+    Connect to the endpoint, and send the PROXY protocol header if there is one.
+
+    With `half_open`, nothing is sent, and Linux delays the last ACK of the handshake by up to 200 ms.
+    """
     loop = asyncio.get_running_loop()
     where: str | tuple[str, int]
     if target.address.startswith("unix:"):
@@ -398,8 +411,12 @@ async def _open_socket(target: ProbeTarget) -> socket.socket:
     with ExitStack() as stack:
         sock = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
         sock.setblocking(False)
+        if half_open:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
+            with suppress(OSError):  # MPTCP sockets lack this option.
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         await loop.sock_connect(sock, where)
-        proxy_header = target.proxy_header
+        proxy_header = b"" if half_open else target.proxy_header
         if proxy_header == UNKNOWN and family != socket.AF_UNIX:
             # Some servers, such as gunicorn, reject PROXY UNKNOWN, so send the real addresses.
             ends = ProxyAddresses(sock.getsockname()[:2], sock.getpeername()[:2])

@@ -42,7 +42,7 @@ from lb.http.value_patterns import (
     ValuePattern,
     redact_pattern_if_secret,
 )
-from lb.model import Listener, Route
+from lb.model import TCP, Listener, Route
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
@@ -148,17 +148,21 @@ class Router:
         self, routes: Sequence[Route], listeners: Sequence[Listener], upstreams: Collection[str]
     ) -> None:
         self._routes: list[Route] = []
-        self._tables = {each.name: _HostTable(_default_match(each.upstream)) for each in listeners}
+        self._tables = {
+            each.name: _HostTable(_default_match(each.upstream)) for each in listeners if each.protocol != TCP
+        }
         # Without any routes, a listener needs no `upstream` setting if there is only one upstream.
-        self._sole_upstream = _default_match(next(iter(upstreams)) if len(upstreams) == 1 else None)
+        self._sole_upstream = _default_match(implicit_upstream((), upstreams))
         for route in routes:
             self.add(route)
 
     def add(self, route: Route) -> None:
         """Add a route, so that a large router can be built in steps."""
+        self._sole_upstream = NOT_FOUND
+        if route.passthrough:
+            return  # It selects connections and not requests; see `sni_routing`.
         rule = _RouteConditions(route)
         self._routes.append(route)
-        self._sole_upstream = NOT_FOUND
         for listener, table in self._tables.items():
             if _applies_to_listener(route, listener):
                 table.add(route, rule)
@@ -267,6 +271,11 @@ class Router:
             _explain_route(route, listener, name, path, method, values)
             for route in sorted(self._routes, key=_route_precedence)
         ]
+
+
+def implicit_upstream(routes: Sequence[Route], upstreams: Collection[str]) -> str | None:
+    """Return the upstream of listeners that name none: the only one, in a config without routes."""
+    return next(iter(upstreams)) if len(upstreams) == 1 and not routes else None
 
 
 def pick_split_upstream(route: Route, key: bytes) -> str:

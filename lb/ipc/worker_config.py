@@ -278,6 +278,7 @@ def _build_upstream(name: str, upstream: schema.Upstream, certificates: LoadedCe
         upstream,
         name=name,
         checked=has_health_check(upstream.health),
+        close_unhealthy=upstream.health is not None and upstream.health.close,
         buffer=_to_model(buffer) if buffer.request or buffer.response else None,
         tls=model.UpstreamTls(
             verify=tls.verify,

@@ -15,9 +15,8 @@ from typing import Any, Final
 
 from lb.http.local_reply import Reply
 from lb.proxy.clients.drain import ConnectionDrainer
-from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.idle_eviction import accept_queue_length, evict_idle_connections
-from lb.proxy.clients.proxy_header import ProxyHeaderReader
+from lb.proxy.clients.proxy_header import NewClient, ProxyHeaderReader
 from lb.proxy.server import SERVERS_PER_QUEUE, ProxyServer
 from lb.proxy.sockets.tls import TlsTransport
 
@@ -86,7 +85,7 @@ class Listeners:
         is expensive, so each queue has several servers (docs/decisions/0035).
         """
 
-        def accept() -> ClientConnection | TlsTransport | ProxyHeaderReader:
+        def accept() -> NewClient | TlsTransport | ProxyHeaderReader:
             return self._server.accept(address)
 
         unix = sock.family == socket.AF_UNIX

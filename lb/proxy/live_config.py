@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.outlier import Ejection
 from lb.http.routing import MatchKind, Router
 from lb.http2.grpc import HEALTH_WATCH
-from lb.model import Endpoint, Health, Listener, Route, Upstream, WorkerConfig
+from lb.model import TCP, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.net.cidr import Networks
 from lb.plugin import Table
 from lb.proxy.access_log import AccessLogWriter
@@ -31,6 +31,8 @@ from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls_contexts import ServerTls
 from lb.proxy.static.roots import StaticRoots
+from lb.proxy.tcp.client import TcpConnection
+from lb.proxy.tcp.routes import TcpRoutes
 from lb.proxy.worker_state import WorkerState
 from lb.telemetry.metrics import OwnerKey
 
@@ -75,10 +77,11 @@ class LiveConfig:
         self,
         worker: WorkerState,
         workers: int,
-        clients: set[ClientConnection | Http2Connection],
+        clients: set[ClientConnection | Http2Connection | TcpConnection],
         table: Callable[[str], Table],
     ) -> None:
         self.router = Router((), (), ())
+        self.tcp_routes = TcpRoutes(worker.meters)
         self.trusted_proxies: dict[str, Networks] = {}
         self.tls: dict[str, ServerTls] = {}
         self.direct_routes: dict[str, ResolvedRoute] = {}
@@ -248,6 +251,7 @@ class LiveConfig:
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
         self.router = tables.router
+        self.tcp_routes.install(config.routes, self._listeners.values(), names)
         for name in self.upstreams.keys() - names:
             removed = self.upstreams.pop(name)
             removed.start_drain()
@@ -267,6 +271,8 @@ class LiveConfig:
         self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
             client.set_listener(self.listener_of(client.address) or client.listener)
+            if client.listener.protocol == TCP:  # Its remaining HTTP clients have no routes.
+                client.drain()
         self._configure_access_log(config)
 
     def _install_listeners(self, listeners: Sequence[Listener], upstreams: set[str]) -> None:
@@ -316,6 +322,8 @@ class LiveConfig:
             match = self.router.match_for_all_requests(listener.name)
             if match is None or match.kind is not MatchKind.FORWARD:
                 continue
+            if listener.name in self.tcp_routes.routers:
+                continue  # Requests for its passthrough hosts must be refused.
             route, name = match.route, match.upstream
             if name is not None or (route is not None and route.files and not route.split):
                 context = self.route_context(listener.name, route, name or "")
@@ -363,7 +371,15 @@ class LiveConfig:
         blocked = self.blocks.clients
         if blocked is not None:
             for client in tuple(self._clients):
-                abort_if_blocked(client, blocked, self.trusted_proxies_of(client.listener.name))
+                abort_if_blocked(client, blocked, self.block_exemptions_for(client))
+
+    def block_exemptions_for(
+        self, client: ClientConnection | Http2Connection | TcpConnection
+    ) -> Networks | None:
+        """Return the networks in which `client.peer` is a proxy for many clients, and so is not blocked."""
+        if isinstance(client, TcpConnection) and client.proxy_addresses is not None:
+            return None  # The PROXY header has named the real client.
+        return self.trusted_proxies_of(client.listener.name)
 
     def trusted_proxies_of(self, listener: str) -> Networks | None:
         """Return a listener's `trusted_proxies`, or None if it has none."""
@@ -396,6 +412,7 @@ class LiveConfig:
     def close(self) -> None:
         """Stop plugins, close idle backend connections and flush the log. Serve nothing after."""
         self.cache.background.stop()
+        self.tcp_routes.flush()
         self.plugins.close()
         self._static_roots.close()
         for upstream in self.upstreams.values():
@@ -412,6 +429,7 @@ class LiveConfig:
             self._reset_route_cache()
         self._static_roots.on_tick()
         self.cache.on_tick(now)
+        self.tcp_routes.flush()
         force_drained: set[LiveEndpoint] = set()
         soft_drained: set[LiveEndpoint] = set()
         unavailable: set[LiveEndpoint] = set()
@@ -487,6 +505,7 @@ class LiveConfig:
         for client in self._clients:  # In-flight requests are counted under their original route.
             names.update(("route", exchange.route_name) for exchange in client.exchanges)
         names.update(("route", fetch.route_name) for fetch in self.cache.background.exchanges)
+        names.update(("route", name) for name in self.tcp_routes.route_names_in_use)
         if self._config is not None:
             names.update(("route", each.name) for each in self._config.routes)
         return names

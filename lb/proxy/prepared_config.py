@@ -70,5 +70,5 @@ class PreparedConfig:
         return self.config.routes is other.config.routes and self._route_context() == other._route_context()
 
     def _route_context(self) -> object:
-        listeners = [(each.name, each.upstream, each.plugins) for each in self._listeners]
+        listeners = [(each.name, each.protocol, each.upstream, each.plugins) for each in self._listeners]
         return listeners, self.config.plugins, list(self._upstreams)

@@ -21,13 +21,14 @@ from lb.http1.start_lines import request_line_for_log
 from lb.model import Listener
 from lb.net.ip import UNIX
 from lb.plugin import Table
+from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
 from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_MESSAGE, is_blocked
 from lb.proxy.clients.client import Client
 from lb.proxy.clients.connection_limits import ConnectionCounters
 from lb.proxy.clients.http1 import ClientConnection
-from lb.proxy.clients.http2 import Http2Connection, Http2Server
-from lb.proxy.clients.proxy_header import ProxyHeaderReader
+from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.clients.proxy_header import NewClient, ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
 from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_setting
@@ -37,6 +38,7 @@ from lb.proxy.plugins.hooks import run_request_plugins
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
+from lb.proxy.tcp.client import TcpConnection, TcpServer
 from lb.proxy.worker_state import WorkerState
 from lb.support.linux import malloc_trim
 from lb.telemetry.metrics import MetricsWriter
@@ -50,7 +52,7 @@ _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
 
 
-class ProxyServer(Http2Server):
+class ProxyServer(TcpServer):
     """Owns a worker's client connections and active config, and creates each `Exchange`."""
 
     def __init__(
@@ -68,8 +70,9 @@ class ProxyServer(Http2Server):
         self._peak_clients = 0  # peak since memory was last returned to the kernel
         self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
         self.ready_probed = False  # Set by a readiness probe; the worker clears it every second.
-        self.clients: set[ClientConnection | Http2Connection] = set()
+        self.clients: set[ClientConnection | Http2Connection | TcpConnection] = set()
         self.config = LiveConfig(self.worker, workers, self.clients, table)
+        self.tcp_routes = self.config.tcp_routes
         self.proxy_detector = UntrustedProxyDetector(meters, self.config.trusted_proxies_of)
         self.fd_budget = FdBudget()
         self.shedder = LoadShedder()
@@ -119,10 +122,14 @@ class ProxyServer(Http2Server):
 
     # Client connections.
 
-    def accept(self, address: str) -> ClientConnection | TlsTransport | ProxyHeaderReader:
+    def accept(self, address: str) -> NewClient | TlsTransport | ProxyHeaderReader:
         """Create the asyncio protocol for a new connection to `address`."""
         listener = self._listener_of(address)
-        client = ClientConnection(self, listener, address)
+        client: NewClient
+        if listener.name in self.tcp_routes.routers:
+            client = TcpConnection(self, listener, address)
+        else:
+            client = ClientConnection(self, listener, address)
         client.draining = self.shutting_down or self.config.is_address_removed(address)
         counts = client.connection_limits = self._connection_counters_of(listener.name)
         limits = listener.limits
@@ -144,9 +151,9 @@ class ProxyServer(Http2Server):
             return ProxyHeaderReader(client, trust, per_client, self._maybe_wrap_tls)
         return self._maybe_wrap_tls(client)
 
-    def _maybe_wrap_tls(self, client: ClientConnection) -> ClientConnection | TlsTransport:
+    def _maybe_wrap_tls(self, client: NewClient) -> NewClient | TlsTransport:
         tls = self.tls_of(client.listener)
-        if tls is None:
+        if tls is None or isinstance(client, TcpConnection):  # That one first reads the ClientHello.
             return client
         wrapped = tls.wrap(client)
         client.set_transport(wrapped)
@@ -191,7 +198,26 @@ class ProxyServer(Http2Server):
         if data:
             successor.data_received(data)
 
-    def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
+    def switch_to_http(self, client: TcpConnection, data: bytes) -> None:
+        successor, transport = ClientConnection(self, client.listener, client.address), client.transport
+        successor.connection_limits, successor.network = client.connection_limits, client.network
+        successor.rejection, successor.draining = client.rejection, client.draining
+        successor.proxy_addresses = client.proxy_addresses
+        self.clients.remove(client)
+        self.clients.add(successor)
+        protocol = self._maybe_wrap_tls(successor)
+        transport.set_protocol(protocol)  # type: ignore[arg-type]  # A duck-typed protocol.
+        protocol.connection_made(transport)
+        protocol.data_received(data)
+
+    def find_upstream(self, name: str) -> LiveUpstream | None:
+        return self.config.upstreams.get(name)
+
+    def is_connection_blocked(self, client: TcpConnection) -> bool:
+        blocked = self.config.blocks.clients
+        return blocked is not None and is_blocked(client, blocked, self.config.block_exemptions_for(client))
+
+    def on_connection_closed(self, client: ClientConnection | Http2Connection | TcpConnection) -> None:
         if client in self.clients:
             self.clients.remove(client)
             if client.rejection is not None:
@@ -254,19 +280,15 @@ class ProxyServer(Http2Server):
         self, client: Client, head: RequestHead, started: float, route_key: RouteKey
     ) -> None:
         method, path = head.method, head.target
-        if path[:1] != b"/" and path != b"*":
-            authority, path = split_absolute_target(path)
-            whole_server = method == b"OPTIONS" and head.target.endswith(b"//" + authority)
-            head = head.with_host_and_target(authority, b"*" if whole_server else path)
-        elif path == b"*":  # RFC 9112 3.2.4
-            if method != b"OPTIONS":
-                raise ClientError(400, "malformed request target")
-            path = b"/"
+        if path[:1] != b"/":
+            head, path = _to_origin_form(head)
         fields, listener = head.fields, client.listener
         info = self._client_info(client, fields)
         normalised = route_key[3].decode("ascii")  # Empty unless the path is already normalised.
         normalised = normalised or normalise_path(path.split(b"?", 1)[0].decode("ascii"))
         values, host = HeaderCookieQueryLookup(fields.block, path), normalise_host(fields.host)
+        if self.tcp_routes.routers and self._reject_if_passed_through(client, head, started, host, info):
+            return
         match = self.config.router.route_request(
             listener.name, host, normalised, method.decode("ascii"), values
         )
@@ -322,6 +344,22 @@ class ProxyServer(Http2Server):
         self.respond(client, head, started, Reply(403, BLOCKED, BLOCKED_MESSAGE), info)
         return True
 
+    def _reject_if_passed_through(
+        self, client: Client, head: RequestHead, started: float, host: str, info: ClientInfo
+    ) -> bool:
+        """
+        Return 421 for a host that has a passthrough route. True if rejected.
+
+        A browser reuses a connection for any name in its certificate (RFC 9113 9.1.1). After a 421,
+        it repeats the request on a new connection.
+        """
+        router = self.tcp_routes.routers.get(client.listener.name)
+        if router is None or not router.is_passed_through(host) or _is_readiness_probe(client, head):
+            return False
+        reply = Reply(421, "no_route", "this host uses TLS passthrough, so it needs its own connection")
+        self.respond(client, head, started, reply, info)
+        return True
+
     def _maybe_shed_load(self, client: Client, head: RequestHead, started: float) -> bool:
         """Shed load by returning 503 for a random fraction of requests. True if rejected."""
         if self.worker.rng.random() >= self.shedder.shed_ratio or _is_readiness_probe(client, head):
@@ -375,6 +413,17 @@ class ProxyServer(Http2Server):
         if self.ready and not self.config.isolated:
             return Reply(200, "ok", body="ready\n")
         return Reply(503, "ok", body="no backend\n" if self.ready else "stopping\n")
+
+
+def _to_origin_form(head: RequestHead) -> tuple[RequestHead, bytes]:
+    """Return the head to forward and the path to route by, for a target that is a URL or `*`."""
+    if head.target == b"*":  # RFC 9112 3.2.4
+        if head.method != b"OPTIONS":
+            raise ClientError(400, "malformed request target")
+        return head, b"/"
+    authority, path = split_absolute_target(head.target)
+    whole_server = head.method == b"OPTIONS" and head.target.endswith(b"//" + authority)
+    return head.with_host_and_target(authority, b"*" if whole_server else path), path
 
 
 def _client_address_hash_key(info: ClientInfo) -> bytes:

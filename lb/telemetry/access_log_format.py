@@ -39,7 +39,7 @@ from lb.telemetry.fast_json_log import (
     format_ms,
     iso_second,
 )
-from lb.telemetry.request_record import Record
+from lb.telemetry.request_record import Record, TcpRecord
 
 TRUNCATE_LENGTHS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
 TRUNCATED_ATTEMPTS_MAX = 4
@@ -136,6 +136,8 @@ class JsonFormat:
             entry["plugin"] = record.plugin
         if record.cache:
             entry["cache"] = record.cache
+        if isinstance(record, TcpRecord):
+            entry["closed_by"] = record.closed_by
         if entry["query"] and self._redaction.query:
             entry["query"] = REDACTED.decode()
         return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
@@ -351,9 +353,10 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "outcome": lambda r: r.end,
     "plugin": lambda r: r.plugin,
     "cache": lambda r: r.cache,
+    "closed_by": lambda r: r.closed_by if isinstance(r, TcpRecord) else "",
 }
 # Spelled as nginx and Apache do, because some log parsers skip lines with any other spelling.
-_PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0")
+_PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"TCP")
 # Field values for templates. Client data stays raw here, because it is escaped afterwards.
 RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "id": lambda r: r.request_id,
@@ -375,10 +378,10 @@ RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "body_out": lambda r: b"%d" % r.body_out,
     "protocol": lambda r: _PROTOCOLS[r.minor],
 }
-JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache"})
+JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache", "closed_by"})
 TEMPLATE_FIELDS = (
     *JSON_FIELDS, "endpoint", "time", "plugin", "cache", "body_out", "protocol", "target",
-    "user_agent", "referer", "header",
+    "user_agent", "referer", "header", "closed_by",
 )  # fmt: skip
 # The source of docs/reference/access-log.md. A test requires an entry for every field.
 FIELD_DESCRIPTIONS: Final = {
@@ -388,12 +391,12 @@ FIELD_DESCRIPTIONS: Final = {
     "worker": "Number of the worker process that handled the request.",
     "listener": "Name of the listener that received the request.",
     "client": "Client IP address. Behind a trusted proxy, this is the address that the proxy reports.",
-    "method": "Request method.",
-    "scheme": "`http` or `https`.",
+    "method": "Request method, or `TCP` for a [TCP connection](#tcp-connections).",
+    "scheme": "`http` or `https`. A TCP connection has `tls` if Accord terminated TLS, and otherwise `tcp`.",
     "host": "Host that the client requested.",
     "path": "Request path as the client sent it, without the query string.",
     "query": "Query string, without the leading `?`.",
-    "proto": "HTTP version of the request: `HTTP/1.0`, `HTTP/1.1` or `HTTP/2`.",
+    "proto": "HTTP version of the request: `HTTP/1.0`, `HTTP/1.1` or `HTTP/2`. A TCP connection has `TCP`.",
     "status": "Response status code, or 499 if the client disconnected before the response started.",
     "duration_ms": "Total duration of the request, in milliseconds.",
     "connect_ms": "Time to connect to the backend, in milliseconds; `null` if no connection was opened.",
@@ -414,6 +417,7 @@ FIELD_DESCRIPTIONS: Final = {
     "outcome": "How the request ended; see [Outcomes](#outcomes).",
     "plugin": "Name of the plugin that produced the response, if any.",
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
+    "closed_by": "The side that closed a TCP connection first: `client`, `backend` or `proxy` (Accord).",
     "endpoint": "Address of the last attempt. A backend with a DNS name can have several addresses.",
     "time": "Time at which the request ended, in Common Log Format: `03/Feb/2026:23:30:05 +0000`.",
     "body_out": "Response body bytes sent to the client.",

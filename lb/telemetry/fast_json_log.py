@@ -13,9 +13,9 @@ from typing import Final
 
 import orjson
 
-from lb.telemetry.request_record import Record
+from lb.telemetry.request_record import Record, TcpRecord
 
-VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2")
+VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2", b"TCP")
 _PROTOS: Final = [b'","proto":"%b","status":' % version for version in VERSIONS]
 REDACTED: Final = b"***"
 FRAGMENTS_MAX: Final = 16_384  # cached fragments of each kind: clients, and names from the config
@@ -117,6 +117,9 @@ class FastJsonFormatter:
             ))  # fmt: skip
         seconds = record.seconds
         duration = format_ms(seconds)
+        suffix = fragment.suffix
+        if isinstance(record, TcpRecord):
+            suffix = b'%b,"closed_by":"%b"}\n' % (suffix[:-2], record.closed_by.encode())
         return (
             b'{"ts":"%b%bZ","id":"%b%b%b%b","scheme":"%b","host":"%b","path":"%b","query":"%b%b%b'
             b',"duration_ms":%b,"connect_ms":%b,"first_byte_ms":%b,"bytes_in":%d,"bytes_out":%d,%b%b%b'
@@ -130,7 +133,7 @@ class FastJsonFormatter:
             fragment.prefix,
             duration if tried_seconds == seconds
             else format_ms(tried_seconds) if tried_end else b"",
-            fragment.suffix,
+            suffix,
         )  # fmt: skip
 
     def _cache_listener_json(self, record: Record) -> bytes:

@@ -36,10 +36,11 @@ class MetricFamily(NamedTuple):
 
 MICRO = 1e-6
 
+TCP_METHOD = "TCP"  # Takes the place of the method for a relayed connection.
 # The methods of RFC 9110, plus PATCH. Others share one label, since clients can invent any.
 METHODS: dict[bytes, str] = {
     name.encode(): name
-    for name in ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")
+    for name in ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", TCP_METHOD)
 }
 OTHER_METHOD = "other"
 
@@ -66,7 +67,9 @@ BACKEND = "upstream backend"
 FAMILIES: dict[str, MetricFamily] = {
     # Requests, as clients see them.
     "lb_requests_total": _counter(
-        "listener route upstream method code", "Completed client requests, by HTTP status code."
+        "listener route upstream method code",
+        "Completed client requests, by HTTP status code. A relayed TCP connection counts as one request "
+        "when it ends, with the method `TCP`.",
     ),
     "lb_failures_total": _counter(
         f"{BACKEND} method code outcome",
@@ -76,16 +79,20 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_request_duration_seconds": _histogram(
         "route upstream", "Time from the first byte of a request to the last byte of its response."
     ),
-    "lb_request_bytes_total": _counter("listener route", "Request body bytes received from clients."),
-    "lb_response_bytes_total": _counter("listener route", "Response bytes sent to clients."),
+    "lb_request_bytes_total": _counter(
+        "listener route", "Request body bytes and TCP data received from clients."
+    ),
+    "lb_response_bytes_total": _counter("listener route", "Response bytes and TCP data sent to clients."),
     # Backends.
     "lb_backend_requests_total": _counter(
         f"{BACKEND} code",
         "Responses received from a backend, by status class (such as 2xx). gRPC statuses are "
-        "mapped to these classes. Each attempt is counted.",
+        "mapped to these classes. Each attempt is counted. An established TCP connection counts as 2xx.",
     ),
     "lb_backend_first_byte_seconds": _histogram(
-        BACKEND, "Time from sending a request to the first byte of the backend's response."
+        BACKEND,
+        "Time from sending a request to the first byte of the backend's response. For a TCP "
+        "connection, this is the time to connect.",
     ),
     "lb_backend_connect_seconds": _histogram("upstream", "Time to open a connection to a backend."),
     "lb_backend_up": _gauge(BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."),
@@ -103,7 +110,9 @@ FAMILIES: dict[str, MetricFamily] = {
         f"{BACKEND} to", "1 while an operator forces the backend up or down on this instance."
     ),
     "lb_backend_weight": _gauge(BACKEND, "The backend's weight in the registry."),
-    "lb_backend_requests_in_flight": _gauge(BACKEND, "Requests in flight to the backend."),
+    "lb_backend_requests_in_flight": _gauge(
+        BACKEND, "Requests in flight to the backend, including relayed TCP connections."
+    ),
     "lb_backend_connections": _gauge(
         f"{BACKEND} conn", "Open connections to the backend, by state: idle or busy."
     ),

@@ -10,13 +10,15 @@ RECORD_FIELDS: Final = (
     "request_id", "reused", "route_name", "scheme", "seconds", "status", "target", "tries",
     "upstream_name",
 )  # fmt: skip
+TCP_VERSION: Final = 3  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
 # The values of `Record.end` and `Record.cache`, for docs/reference/access-log.md. A test compares
 # them with the values that the proxy uses.
 OUTCOME_DESCRIPTIONS: Final = {
     "ok": (
         "The response was sent in full, whatever its status. It came from a backend, the cache, a "
-        "static file, a plugin or a route's `respond` setting."
+        "static file, a plugin or a route's `respond` setting. For a TCP connection, both sides closed "
+        "normally."
     ),
     "client_closed": (
         "The client disconnected before the response was complete. The status is 499 if the "
@@ -32,10 +34,13 @@ OUTCOME_DESCRIPTIONS: Final = {
         "The request was malformed or not supported (usually 400), or it was caught in a proxy loop (508)."
     ),
     "too_large": "The request body, request line or headers exceeded a size limit (413, 414 or 431).",
-    "no_route": "No route matches the request (404), or the method is not allowed (405).",
+    "no_route": (
+        "No route matches the request (404), the method is not allowed (405), or the host has a "
+        "passthrough route (421)."
+    ),
     "denied": (
-        "The client is blocked, a plugin rejected the request, or a static file is not readable "
-        "(usually 401 or 403)."
+        "The client is blocked or is not in `allow`, a plugin rejected the request, or a static file is "
+        "not readable (usually 401 or 403)."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend (503).",
@@ -66,10 +71,13 @@ OUTCOME_DESCRIPTIONS: Final = {
         "Only in `tries`: the backend returned a status listed in `retries.statuses`, so the "
         "request was retried."
     ),
-    "tunnel_idle": "A tunnel, such as a WebSocket, was idle for `timeouts.tunnel`.",
+    "tunnel_idle": "A tunnel, such as a WebSocket or a TCP connection, was idle for `timeouts.tunnel`.",
     "shutdown": (
         "Accord aborted the request because the instance was shutting down, or because the "
         "backend was being drained or removed (503)."
+    ),
+    "backend_unhealthy": (
+        "`health.close` reset a TCP connection, because its backend failed the health check."
     ),
     "plugin_error": "A plugin failed while handling the request (500).",
     "our_error": (
@@ -129,7 +137,33 @@ class Record:
 
     def copy(self) -> Record:
         """Return a shallow copy that the caller may modify."""
-        record = Record()
+        return self._copy_into(Record())
+
+    def _copy_into(self, record: Record) -> Record:
         for name in RECORD_FIELDS:
             setattr(record, name, getattr(self, name))
         return record
+
+
+class TcpRecord(Record):
+    """One relayed TCP connection. `host` is its server name (SNI), and it has no target."""
+
+    __slots__ = ("closed_by",)
+
+    def __init__(self, request_id: bytes, client: str, listener: str, route: str, upstream: str) -> None:
+        self.request_id, self.client_address = request_id, client
+        self.listener_name, self.route_name, self.upstream_name = listener, route, upstream
+        self.method, self.scheme, self.minor = b"TCP", b"tcp", TCP_VERSION
+        self.host = self.target = self.octets = b""
+        self.backend_key = self.plugin = self.cache = self.end = ""
+        self.status = self.bytes_in = self.bytes_out = self.body_out = 0
+        self.ended = self.seconds = 0.0
+        self.connect_s = self.first_byte_s = None
+        self.tries = []
+        self.reused = False
+        self.closed_by = ""  # The side that closed first: `client`, `backend` or `proxy`.
+
+    def copy(self) -> Record:
+        record = TcpRecord(b"", "", "", "", "")
+        record.closed_by = self.closed_by
+        return self._copy_into(record)

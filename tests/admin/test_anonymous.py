@@ -36,6 +36,9 @@ PRIVILEGED = [
     'acme.eab_key_file = "a"',
     'acme.directory = "https://a.example/"',
     'include = "a.toml"',
+    'listener.a.protocol = "tcp"',
+    "route.a.passthrough = true",
+    'route.a.passthrough = "true"',
     'plugins.dirs = ["a"]',
     'plugins.enable = "a"',
     'plugins."*code".a.source = "a"',
@@ -71,6 +74,8 @@ def test_privileged_rollouts_need_a_token(office: AdminHarness) -> None:
         'plugins.use = { use = "headers", response.set.file = "/a" }',
         'upstream.a.tls = { verify = false, ca = "" }',
         'listener.a.trusted_proxies = "unix"',
+        'listener.a.protocol = "http"',
+        "route.a.passthrough = false",
     ],
 )
 def test_self_contained_rollouts_need_no_token(office: AdminHarness, text: str) -> None:

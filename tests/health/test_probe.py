@@ -9,7 +9,7 @@ import resource
 import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -251,6 +251,26 @@ async def test_tcp_probe_only_connects() -> None:
     async with Backend(reply(500)).listening() as backend:
         assert await ask(backend, type="tcp") == ProbeResult(True, "connected")
         assert backend.header_blocks == []
+
+
+@pytest.mark.parametrize("proxy_header", [b"", b"PROXY UNKNOWN\r\n"])
+async def test_tcp_probe_is_not_accepted_by_the_server(proxy_header: bytes) -> None:
+    """MySQL and MariaDB block an address after 100 connections that end without a login."""
+    probes, accepted, client = 20, 0, ProbeClient()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        target = ProbeTarget("app", address, "a", Check(type="tcp"), proxy_header=proxy_header)
+        for _ in range(probes):
+            assert (await client.probe(target)).ok
+        await client.close()
+        server.setblocking(False)
+        with suppress(BlockingIOError):
+            while True:
+                server.accept()[0].close()
+                accepted += 1
+
+    # If this process is suspended for longer than the delayed ACK, a handshake completes.
+    assert accepted <= probes // 4
 
 
 async def test_unix_sockets_are_probed(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ The default is `"{default}"`.
 ### JSON
 
 Each line is one JSON object.
-The `plugin` and `cache` fields are present only if they have a value.
+The `plugin`, `cache` and `closed_by` fields are present only if they have a value.
 
 ```json
 {json_line}
@@ -126,6 +126,14 @@ A request that is retried has several attempts, which `tries` lists in order.
 In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
 It also has `endpoint` if the address that was used differs from `backend`.
 In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
+
+## TCP connections
+
+Accord writes one line for each [TCP connection](../how-to/tcp.md), when the connection ends.
+`host` is the TLS server name (SNI) if Accord read one, and `path` and `query` are empty.
+`bytes_in` and `bytes_out` count the data that was received from the client and from the backend.
+`status` is 200 if a backend was connected, whatever happened afterwards.
+Otherwise it is the status that an HTTP request would get for the same reason, such as 403 or 503.
 
 ## Outcomes
 

@@ -21,6 +21,8 @@ from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
+from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
@@ -179,9 +181,14 @@ class Proxy:
         return self.listeners.connection_count
 
     @property
+    def http_clients(self) -> list[ClientConnection | Http2Connection]:
+        """The open HTTP client connections."""
+        return [each for each in self.server.clients if isinstance(each, ClientConnection | Http2Connection)]
+
+    @property
     def is_write_blocked(self) -> bool:
         """Whether writing to any client is blocked by backpressure."""
-        return bool(self.call(lambda: any(each.write_paused for each in self.server.clients)))
+        return bool(self.call(lambda: any(each.write_paused for each in self.http_clients)))
 
     @property
     def backends(self) -> list[LiveEndpoint]:

@@ -223,7 +223,7 @@ def test_client_disconnect_is_detected_while_its_upload_is_paused(
 
         def held() -> bool:
             sock.sendall(b"x" * 65536)
-            return bool(proxy.call(lambda: any(each._read_paused for each in proxy.server.clients)))
+            return bool(proxy.call(lambda: any(each._read_paused for each in proxy.http_clients)))
 
         until(held, "exceed the backend's limit")
         sock.sendall(b"x" * 10_000)

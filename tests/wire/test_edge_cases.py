@@ -245,7 +245,7 @@ def test_large_headers_are_not_retained_for_idle_connections() -> None:
             read_response(sock)
 
         def remembered() -> int:
-            [client] = proxy.server.clients
+            [client] = proxy.http_clients
             [backend] = proxy.pools[0]._idle
             header_blocks = [each for each in (client._head, backend._head) if each is not None]
             return sum(

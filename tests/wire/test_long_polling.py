@@ -42,7 +42,7 @@ def test_event_streams_are_exempt_from_the_stall_timeout(target: bytes, field: b
         sock.sendall(GET.replace(b"/", target, 1))
         until(lambda: b"data: 1" in sock.recv(65_536), "the first")
         proxy.await_ticks(3)  # Each tick exceeds the stall timeout.
-        (client,) = proxy.server.clients
+        (client,) = proxy.http_clients
         socket_of = client._transport.get_extra_info
         asks = proxy.call(lambda: socket_of("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
         assert asks, "who vanishes would be kept for as long"

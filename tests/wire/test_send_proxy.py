@@ -174,7 +174,7 @@ async def no_sockets_left() -> None:
 
 
 @VERSIONS
-@pytest.mark.parametrize("kind", ["http", "https", "tcp"])
+@pytest.mark.parametrize("kind", ["http", "https"])
 def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> None:
     """A backend that requires the header also requires it from health checks."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -183,7 +183,7 @@ def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> Non
     def shake(connection: Connection) -> None:
         connection.sock = context.wrap_socket(connection.sock, server_side=True)
 
-    check = Health.model_validate({"type": "tcp"} if kind == "tcp" else {"path": "/healthz"})
+    check = Health.model_validate({"path": "/healthz"})
     with Told(shake if kind == "https" else None) as origin:
         subject = ProbeTarget(
             "app", origin.address, "a", check, proxy_header=encode_proxy_header(version, None)

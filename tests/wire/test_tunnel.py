@@ -303,7 +303,7 @@ def test_slow_backend_gets_all_data_from_a_half_closed_client() -> None:
             nonlocal sent
             sock.sendall(piece)
             sent += len(piece)
-            return bool(proxy.call(lambda: any(each._read_paused for each in proxy.server.clients)))
+            return bool(proxy.call(lambda: any(each._read_paused for each in proxy.http_clients)))
 
         until(is_held, "a client that is read no further")
         sock.sendall(piece)

@@ -49,6 +49,7 @@ class ListenerRow(ClientRates):
 
     name: str
     addresses: list[str]
+    protocol: str
     tls: bool
     plugins: list[str]
     connections_max: int | None

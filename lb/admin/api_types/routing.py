@@ -123,6 +123,7 @@ class Request(Routing):
     outcome: str
     plugin: NotRequired[str]
     cache: NotRequired[str]
+    closed_by: NotRequired[str]
 
 
 class Requests(TypedDict):

@@ -91,6 +91,7 @@ function show(title, told) {
     client: told.proto ? `${told.client} (${told.proto})` : told.client,
     instance: told.node && `${told.node}, worker ${told.worker}, listener ${told.listener}`,
     response: told.id ? `${told.status}, ${outcomeOf(told)}, in ${millis(told.duration_ms)}` : told.status,
+    "closed by": told.closed_by,
     route: told.route || "none",
     reason: told.reason || null,
     upstream: told.upstream,

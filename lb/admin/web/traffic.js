@@ -40,7 +40,7 @@ const listeners = new Table("Listeners", [
   {
     title: "Listener",
     className: "name",
-    fill: nameCell((each) => [each.name, `${each.addresses.join(", ")}${each.tls ? " · TLS" : ""}`]),
+    fill: nameCell((each) => [each.name, `${each.addresses.join(", ")}${each.protocol === "tcp" ? " · TCP" : ""}${each.tls ? " · TLS" : ""}`]),
   },
   {
     title: "Plugins",

@@ -77,7 +77,7 @@ function addPanel(name) {
       usable.className = `badge ${toneOf(next)}`;
       setText(facts, [
         next.balance ?? "not in the config",
-        next.protocol === "h2" ? "HTTP/2" : "",
+        { h2: "HTTP/2", tcp: "TCP" }[next.protocol] ?? "",
         `${number(sumOf(next))} requests/s`,
         next.queue ? `${next.queue} queued` : "",
         next.retries ? `${count(next.retries)} retries` : "",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Sequence
+from typing import Protocol
 
 from lb.balance.failure_penalty import FailurePenalty
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
@@ -14,6 +15,13 @@ from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
+
+
+class OpenRelay(Protocol):
+    """A relayed TCP connection, as seen by its endpoint."""
+
+    def cut(self, outcome: str) -> None:
+        """Reset the connection, and log `outcome`."""
 
 
 class LiveEndpoint:
@@ -51,6 +59,7 @@ class LiveEndpoint:
         "name",
         "next_report_at",
         "pool",
+        "relays",
         "responses",
         "retries",
         "soft_drain_at",
@@ -68,6 +77,7 @@ class LiveEndpoint:
         self.address = endpoint.address
         self.log_address = "" if self.address == self.key else self.address  # for the access log
         self.pool = pool
+        self.relays: set[OpenRelay] = set()  # TCP connections, which never enter the pool
         self.health = Health.UNCHECKED
         self.in_flight = 0  # includes the failed requests in `failure_penalty`
         self.failure_penalty = FailurePenalty()
@@ -129,7 +139,7 @@ class LiveEndpoint:
         view, (active, idle, busy) = self.responses.view, self._gauges
         view[active] = self.active_requests
         view[idle] = self.pool.idle_count
-        view[busy] = self.pool.busy_count
+        view[busy] = self.pool.busy_count + len(self.relays)
 
     def start_drain(self, now: float, drain: Drain | None) -> None:
         """Close idle connections and start the drain timers. `drain=None` sets no time limit."""
@@ -150,9 +160,24 @@ class LiveEndpoint:
         """Whether the endpoint is active and is not failing its health checks."""
         return self.state is State.ACTIVE and self.health not in FAILING
 
+    def cut_relays(self, outcome: str) -> None:
+        """Reset the endpoint's TCP connections, and log `outcome` for each."""
+        for relay in tuple(self.relays):
+            relay.cut(outcome)
+
     def cancel_drain_timers(self) -> None:
         """Cancel the drain timers."""
         self.force_drain_at = self.soft_drain_at = NEVER
+
+
+class EndpointWaiter(Protocol):
+    """A request or TCP connection in an upstream's queue. `QueuedExchange` documents the members."""
+
+    excluded: Sequence[LiveEndpoint]
+
+    def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None: ...
+
+    def on_queue_timeout(self) -> None: ...
 
 
 class QueuedExchange(BackendExchange):

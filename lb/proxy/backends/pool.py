@@ -162,11 +162,15 @@ class Pool(ABC):
     # Called by pending connections.
 
     def open_connection(
-        self, factory: Callable[[], A], pool_key: PoolKey
+        self, factory: Callable[[], A], pool_key: PoolKey, *, encrypt: bool = True
     ) -> asyncio.Task[tuple[asyncio.Transport, A]]:
-        """Start connecting. `factory` creates the protocol, which sends a non-TLS PROXY header."""
+        """
+        Start connecting. `factory` creates the protocol, which sends a non-TLS PROXY header.
+
+        If `encrypt` is false, even an https:// endpoint gets a plain socket, for TLS passthrough.
+        """
         loop, address = self._loop, self._address
-        if address.startswith(HTTPS):
+        if encrypt and address.startswith(HTTPS):
             return loop.create_task(self._open_tls_connection(factory, pool_key))
         if address.startswith("unix:"):
             return loop.create_task(loop.create_unix_connection(factory, address[5:]))  # type: ignore[type-var]

@@ -39,7 +39,7 @@ from lb.model import (
 )
 from lb.net.tls import HTTP2, client_context
 from lb.proxy.backends.ejections import EjectionReporter
-from lb.proxy.backends.endpoint import LiveEndpoint, QueuedExchange
+from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
@@ -59,7 +59,7 @@ class QueuedRequest:
 
     __slots__ = ("deadline", "exchange", "key")
 
-    def __init__(self, exchange: QueuedExchange, key: bytes, deadline: float) -> None:
+    def __init__(self, exchange: EndpointWaiter, key: bytes, deadline: float) -> None:
         self.exchange = exchange
         self.key = key
         self.deadline = deadline
@@ -315,11 +315,15 @@ class LiveUpstream:
         if balancer.counts:
             balancer.on_request_end(endpoint)
         if seconds and balancer.observes:
-            balancer.observe(endpoint, seconds, now)
-            mean = self._mean_latency_s or seconds
-            self._mean_latency_s = mean + (seconds - mean) / LATENCY_WINDOW
+            self.observe_latency(endpoint, seconds, now)
         if self._saturated:
             self._unsaturate_if_below_limit(endpoint)
+
+    def observe_latency(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
+        """Report an endpoint's latency to a balancer that has `observes` set."""
+        self.balancer.observe(endpoint, seconds, now)
+        mean = self._mean_latency_s or seconds
+        self._mean_latency_s = mean + (seconds - mean) / LATENCY_WINDOW
 
     def end_failed_attempt(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
         """End a failed attempt. It temporarily still counts as load. See `failure_penalty`."""
@@ -344,7 +348,7 @@ class LiveUpstream:
             if self._queue:
                 self._loop.call_soon(self._dispatch_queued)
 
-    def enqueue(self, exchange: QueuedExchange, key: bytes, now: float) -> QueuedRequest | None:
+    def enqueue(self, exchange: EndpointWaiter, key: bytes, now: float) -> QueuedRequest | None:
         """Queue a request. Return None if no endpoint is at its limit or the queue is full."""
         limits = self.policy.limits
         limit = min(-(-limits.queue // self._workers), QUEUE_MAX)
@@ -381,7 +385,10 @@ class LiveUpstream:
     @property
     def connection_count(self) -> int:
         """The number of open backend connections."""
-        return sum(live.pool.idle_count + live.pool.busy_count for live in self._endpoints.values())
+        return sum(
+            live.pool.idle_count + live.pool.busy_count + len(live.relays)
+            for live in self._endpoints.values()
+        )
 
     def close_unused_connections(self) -> None:
         """Close connections that were not used recently, to free file descriptors."""
@@ -401,23 +408,30 @@ class LiveUpstream:
         self._init_metrics_batch()
         if self._penalised:
             self._expire_penalties(now)
-        force_drained, soft_drained = [], []
         for live in self._endpoints.values():
+            if live.relays and self.policy.close_unhealthy and live.health in FAILING:
+                live.cut_relays("backend_unhealthy")
             live.publish_metrics()
+        drained = self._process_drain_deadlines(now)
+        if self._ejected:
+            self._update_due_trials(now)
+        if now >= self._warm_at:
+            self._rebuild_balancer(now)
+        return drained
+
+    def _process_drain_deadlines(self, now: float) -> tuple[list[LiveEndpoint], list[LiveEndpoint]]:
+        force_drained, soft_drained = [], []
         for live in tuple(self._draining):
-            live.publish_metrics()
             if live.soft_drain_at <= now:
                 soft_drained.append(live)
                 live.soft_drain_at = NEVER
             if live.force_drain_at <= now:
                 force_drained.append(live)
+                live.cut_relays("shutdown")
                 live.force_drain_at = NEVER
+            live.publish_metrics()
             if not live.active_requests and (live.key, live.address) not in self._endpoints:
                 self._draining.discard(live)
-        if self._ejected:
-            self._update_due_trials(now)
-        if now >= self._warm_at:
-            self._rebuild_balancer(now)
         return force_drained, soft_drained
 
     # Internal helpers.

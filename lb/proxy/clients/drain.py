@@ -2,8 +2,8 @@
 Draining of client connections when a worker shuts down gracefully.
 
 A client that sends a request learns from the response that it must reconnect, and loses nothing.
-Idle connections and tunnels are closed gradually during the second half of the drain period,
-because thousands of simultaneous reconnects could overload whatever serves them next.
+Idle connections, tunnels and TCP connections are closed gradually during the second half of the drain
+period, because thousands of simultaneous reconnects could overload whatever serves them next.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from collections.abc import Collection
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from lb.proxy.tcp.client import TcpConnection
+
 if TYPE_CHECKING:
     from lb.proxy.clients.http1 import ClientConnection
     from lb.proxy.clients.http2 import Http2Connection
 
-    AnyClient: TypeAlias = ClientConnection | Http2Connection
+    AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
 
 CLOSE_START: Final = 0.5  # fraction of the drain period before the first connection is closed
 CLOSE_END: Final = 0.9  # fraction by which all are closed; the rest is for closing handshakes
@@ -43,7 +45,7 @@ class ConnectionDrainer:
             client.drain()
             if client.idle:
                 idle.append(client)
-            elif any(each.is_tunnel for each in client.exchanges):
+            elif isinstance(client, TcpConnection) or any(each.is_tunnel for each in client.exchanges):
                 tunnels.append(client)
         self._peak_idle = max(self._peak_idle, len(idle))
         self._peak_tunnels = max(self._peak_tunnels, len(tunnels))

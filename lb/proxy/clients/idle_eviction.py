@@ -5,7 +5,8 @@ An idle connection costs its client almost nothing, but occupies a slot that a n
 Once a listener has been full for some time, up to one connection is closed for each connection in
 the accept queue. Connections that never sent a request go first, then keep-alive connections from a
 network that holds many. In both groups the victim is the oldest connection of the network that
-holds the most (see `admission`). A connection with a request in flight is never closed.
+holds the most (see `admission`). A connection with a request in flight is never closed, and
+neither is a TCP connection that is being relayed.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.deadlines import HasDeadline
 from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.tcp.client import TcpConnection
 
 NETWORK_IDLE_MIN: Final = 16  # A network loses keep-alive connections only if it holds at least this many.
 # The network must also hold at least 1/NETWORK_IDLE_DIVISOR of all idle connections.
@@ -31,7 +33,7 @@ EVICTIONS_PER_TICK: Final = 256
 _TCP_INFO_BYTES: Final = 28
 _QUEUE_LENGTH_OFFSET: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length
 
-IdleConnection = ClientConnection | Http2Connection | TlsTransport
+IdleConnection = ClientConnection | Http2Connection | TcpConnection | TlsTransport
 EvictionCandidate = tuple[bool, str, IdleConnection]
 
 
@@ -69,8 +71,11 @@ def _idle_connections(watched: Iterable[HasDeadline], listener: str) -> list[Evi
     for each in watched:
         if isinstance(each, TlsTransport):
             client = each.app_protocol
-            if isinstance(client, ClientConnection) and client.listener.name == listener:
+            if isinstance(client, ClientConnection | TcpConnection) and client.listener.name == listener:
                 candidates.append((False, peer_address(each), each))
+        elif isinstance(each, TcpConnection):
+            if each.idle and each.listener.name == listener:
+                candidates.append((False, each.peer, each))
         elif (
             isinstance(each, ClientConnection | Http2Connection)
             and each.awaiting_request

@@ -2,7 +2,7 @@
 The first stage of a connection on listeners that use the PROXY protocol or a per-client limit.
 
 This protocol reads the PROXY header and counts the connections per client. It then hands the
-socket, and any bytes after the header, to the connection's real protocol (TLS or HTTP), which needs
+socket, and any bytes after the header, to the connection's real protocol (TLS, HTTP or TCP), which needs
 no knowledge of this stage.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from time import monotonic
-from typing import Final
+from typing import Final, TypeAlias
 
 from lb.http.local_reply import Reply
 from lb.net.cidr import Networks
@@ -21,8 +21,11 @@ from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, peer_address
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.tcp.client import TcpConnection
 
 NO_NETWORKS: Final = Networks(())
+
+NewClient: TypeAlias = ClientConnection | TcpConnection
 
 
 class ProxyHeaderReader:
@@ -34,10 +37,10 @@ class ProxyHeaderReader:
 
     def __init__(
         self,
-        client: ClientConnection,
+        client: NewClient,
         trust: Networks | None,
         per_client_max: int,
-        next_protocol: Callable[[ClientConnection], ClientConnection | TlsTransport],
+        next_protocol: Callable[[NewClient], NewClient | TlsTransport],
     ) -> None:
         """`per_client_max` is this worker's connection limit per client, or 0 for no limit."""
         self._client = client

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from lb.http.client_info import ClientCertificate
 from lb.http.local_reply import Reply
-from lb.model import Listener, ListenerTls
+from lb.model import TCP, Listener, ListenerTls
 from lb.net.tls import ALPN, HTTP2, format_sans, format_subject_dn, load_cert_and_key, new_context
 from lb.plugin import Table
 from lb.proxy.clients.addresses import peer_address
@@ -46,13 +46,20 @@ RELEASE_BATCH: Final = 20  # Contexts freed per loop iteration. Each takes about
 PemByDigest = Mapping[str, bytes]  # PEM data by digest
 
 
+def _alpn_protocols(listener: Listener) -> tuple[str, ...]:
+    """Return the protocols that a listener offers. A TCP listener does not know its backends' protocol."""
+    if listener.protocol == TCP:
+        return ()
+    return (HTTP2, *ALPN) if listener.http2 else tuple(ALPN)
+
+
 class _Settings(NamedTuple):
     """The settings that all contexts of a listener have in common."""
 
     minimum: str
     client_auth: str
     client_ca: str
-    http2: bool
+    alpn: tuple[str, ...]
 
 
 class _Contexts:
@@ -89,7 +96,7 @@ class _Contexts:
             context.load_verify_locations(cadata=self.pem_data[settings.client_ca].decode())
         context.options |= ssl.OP_NO_RENEGOTIATION
         context.num_tickets = 1  # Each resumed handshake issues the next ticket.
-        context.set_alpn_protocols([HTTP2, *ALPN] if settings.http2 else ALPN)
+        context.set_alpn_protocols(settings.alpn)
         for digest in digests:
             load_cert_and_key(context, self.pem_data[digest])
         return context
@@ -119,7 +126,7 @@ class ServerTls:
         self._revocations = revocations
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._policy: ListenerTls | None = None
-        self._contexts = _Contexts(_Settings("", "", "", http2=False))
+        self._contexts = _Contexts(_Settings("", "", "", ()))
         self._base: ssl.SSLContext
         self._base_inputs: object = None  # What `_base` was built from.
         self._tickets: TicketKeys
@@ -135,7 +142,7 @@ class ServerTls:
     ) -> None:
         """Apply the listener's TLS settings (`policy`) and certificates to new connections."""
         self.handshake_s = listener.timeouts.header
-        settings = _Settings(policy.minimum, policy.client_auth, policy.client_ca, listener.http2)
+        settings = _Settings(policy.minimum, policy.client_auth, policy.client_ca, _alpn_protocols(listener))
         previous = self._contexts
         if settings != previous.settings:
             self._contexts = _Contexts(settings)

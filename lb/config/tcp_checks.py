@@ -1,0 +1,182 @@
+"""
+Errors and warnings for TCP listeners and passthrough routes.
+
+Accord does not parse these connections as HTTP, so a setting that needs a request is an error on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from lb.config.addresses import parse_backend_address, parse_listen_address
+from lb.config.ineffective import IneffectiveSetting, no_effect_finding, non_default_keys, overridden_keys
+from lb.config.schema import Config, Listener, Route, Upstream
+from lb.config.value_types import quote_value
+from lb.model import TCP
+
+_TCP_ROUTE_KEYS: Final = frozenset(
+    {"listener", "host", "upstream", "split_by", "passthrough", "allow", "access_log"}
+)
+_HTTP_LISTENER_KEYS: Final = (
+    "ready_path", "http2", "plugins", "error_pages", "replace_errors", "pass_client_cert",
+    "limits.header_size", "limits.headers", "limits.request_line", "limits.concurrent_streams",
+    "limits.body_rate", "timeouts.stall", "timeouts.idle",
+)  # fmt: skip
+# `drain.soft` has no effect either, but a short `drain.force` is valid only if it is lowered too.
+_HTTP_UPSTREAM_KEYS: Final = (
+    "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",
+    "retries.statuses", "retries.non_idempotent", "timeouts.response_header", "timeouts.stall",
+)  # fmt: skip
+_USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'
+
+
+def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
+    """Yield the settings that cannot work with, or without, TCP. The config must be otherwise valid."""
+    for name, listener in config.listener.items():
+        yield from _at(("listener", name), _check_listener(name, listener, config))
+    for name, route in config.route.items():
+        yield from _at(("route", name), _check_route(route, config))
+    tcp, http = config.upstreams_by_use()
+    defaults = config.upstream_defaults or Upstream()
+    for name, upstream in config.upstream.items():
+        found = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
+        yield from _at(("upstream", name), found)
+    yield from _check_loops(config)
+
+
+def tcp_warnings(config: Config) -> Iterator[str]:
+    """Warn about protection that a reader of the config might expect, but that TCP connections lack."""
+    for name, listener in config.listener.items():
+        uses = dict.fromkeys(each.use for each in (*config.plugins.use, *listener.plugins))
+        if not uses or listener.allow:
+            continue
+        if listener.protocol == TCP:
+            places = [f"listener.{name}"]
+        else:
+            routes = config.route.items()
+            places = [
+                f"route.{key}"
+                for key, each in routes
+                if each.passthrough and name in each.listener and not each.allow
+            ]
+        for place in places:
+            yield (
+                f"HTTP plugins ({', '.join(uses)}) do not run for the TCP connections of {place}, so they"
+                f" do not protect them; {_USE_ALLOW} there"
+            )
+    for name in sorted(config.upstreams_by_use()[0]) if not config.admin.tokens else ():
+        if _find_local_backend(config.upstream[name], [config.admin.address]) is not None:
+            yield (
+                f"upstream.{name} relays TCP connections to the admin API, which takes their clients for"
+                " local users and requires no token from them; add admin.tokens"
+            )
+
+
+def _at(prefix: tuple[str, str], found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+    return (each._replace(path=(*prefix, *each.path)) for each in found)
+
+
+def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[IneffectiveSetting]:
+    if listener.protocol != TCP:
+        if listener.allow:
+            hint = "use the ip_filter plugin for requests, and allow on each passthrough route"
+            yield no_effect_finding("allow", "on an HTTP listener", hint)
+        return
+    for key in _HTTP_LISTENER_KEYS:
+        table, _, inner = key.rpartition(".")
+        if non_default_keys(getattr(listener, table) if table else listener, inner):
+            hints = {"plugins": _USE_ALLOW, "timeouts.idle": "set timeouts.tunnel on the upstream instead"}
+            yield no_effect_finding(key, "on a TCP listener", hints.get(key, "remove it"))
+    has_routes = any(name in route.listener for route in config.route.values())
+    if config.route and not has_routes and listener.upstream is None:
+        yield IneffectiveSetting(
+            (),
+            f"listener {quote_value(name)} has no upstream, and a route applies to a TCP listener only if"
+            " it names the listener",
+            f"add upstream, or a route with listener = {quote_value(name)}",
+        )
+
+
+def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    if not config.relays_tcp(route):
+        if route.allow:
+            yield no_effect_finding("allow", "on an HTTP route", "use the ip_filter plugin instead")
+        return
+    kind = "a passthrough route" if route.passthrough else "a route of a TCP listener"
+    reason = f"on {kind}, because its connections are not parsed as HTTP"
+    defaults = Route(upstream="any")
+    for key in Route.model_fields:
+        if key not in _TCP_ROUTE_KEYS and getattr(route, key) != getattr(defaults, key):
+            yield no_effect_finding(key, reason, _USE_ALLOW if key == "plugins" else "remove it")
+    if route.split_by not in ("client_ip", "request"):
+        yield no_effect_finding("split_by", reason, 'use "client_ip" or "request"')
+    yield from _check_route_listeners(route, config)
+
+
+def _check_route_listeners(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    if not route.listener:
+        hint = 'add the listener on which these connections arrive, as in listener = "secure"'
+        yield IneffectiveSetting(("passthrough",), "a passthrough route requires listener", hint)
+    for name in route.listener:
+        listener = config.listener[name]
+        if listener.protocol != TCP and not route.passthrough:
+            message = f"a route cannot apply to both a TCP listener and the HTTP listener {quote_value(name)}"
+            yield IneffectiveSetting(("listener",), message, "use a separate route for each protocol")
+        elif listener.protocol != TCP and not listener.tls:
+            message = f"listener {quote_value(name)} serves plain HTTP, so it has no TLS to pass through"
+            yield IneffectiveSetting(("passthrough",), message, 'add tls or protocol = "tcp" to the listener')
+        elif route.passthrough and listener.client_auth != "none":
+            message = f"passthrough would bypass the client_auth of listener {quote_value(name)}"
+            yield IneffectiveSetting(("passthrough",), message, "use a separate listener for this route")
+
+
+def _check_upstream(
+    upstream: Upstream, defaults: Upstream, *, for_tcp: bool, for_http: bool
+) -> Iterator[IneffectiveSetting]:
+    if for_tcp and upstream.balance == "hash" and upstream.hash_key != "client_ip":
+        yield no_effect_finding("hash_key", "on TCP connections, which use this upstream", 'use "client_ip"')
+    if for_tcp and not for_http:
+        for key in overridden_keys(upstream, defaults, *_HTTP_UPSTREAM_KEYS):
+            yield no_effect_finding(key, "on an upstream that only TCP connections use")
+    if upstream.health is None or not upstream.health.close:
+        return
+    if for_tcp and upstream.panic_threshold:
+        yield IneffectiveSetting(
+            ("health", "close"),
+            "health.close conflicts with panic mode, which sends new connections to unhealthy backends",
+            'add panic_threshold = "0%" to the upstream',
+        )
+    elif for_http and not for_tcp and overridden_keys(upstream, defaults, "health.close"):
+        yield no_effect_finding("health.close", "on an upstream that only HTTP requests use")
+
+
+def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:
+    """Find TCP listeners that are their own backend. Unlike a request, a connection cannot reveal that."""
+    for name, listener in config.listener.items():
+        if listener.protocol != TCP:
+            continue
+        routes = (route for route in config.route.values() if name in route.listener)
+        upstreams = [listener.upstream or config.implicit_upstream()]
+        for upstream in dict.fromkeys(
+            [*upstreams, *(each for one in routes for each in one.upstream_names())]
+        ):
+            index = _find_local_backend(config.upstream[upstream], listener.address) if upstream else None
+            if upstream and index is not None:
+                yield IneffectiveSetting(
+                    ("upstream", upstream, "backends", index),
+                    f"this is the address of listener {quote_value(name)}, so each connection would loop",
+                    "use different ports for the listener and the backend",
+                )
+
+
+def _find_local_backend(upstream: Upstream, listen_addresses: list[str]) -> int | None:
+    """Return the index of a backend that is evidently one of this instance's addresses, or None."""
+    for own in map(parse_listen_address, listen_addresses):
+        loopback = {"": ("127.0.0.1", "::1"), "0.0.0.0": ("127.0.0.1",), "::": ("::1",)}
+        hosts = loopback.get(own.host, (own.host,))
+        for index, backend in enumerate(upstream.backends or ()):
+            address = parse_backend_address(backend.address)
+            if (address.path, address.port) == (own.path, own.port) and (own.path or address.host in hosts):
+                return index
+    return None

@@ -1,0 +1,366 @@
+"""
+A client connection of a TCP listener, or of an HTTP listener that has a passthrough route.
+
+This protocol admits the client, reads the ClientHello if the route depends on it, and terminates
+TLS if the listener does. It then hands the socket to a `Relay`. On an HTTP listener, it hands the
+connections that are not passed through back to the server, with the bytes that it has read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from enum import Enum
+from time import monotonic
+from typing import Final
+
+from lb.http.local_reply import Reply
+from lb.http.routing import pick_split_upstream
+from lb.model import TCP, Listener, Route
+from lb.net import postgres
+from lb.net.client_hello import (
+    HANDSHAKE_RECORD,
+    ClientHelloError,
+    ClientHelloReader,
+    ClientHelloTooLargeError,
+)
+from lb.net.ip import UNIX
+from lb.net.proxy_protocol import ProxyAddresses
+from lb.proxy.backends.upstream import LiveUpstream
+from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_proxy_header, peer_address
+from lb.proxy.clients.blocklist import BLOCKED
+from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionCounters
+from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.http2 import Http2Connection, Http2Server
+from lb.proxy.exchange_interface import ClientExchange
+from lb.proxy.overload import LoadShedder
+from lb.proxy.sockets.deadlines import NEVER, HasDeadline
+from lb.proxy.tcp.relay import Relay, StreamKind
+from lb.proxy.tcp.routes import TcpRoutes
+from lb.telemetry.request_record import TcpRecord
+
+
+class TcpPhase(Enum):
+    """The state of a `TcpConnection`."""
+
+    ACCEPTED = 1  # This includes waiting for a PROXY header.
+    HELLO = 2  # The first bytes, which select the route, are awaited.
+    HANDSHAKE = 3  # The listener is terminating TLS.
+    RELAYING = 4
+    CLOSED = 5
+
+
+_ACCEPTED: Final = TcpPhase.ACCEPTED
+_HELLO: Final = TcpPhase.HELLO
+_HANDSHAKE: Final = TcpPhase.HANDSHAKE
+_RELAYING: Final = TcpPhase.RELAYING
+_CLOSED: Final = TcpPhase.CLOSED
+
+
+class TcpServer(Http2Server):
+    """The worker's server, as seen by a `TcpConnection`."""
+
+    shedder: LoadShedder
+    tcp_routes: TcpRoutes
+
+    @abstractmethod
+    def find_upstream(self, name: str) -> LiveUpstream | None:
+        """Return the upstream with this name, or None if it is not in the active config."""
+
+    @abstractmethod
+    def is_connection_blocked(self, client: TcpConnection) -> bool:
+        """Whether `lb client block` applies to the client."""
+
+    @abstractmethod
+    def switch_to_http(self, client: TcpConnection, data: bytes) -> None:
+        """Serve a connection as HTTP, with the listener's TLS. `data` has already been read from it."""
+
+    @abstractmethod
+    def on_connection_closed(self, client: ClientConnection | Http2Connection | TcpConnection) -> None:
+        """Handle the closing of a client connection."""
+
+
+class TcpConnection:
+    """The asyncio protocol of a connection until it is routed, and then the server's handle on it."""
+
+    __slots__ = (
+        "_buffer", "_hello", "_kind", "_name", "_peer", "_phase", "_relay", "_server", "address",
+        "connection_limits", "deadline", "draining", "listener", "network", "proxy_addresses", "rejection",
+        "started", "transport", "worker",
+    )  # fmt: skip
+
+    connection_limits: ConnectionCounters
+
+    def __init__(self, server: TcpServer, listener: Listener, address: str) -> None:
+        self._server = server
+        self.worker = server.worker
+        self.listener = listener
+        self.address = address  # The listen address, as written in the config.
+        self.started = monotonic()
+        self.transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
+        self.deadline = NEVER
+        self.draining = False  # This has an effect only if the connection turns out to be HTTP.
+        self.rejection: Reply | None = None  # Set if the connection is over a limit.
+        self.proxy_addresses: ProxyAddresses | None = None  # The addresses from the PROXY header.
+        self.network = ""  # The key for `limits.connections_per_client`, or "" if not counted.
+        self._phase = _ACCEPTED
+        self._peer = ""
+        self._buffer = b""  # The first bytes, until they are known to start a ClientHello.
+        self._hello: ClientHelloReader | None = None
+        self._name = ""  # The server name (SNI).
+        self._kind = StreamKind.OPAQUE
+        self._relay: Relay | None = None
+
+    @property
+    def peer(self) -> str:
+        """The client's address, which comes from the PROXY header if there is one."""
+        if self._peer:
+            return self._peer
+        if self.proxy_addresses is not None:
+            return self.proxy_addresses.source[0]
+        return UNKNOWN_ADDRESS if self.transport is None else peer_address(self.transport)
+
+    @property
+    def exchanges(self) -> tuple[ClientExchange, ...]:
+        """The HTTP requests in flight, of which there are never any."""
+        return ()
+
+    @property
+    def idle(self) -> bool:
+        """Whether the ClientHello is awaited, so that closing the connection interrupts nothing."""
+        return self._phase is _HELLO
+
+    def proxy_header(self, version: str) -> bytes:
+        """Return the PROXY header that reports the client to a backend, or b"" if `version` is ""."""
+        return (
+            build_proxy_header(self.transport, self.proxy_addresses, version, self._peer) if version else b""
+        )
+
+    # Called by the event loop, and by the TLS transport once its handshake is complete.
+
+    def connection_made(self, transport: asyncio.Transport) -> None:
+        self.transport = transport
+        if self._phase is _HANDSHAKE:
+            self._start_relay(self._find_route(), StreamKind.OPAQUE, b"")
+            return
+        self._peer = self.peer
+        is_tcp = self.listener.protocol == TCP
+        excess = self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX
+        if self._phase is _CLOSED or self._peer == UNKNOWN_ADDRESS or excess:
+            self.kill("")
+        elif not is_tcp or self._admit(None):
+            router = self._server.tcp_routes.routers.get(self.listener.name)
+            if is_tcp and router is not None and not router.needs_hello:
+                self._route(b"")
+            else:
+                self._phase = _HELLO
+                self.deadline = monotonic() + self.listener.timeouts.header
+                self.watch(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._relay is not None:  # This data arrived together with the PROXY header.
+            self._relay.client.data_received(data)
+        elif self._phase is not _HELLO:
+            return
+        elif self._hello is not None:
+            self._read_hello(self._hello, data)
+        else:
+            self._read_first_bytes(self._buffer + data)
+
+    def eof_received(self) -> bool:
+        return False  # The transport closes itself and then calls connection_lost().
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._phase is _HELLO and self._hello is not None and self._hello.data:
+            detail = "the connection closed before the ClientHello was complete"
+            self._refuse("hello_truncated", Reply(499, "client_closed", detail))
+        else:
+            self._set_closed()  # A peer that sent nothing only probed whether the port is open.
+
+    def pause_writing(self) -> None:
+        """Do nothing, because this protocol writes only single bytes, for a limited time."""
+
+    def resume_writing(self) -> None:
+        """Do nothing, because writing is never paused."""
+
+    def on_deadline(self, now: float) -> None:
+        """Close a connection whose ClientHello is late, or that is evicted from a full listener."""
+        detail = f"listener.{self.listener.name}.timeouts.header expired before a TLS ClientHello arrived"
+        self._refuse("hello_timeout", Reply(408, "client_timeout", detail))
+
+    # Called by the listener and the relay, and by the protocol that reads the PROXY header.
+
+    def set_transport(self, transport: asyncio.Transport) -> None:
+        """Record the transport before the PROXY header is read, so that `kill` can close it."""
+        self.transport = transport
+
+    def watch(self, other: HasDeadline) -> None:
+        """Register a deadline on behalf of this connection."""
+        self.worker.deadlines.watch(other)
+
+    def unwatch_deadline(self, other: HasDeadline) -> None:
+        """Remove a deadline that `watch` registered."""
+        self.worker.deadlines.unwatch(other)
+
+    def set_listener(self, listener: Listener) -> None:
+        """Apply new listener settings, which have no effect on a connection that is being relayed."""
+        self.listener = listener
+
+    def drain(self) -> None:
+        """Record that the worker is shutting down."""
+        self.draining = True
+
+    def close_when_idle(self) -> None:
+        """Close a connection that has not sent its ClientHello."""
+        if self.idle:
+            self.kill("shutdown")
+
+    def kill(self, outcome: str) -> None:
+        """Close immediately. If the connection is being relayed, `outcome` is logged."""
+        if self._relay is not None:
+            self._relay.cut(outcome)
+            return
+        self._set_closed()
+        if self.transport is not None:
+            self.transport.abort()
+
+    def on_relay_done(self) -> None:
+        """Release the connection's slot, because the relay has closed its socket."""
+        self._relay = None
+        self._set_closed()
+
+    def _set_closed(self) -> None:
+        self._leave_phase(_CLOSED)
+        self._server.on_connection_closed(self)
+
+    def _leave_phase(self, next_phase: TcpPhase) -> None:
+        if self._phase is _HELLO:
+            self.deadline, self._hello, self._buffer = NEVER, None, b""
+            self.unwatch_deadline(self)
+        self._phase = next_phase
+
+    # Finding the server name.
+
+    def _read_first_bytes(self, data: bytes) -> None:
+        """Tell TLS from other protocols. PostgreSQL asks for permission before it starts TLS."""
+        self._buffer = b""
+        if data[0] == HANDSHAKE_RECORD:
+            self._hello, self._kind = ClientHelloReader(), StreamKind.TLS
+            self._read_hello(self._hello, data)
+        elif self.listener.protocol != TCP:
+            self._route(data)
+        elif data == postgres.SSL_REQUEST:
+            self._hello, self._kind = ClientHelloReader(), StreamKind.POSTGRES_TLS
+            self.transport.write(postgres.ACCEPTED)
+        elif data == postgres.GSS_REQUEST:  # The client then asks for TLS, which reveals the name.
+            self.transport.write(postgres.DECLINED)
+        elif postgres.may_be_incomplete_request(data):
+            self._buffer = data
+        else:
+            self._route(data)
+
+    def _read_hello(self, hello: ClientHelloReader, data: bytes) -> None:
+        try:
+            name = hello.feed(data)
+        except ClientHelloTooLargeError as error:
+            self._refuse("hello_too_large", Reply(400, "too_large", str(error)))
+        except ClientHelloError as error:
+            self._refuse("hello_invalid", Reply(400, "client_error", str(error)))
+        else:
+            if name is not None:
+                self._name = name
+                self._route(hello.data)
+
+    # Routing.
+
+    def _find_route(self) -> Route | None:
+        router = self._server.tcp_routes.routers.get(self.listener.name)
+        return None if router is None else router.find(self._name)
+
+    def _route(self, data: bytes) -> None:
+        """Relay the connection, terminate its TLS, or serve it as HTTP. `data` has already been read."""
+        route, listener = self._find_route(), self.listener
+        if route is not None and route.passthrough:
+            self._start_relay(route, StreamKind.TLS if self._kind is StreamKind.OPAQUE else self._kind, data)
+            return
+        if listener.protocol != TCP:
+            self._leave_phase(_CLOSED)
+            self._server.switch_to_http(self, data)
+            return
+        tls = self._server.tls_of(listener)
+        authenticates = listener.tls is not None and listener.tls.client_auth != "none"
+        if tls is None or (postgres.is_cancel_request(data) and not authenticates):
+            self._start_relay(route, self._kind, data)
+            return
+        self._leave_phase(_HANDSHAKE)
+        raw, wrapped = self.transport, tls.wrap(self)
+        self.transport = wrapped
+        raw.set_protocol(wrapped)  # type: ignore[arg-type]  # A duck-typed protocol.
+        wrapped.connection_made(raw)
+        wrapped.data_received(data)
+
+    def _admit(self, route: Route | None) -> bool:
+        """Reject the connection, and return False, if a limit or an address restriction applies."""
+        server, routes = self._server, self._server.tcp_routes
+        if self.rejection is not None:
+            self._reject(route, self.rejection)
+        elif server.is_connection_blocked(self):
+            self._reject(route, Reply(403, BLOCKED))
+        elif not routes.is_allowed(self._peer, self.listener.allow) or (
+            route is not None and not routes.is_allowed(self._peer, route.allow)
+        ):
+            self._refuse("not_allowed", Reply(403, "denied", "the address is not in allow"), route)
+        else:
+            return True
+        return False
+
+    def _start_relay(self, route: Route | None, kind: StreamKind, data: bytes) -> None:
+        server, rng = self._server, self.worker.rng
+        # A TCP listener has already admitted the client, so only the route's restriction is left.
+        if route is not None and (route.allow or self.listener.protocol != TCP) and not self._admit(route):
+            return
+        if server.shedder.shed_ratio and rng.random() < server.shedder.shed_ratio:
+            self._reject(route, Reply(503, "overloaded"))
+            return
+        key = b"" if self._peer == UNIX else self._peer.encode()
+        name = self._select_upstream(route, key)
+        upstream = server.find_upstream(name)
+        if upstream is None:
+            wanted = f'the server name "{self._name}"' if self._name else "a connection without a server name"
+            detail = f"no route matches {wanted}, and the listener has no upstream"
+            self._refuse("no_route", Reply(404, "no_route", detail))
+        else:
+            self._create_relay(route, name).start(upstream, key, kind, data)
+
+    def _select_upstream(self, route: Route | None, key: bytes) -> str:
+        """Return the name of the upstream, or "" if there is none. `key` identifies the client."""
+        router = self._server.tcp_routes.routers.get(self.listener.name)
+        # A reload during the TLS handshake may have given the name to another kind of route.
+        if self._phase is _HANDSHAKE and (self.listener.protocol != TCP or (route and route.passthrough)):
+            return ""
+        if route is None:
+            return "" if router is None else router.default_upstream or ""
+        if route.split:
+            is_random = route.split_by == "request" or not key
+            return pick_split_upstream(route, self.worker.rng.randbytes(4) if is_random else key)
+        return route.upstream or ""
+
+    def _create_relay(self, route: Route | None, upstream: str) -> Relay:
+        listener, route_name = self.listener.name, "" if route is None else route.name
+        record = TcpRecord(self.worker.next_request_id(), self._peer, listener, route_name, upstream)
+        record.host = self._name.encode()
+        if self._phase is _HANDSHAKE:
+            record.scheme = b"tls"
+        self._leave_phase(_RELAYING)
+        stats = self._server.tcp_routes.stats_for(listener, route_name, upstream)
+        relay = self._relay = Relay(self, record, route, stats)
+        return relay
+
+    def _reject(self, route: Route | None, reply: Reply) -> None:
+        """Close the connection, and write the status and outcome of `reply` to the access log."""
+        self._create_relay(route, "").reject(reply.status, reply.outcome)
+
+    def _refuse(self, reason: str, reply: Reply, route: Route | None = None) -> None:
+        """Like `_reject`, but also count `reason` and explain it in the daemon log."""
+        self.connection_limits.count_dropped_connection(reason, self._peer, reply.detail, monotonic())
+        self._reject(route, reply)

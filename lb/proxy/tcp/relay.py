@@ -1,0 +1,443 @@
+"""
+The life cycle of one relayed TCP connection: choosing a backend, copying bytes, and closing.
+
+To the upstream, a connection is one request, so balancing, limits, ejection and draining work as
+they do for HTTP. A failed attempt to connect is retried, and nothing is retried afterwards.
+
+A half-close is passed on, and the connection ends when both directions have ended. A reset is passed
+on as a reset, and a connection that Accord cuts is also reset, so that a truncated stream does not
+look complete. Every `now` argument is monotonic time in seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from enum import Enum
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from lb.balance.failure_attribution import Fault, classify_outcome
+from lb.balance.retry import (
+    ERROR_KINDS,
+    FAILURE_STATUSES,
+    SAME_BACKEND_DELAY_S,
+    Failure,
+    RetryDecision,
+    decide_retry,
+)
+from lb.errors import InternalError
+from lb.model import HTTPS, Route, sni_from_host
+from lb.net import postgres
+from lb.proxy.backends.connection import DEFAULT_KEY, PoolKey
+from lb.proxy.backends.endpoint import LiveEndpoint
+from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
+from lb.proxy.bodies.tunnel import set_tcp_keepalive
+from lb.proxy.recent_requests import FAILED_STATUS
+from lb.proxy.sockets.deadlines import NEVER
+from lb.proxy.sockets.send_progress import unacked_bytes
+from lb.proxy.tcp.relay_socket import RelaySocket, SocketOwner, discard
+from lb.proxy.tcp.routes import TcpRouteStats
+from lb.telemetry.request_record import TcpRecord
+
+if TYPE_CHECKING:
+    from lb.proxy.tcp.client import TcpConnection
+
+EARLY_BYTES_MAX: Final = 64 * 1024  # Reading pauses once this much is waiting for a backend.
+# TCP keepalive is enabled only for connections that last this long, which saves eight system calls.
+# Not Final: tests patch it.
+KEEPALIVE_AFTER_S = 5.0
+ERROR_POLL_S: Final = 1.0  # The interval for detecting the reset of a socket that is not being read.
+RESET_DELAY_MAX_S: Final = 2.0  # How long a reset waits for a peer that accepts none of the remaining data.
+CONNECTED_STATUS: Final = 200
+CLIENT_CLOSED_STATUS: Final = 499
+
+
+class StreamKind(Enum):
+    """What the bytes from the client are, which determines how the backend is addressed."""
+
+    OPAQUE = 1  # They are encrypted if the backend has an https:// address.
+    TLS = 2  # They are the client's own TLS session, and are never encrypted again.
+    POSTGRES_TLS = 3  # Like TLS, but the backend must first accept a PostgreSQL SSLRequest.
+
+
+class RelayState(Enum):
+    """The state of a `Relay`."""
+
+    CONNECTING = 1  # This includes waiting in the queue or for a retry. Client data is held.
+    OPEN = 2
+    RESETTING = 3  # One side was reset. The other receives the remaining data, and then a reset.
+    DONE = 4
+
+
+_CONNECTING: Final = RelayState.CONNECTING
+_OPEN: Final = RelayState.OPEN
+_RESETTING: Final = RelayState.RESETTING
+_DONE: Final = RelayState.DONE
+
+
+class Relay(SocketOwner):
+    """Relays one client connection to a backend, and records the outcome."""
+
+    __slots__ = (
+        "_attempt_started", "_backend", "_connection", "_early", "_endpoint", "_keepalive_at", "_key",
+        "_kind", "_logged", "_progress_at", "_queue_entry", "_record", "_state", "_stats", "_task", "_tried",
+        "_unacked", "_upstream", "_worker", "client", "deadline", "excluded",
+    )  # fmt: skip
+
+    _upstream: LiveUpstream  # Set by `start`.
+
+    def __init__(
+        self, connection: TcpConnection, record: TcpRecord, route: Route | None, stats: TcpRouteStats
+    ) -> None:
+        """Take over the connection's transport. Call `start` or `reject` next."""
+        self._connection = connection
+        self._worker = connection.worker
+        self._record = record
+        self._logged = route is None or route.access_log
+        self._stats = stats
+        stats.open += 1
+        self._state = _CONNECTING
+        self._kind = StreamKind.OPAQUE
+        self._key = b""
+        self._early = b""  # The data that the client sent before a backend was connected.
+        self._tried: Sequence[LiveEndpoint] = ()
+        self.excluded: Sequence[LiveEndpoint] = ()  # For the upstream's queue.
+        self._queue_entry: QueuedRequest | None = None
+        self._endpoint: LiveEndpoint | None = None
+        self._task: asyncio.Task[tuple[asyncio.Transport, RelaySocket]] | None = None
+        self._attempt_started = self._progress_at = connection.started
+        self._keepalive_at = self.deadline = NEVER
+        self._unacked = 0  # The unacknowledged bytes at `_progress_at`.
+        self._backend: RelaySocket | None = None
+        client = self.client = RelaySocket(self, stats.bytes_in, connection.started)
+        client.transport = connection.transport
+        client.transport.set_protocol(client)  # type: ignore[arg-type]  # A duck-typed protocol.
+
+    def start(self, upstream: LiveUpstream, key: bytes, kind: StreamKind, data: bytes) -> None:
+        """Connect to a backend. `key` is for hash balancing, and `data` has already been read."""
+        self._upstream, self._key, self._kind = upstream, key, kind
+        upstream.active += 1
+        self._record.status = CLIENT_CLOSED_STATUS
+        self._worker.deadlines.watch(self)
+        self.client.forward = self._hold_early_data
+        if data:
+            self.client.data_received(data)
+        now = monotonic()
+        self._try_or_enqueue(
+            upstream.pick_ejected_for_trial(now, safe=True) if upstream.trials else None, now
+        )
+
+    def reject(self, status: int, outcome: str) -> None:
+        """Close a connection that was not started. `status` is the HTTP equivalent, for the log."""
+        self._record.status, self._record.end = status, outcome
+        self._close_and_log(monotonic(), reset=False)
+
+    def cut(self, outcome: str) -> None:
+        """Reset both sides of a started connection, and log `outcome`."""
+        if self._state is _CONNECTING:
+            self._record.status = 503
+        self._finish(self._record.end if self._state is _RESETTING else outcome, reset=True)
+
+    def _hold_early_data(self, data: bytes) -> None:
+        self._early += data
+        if len(self._early) >= EARLY_BYTES_MAX:
+            self.client.set_paused(True)
+
+    # CONNECTING: select an endpoint and connect to it.
+
+    def _try_or_enqueue(self, endpoint: LiveEndpoint | None, now: float) -> None:
+        """Try `endpoint`, or else the balancer's choice, or else wait in the upstream's queue."""
+        upstream = self._upstream
+        if endpoint is None:
+            endpoint = upstream.pick((), self._key, now)
+        if endpoint is not None:
+            upstream.count_attempt_start(endpoint)
+            self._connect(endpoint, now)
+            return
+        self._queue_entry = upstream.enqueue(self, self._key, now)
+        if self._queue_entry is None:
+            self._give_up(503, "no_backend")
+
+    def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
+        """Leave the upstream's queue and connect to `endpoint`."""
+        self._leave_queue()
+        self._connect(endpoint, now)
+
+    def on_queue_timeout(self) -> None:
+        """Close because no endpoint became free within `limits.queue_timeout`."""
+        self._give_up(503, "queue_timeout")
+
+    def _leave_queue(self) -> None:
+        entry, self._queue_entry = self._queue_entry, None
+        if entry is not None:
+            self._upstream.leave_queue(entry)
+
+    def _connect(self, endpoint: LiveEndpoint, now: float) -> None:
+        self._endpoint, self._attempt_started = endpoint, now
+        self._record.backend_key = endpoint.key
+        endpoint.relays.add(self)
+        pool, pool_key = endpoint.pool, DEFAULT_KEY
+        encrypt = self._kind is StreamKind.OPAQUE and endpoint.address.startswith(HTTPS)
+        if encrypt:
+            name = sni_from_host(self._record.host) if pool.sni_from_host else ""
+            pool_key = PoolKey(self._connection.proxy_header(pool.send_proxy), name)
+        self.deadline = now + pool.connect_timeout
+        backend = self._backend = RelaySocket(self, self._stats.bytes_out, now)
+        task = self._task = pool.open_connection(lambda: backend, pool_key, encrypt=encrypt)
+        task.add_done_callback(self._on_connect_done)
+
+    def _on_connect_done(self, task: asyncio.Task[tuple[asyncio.Transport, RelaySocket]]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None and task is self._task and self._endpoint is not None:
+            self._fail_attempt(self._endpoint.pool.classify_connect_error(error))
+            if not isinstance(error, OSError):
+                raise InternalError(f"internal error while connecting: {error!r}") from error
+
+    def on_connected(self, sock: RelaySocket) -> None:
+        endpoint = self._endpoint
+        assert endpoint is not None, "internal error: no backend was selected"
+        self._task = None  # From now on, cancelling it would close the socket without any notice.
+        version = endpoint.pool.send_proxy
+        header = self._connection.proxy_header(version) if version and not sock.is_tls else b""
+        if self._kind is StreamKind.POSTGRES_TLS:
+            sock.forward = self._on_postgres_reply
+            sock.transport.write(header + postgres.SSL_REQUEST)
+        else:
+            self._open(sock, endpoint, header)
+
+    def _on_postgres_reply(self, data: bytes) -> None:
+        assert self._backend is not None, "internal error: no backend is connected"
+        assert self._endpoint is not None, "internal error: no backend was selected"
+        if data == postgres.ACCEPTED:
+            self._open(self._backend, self._endpoint, b"")
+        else:
+            self._fail_attempt(Failure.TLS)
+
+    def _fail_attempt(self, failure: Failure) -> None:
+        """Count a failed attempt against its backend, and try another one if the policy allows it."""
+        endpoint, upstream, now = self._endpoint, self._upstream, monotonic()
+        assert endpoint is not None, "internal error: no backend was selected"
+        self.deadline = NEVER
+        # With `sni_from_host`, the client chose the name that the backend's certificate must have.
+        fault = classify_outcome(failure, unsupported=endpoint.pool.sni_from_host)
+        kind = ERROR_KINDS[failure]
+        if fault is not Fault.NEUTRAL:
+            self._worker.view[endpoint.errors[kind]] += 1
+            upstream.record_outcome(endpoint, fault, kind, now)
+        self._end_attempt(failure.value, now, reset=True, failed=fault is not Fault.NEUTRAL)
+        outcomes = [each[2] for each in self._record.tries]
+        attempts = upstream.policy.retries.attempts
+        decision = decide_retry(
+            failure, outcomes, attempts, wrote=False, idempotent=False, replayable=True, responded=False
+        )
+        other = None
+        if decision is not RetryDecision.NO:
+            self._tried = [*self._tried, endpoint]
+            other = upstream.pick(self._tried, self._key, now)
+            if other is None and failure is Failure.REFUSED:
+                other = upstream.pick_ejected_as_fallback(self._tried)
+        if other is None and decision is not RetryDecision.YES:
+            self._give_up(FAILURE_STATUSES.get(failure, 502), failure.value)
+            return
+        self._worker.view[endpoint.retries[kind]] += 1
+        if other is None:  # Every backend has been tried, so wait before one is tried again.
+            self.deadline = now + self._worker.rng.uniform(*SAME_BACKEND_DELAY_S)
+        else:
+            self._try_or_enqueue(other, now)
+
+    def _give_up(self, status: int, outcome: str) -> None:
+        self._record.status = status
+        self._finish(outcome, reset=False)
+
+    # OPEN: copy data in both directions.
+
+    def _open(self, backend: RelaySocket, endpoint: LiveEndpoint, header: bytes) -> None:
+        """Start relaying, beginning with the PROXY header and the client's early data."""
+        now, client, upstream = monotonic(), self.client, self._upstream
+        self._state = _OPEN
+        self._record.status = CONNECTED_STATUS
+        seconds = self._record.connect_s = now - self._attempt_started
+        self._worker.meters.observe(self._stats.connect_seconds, seconds)
+        endpoint.responses.add(CONNECTED_STATUS // 100, seconds)
+        if endpoint.failure_streak:
+            upstream.record_outcome(endpoint, Fault.SUCCESS, "", now)
+        if upstream.balancer.observes:
+            upstream.observe_latency(endpoint, seconds, now)
+        backend.active_at = now
+        self._keepalive_at = now + KEEPALIVE_AFTER_S
+        self.deadline = min(self._keepalive_at, now + upstream.policy.timeouts.tunnel)
+        client.forward, backend.forward = backend.transport.write, client.transport.write
+        client.set_paused(False)
+        data, self._early = header + self._early, b""
+        if data:
+            backend.transport.write(data)
+        if client.eof:
+            self.on_eof(client)
+
+    def _opposite(self, sock: RelaySocket) -> RelaySocket:
+        assert self._backend is not None, "internal error: no backend is connected"
+        return self._backend if sock is self.client else self.client
+
+    def on_write_pressure(self, sock: RelaySocket, *, paused: bool) -> None:
+        if self._state is not _OPEN:
+            return
+        source = self._opposite(sock)
+        source.set_paused(paused)
+        if paused:
+            self.deadline = min(self.deadline, monotonic() + ERROR_POLL_S)
+        elif sock.eof and source.eof:
+            self._close_when_flushed(sock, source)
+
+    def on_eof(self, sock: RelaySocket) -> None:
+        if self._state is _CONNECTING and sock is not self.client:
+            self._fail_attempt(Failure.CLOSED)
+            return
+        self._record_closer(sock)
+        if self._state is not _OPEN:
+            return  # If the connection opens later, `_open` calls this again.
+        receiver = self._opposite(sock)
+        # The last plain socket needs no shutdown(2), because it is about to be closed.
+        if (not receiver.eof or receiver.is_tls) and not receiver.transport.is_closing():
+            receiver.transport.write_eof()
+        self.deadline = min(self.deadline, monotonic() + ERROR_POLL_S)
+        if receiver.eof:
+            self._close_when_flushed(sock, receiver)
+
+    def _close_when_flushed(self, one: RelaySocket, other: RelaySocket) -> None:
+        """End a connection whose directions have both ended, once the kernel has all of its data."""
+        for sock in (one, other):
+            if sock.transport.get_write_buffer_size():
+                sock.transport.set_write_buffer_limits(0)  # `on_write_pressure` runs when it is empty.
+                return
+        self._finish("ok", reset=False)
+
+    def on_reset(self, sock: RelaySocket) -> None:
+        if self._state is _CONNECTING and sock is not self.client:
+            self._fail_attempt(Failure.RESET)
+            return
+        self._record_closer(sock)
+        if self._state is not _RESETTING:
+            self._record.end = "client_closed" if sock is self.client else Failure.RESET.value
+        if self._state is not _OPEN:
+            self._finish(self._record.end, reset=True)
+            return
+        self._state = _RESETTING
+        sock.close(reset=True)
+        survivor = self._opposite(sock)
+        survivor.forward = discard
+        survivor.set_paused(False)  # It may read only after it has finished writing.
+        self._progress_at = now = monotonic()
+        self._reset_when_delivered(now)
+
+    def _record_closer(self, sock: RelaySocket) -> None:
+        if not self._record.closed_by:
+            self._record.closed_by = "client" if sock is self.client else "backend"
+
+    def _reset_when_delivered(self, now: float) -> None:
+        """Pass on a reset after the data that preceded it, which a RST would destroy."""
+        self._update_send_progress(now)
+        if self._unacked and now < self._progress_at + RESET_DELAY_MAX_S:
+            self.deadline = now  # Check again at the next tick.
+        else:
+            self._finish(self._record.end, reset=True)
+
+    def _update_send_progress(self, now: float) -> None:
+        """Record whether a peer has accepted data, which a slow one does long before a read resumes."""
+        unacked = 0
+        for sock in (self.client, self._opposite(self.client)):
+            if sock.owner is not None:
+                unacked += unacked_bytes(sock.transport)
+        if unacked and unacked != self._unacked:
+            self._progress_at = now
+        self._unacked = unacked
+
+    def on_deadline(self, now: float) -> None:
+        """Handle an expired deadline. Which timeout it was depends on the state."""
+        self.deadline = NEVER
+        if self._state is _OPEN:
+            self._check_open_connection(now)
+        elif self._state is _RESETTING:
+            self._reset_when_delivered(now)
+        elif self._endpoint is not None:
+            self._fail_attempt(Failure.CONNECT_TIMEOUT)
+        else:
+            self._try_or_enqueue(None, now)
+
+    def _check_open_connection(self, now: float) -> None:
+        """Enable TCP keepalive, detect resets, and apply the idle timeout of both directions."""
+        client, backend = self.client, self._opposite(self.client)
+        if now >= self._keepalive_at:
+            self._keepalive_at = NEVER
+            set_tcp_keepalive(client.transport)
+            set_tcp_keepalive(backend.transport)
+        self._update_send_progress(now)
+        next_check, stalled = self._keepalive_at, now >= self._progress_at + RESET_DELAY_MAX_S
+        for sock in (client, backend):
+            # While a slow receiver makes progress, the data that preceded a reset is still delivered.
+            if (sock.eof or (sock.paused and stalled)) and sock.has_error():
+                sock.connection_lost(None)
+                return
+            if sock.eof or sock.paused:
+                next_check = min(next_check, now + ERROR_POLL_S)
+        active_at = max(client.active_at, backend.active_at, self._progress_at)
+        idle_at = active_at + self._upstream.policy.timeouts.tunnel
+        if now >= idle_at:
+            self.cut("tunnel_idle")
+        else:
+            self.deadline = min(next_check, idle_at)
+
+    # DONE: release resources, update metrics, and log.
+
+    def _end_attempt(self, outcome: str, now: float, *, reset: bool, failed: bool) -> None:
+        """Close the backend's socket and record the attempt. `failed` blames the backend."""
+        endpoint, backend, task = self._endpoint, self._backend, self._task
+        if endpoint is None or backend is None:
+            return
+        self._endpoint = self._backend = self._task = None
+        backend.close(reset=reset)
+        if task is not None:
+            task.cancel()
+        seconds = now - self._attempt_started
+        self._record.bytes_out = self._record.body_out = backend.received
+        self._record.tries.append((endpoint.key, seconds, outcome, endpoint.log_address))
+        endpoint.relays.discard(self)
+        if failed:
+            self._upstream.end_failed_attempt(endpoint, seconds, now)
+            return
+        if self._state is _CONNECTING:
+            endpoint.in_trial = False  # Otherwise the next trial would wait for its older connections.
+        self._upstream.end_attempt(endpoint, 0.0, now)
+
+    def _finish(self, outcome: str, *, reset: bool) -> None:
+        if self._state is _DONE:
+            return
+        now = monotonic()
+        self._record.end = outcome
+        self._leave_queue()
+        self._end_attempt(outcome, now, reset=reset, failed=False)
+        self._upstream.active -= 1
+        self.deadline = NEVER
+        self._worker.deadlines.unwatch(self)
+        self._close_and_log(now, reset=reset)
+
+    def _close_and_log(self, now: float, *, reset: bool) -> None:
+        self._state = _DONE
+        worker, record, stats = self._worker, self._record, self._stats
+        self.client.close(reset=reset)
+        self._connection.on_relay_done()
+        stats.open -= 1
+        worker.view[stats.codes[record.status]] += 1
+        record.bytes_in = self.client.received
+        record.closed_by = record.closed_by or "proxy"
+        record.seconds = now - self._connection.started
+        record.ended = worker.wall_offset + now
+        if record.end != "ok":
+            worker.failed.append(record)
+        if record.status >= FAILED_STATUS:
+            worker.count_failure(record)
+        log = worker.log
+        if log is not None and self._logged:
+            log.append(record)
+            if log.has_full_batch():
+                log.flush()

@@ -1,0 +1,155 @@
+"""One of the two sockets of a relayed connection. Both directions use the same class."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import struct
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from lb.proxy.sockets.read_after_reset import read_remaining
+from lb.proxy.sockets.tls import TlsTransport
+from lb.proxy.tcp.routes import ByteCounter
+
+_LINGER_RST: Final = struct.pack("ii", 1, 0)
+
+
+def discard(data: bytes) -> None:
+    """Drop data that has no receiver."""
+
+
+class SocketOwner(ABC):
+    """A relay, as seen by its sockets."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def on_connected(self, sock: RelaySocket) -> None:
+        """Handle a new connection to the backend, after any TLS handshake."""
+
+    @abstractmethod
+    def on_eof(self, sock: RelaySocket) -> None:
+        """Handle the end of the data from `sock`, whose peer may still be reading."""
+
+    @abstractmethod
+    def on_reset(self, sock: RelaySocket) -> None:
+        """Handle the loss of `sock`, after which it can neither send nor receive."""
+
+    @abstractmethod
+    def on_write_pressure(self, sock: RelaySocket, *, paused: bool) -> None:
+        """Handle the write buffer of `sock` becoming full (`paused`), or having room again."""
+
+
+class RelaySocket:
+    """
+    The asyncio protocol of a relayed socket. It passes the data that it receives to `forward`.
+
+    Attributes:
+        owner: The relay, or None once it has no more use for this socket.
+        received: The number of bytes received.
+        active_at: The monotonic time at which data last arrived or was accepted by a slow peer.
+        eof: The peer has finished sending.
+        paused: Reading is paused because the receiver is slow.
+    """
+
+    __slots__ = ("_counter", "active_at", "eof", "forward", "owner", "paused", "received", "transport")
+
+    def __init__(self, owner: SocketOwner, counter: ByteCounter, now: float) -> None:
+        self.owner: SocketOwner | None = owner
+        self.transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
+        self.forward: Callable[[bytes], None] = discard
+        self.received = 0
+        self.active_at = now
+        self.eof = False
+        self.paused = False
+        self._counter = counter
+
+    # Called by the event loop.
+
+    def connection_made(self, transport: asyncio.Transport) -> None:
+        self.transport = transport
+        if self.owner is None:
+            transport.abort()  # The attempt was given up while this call was pending.
+        else:
+            self.owner.on_connected(self)
+
+    def data_received(self, data: bytes) -> None:
+        size = len(data)
+        self.received += size
+        self._counter.count += size
+        self.active_at = monotonic()
+        self.forward(data)
+
+    def eof_received(self) -> bool:
+        owner = self.owner
+        if owner is None:
+            return False
+        # If data and a RST arrive together, libuv delivers the data and then reports a normal EOF.
+        if self.has_error():
+            owner.on_reset(self)
+        else:
+            self.eof = True
+            self.transport.pause_reading()  # A TLS peer could go on sending after its close_notify.
+            owner.on_eof(self)
+        return True
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self.owner is None or self.transport is None:  # The connect task reports a failed handshake.
+            return
+        if not self.eof and not self.is_tls:  # The TLS transport does this itself.
+            # A write may have failed before the peer's last words, such as an error message, were read.
+            for data in read_remaining(self.transport):
+                if data:
+                    self.data_received(data)
+        if self.owner is not None:
+            self.owner.on_reset(self)
+
+    def pause_writing(self) -> None:
+        if self.owner is not None:
+            self.owner.on_write_pressure(self, paused=True)
+
+    def resume_writing(self) -> None:
+        self.active_at = monotonic()
+        if self.owner is not None:
+            self.owner.on_write_pressure(self, paused=False)
+
+    # Called by the relay.
+
+    @property
+    def is_tls(self) -> bool:
+        """Whether Accord encrypts and decrypts the data of this socket."""
+        return isinstance(self.transport, TlsTransport)
+
+    def set_paused(self, paused: bool) -> None:
+        """Pause or resume reading. After EOF this does nothing, or EOF would be reported again."""
+        if paused != self.paused and not self.eof:
+            self.paused = paused
+            if paused:
+                self.transport.pause_reading()
+            else:
+                self.transport.resume_reading()
+
+    def has_error(self) -> bool:
+        """Whether the connection was reset or has timed out, even if the socket is not being read."""
+        poll = select.poll()
+        poll.register(self.transport.get_extra_info("socket").fileno(), 0)
+        events = poll.poll(0)
+        return bool(events) and bool(events[0][1] & select.POLLERR)
+
+    def close(self, *, reset: bool) -> None:
+        """Close the socket and stop reporting events. With `reset`, unsent data is lost and RST is sent."""
+        if self.owner is None:
+            return
+        self.owner, self.forward = None, discard
+        transport = self.transport
+        if transport is not None and not reset:
+            transport.close()
+        elif transport is not None:
+            if not transport.is_closing():
+                sock = transport.get_extra_info("socket")
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
+            transport.abort()

@@ -1,0 +1,102 @@
+"""Errors and warnings for TCP listeners and passthrough routes."""
+
+from __future__ import annotations
+
+import pytest
+import trustme
+
+from config.harness import ConfigDir
+
+BASE = """
+upstream.app.backends = "10.0.0.1:80"
+upstream.db.backends = "10.0.0.2:5432"
+listener.web.address = ":80"
+listener.secure.address = ":443"
+listener.secure.tls = { cert = "a.pem", key = "a.pem" }
+listener.db.address = ":5432"
+listener.db.protocol = "tcp"
+route.site.upstream = "app"
+route.db.listener = "db"
+route.db.upstream = "db"
+route.vault.listener = "secure"
+route.vault.host = "vault.example.com"
+route.vault.passthrough = true
+route.vault.upstream = "db"
+"""
+CLOSE = 'upstream.db.health = { type = "tcp", close = true }'
+
+
+@pytest.fixture(autouse=True)
+def _certificate(folder: ConfigDir) -> None:
+    folder.write(trustme.CA().issue_cert("example.com").private_key_and_cert_chain_pem.bytes(), "a.pem")
+    (folder.path / "a.pem").chmod(0o600)
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        "",
+        'listener.db.allow = "10.0.0.0/8"\nroute.db.allow = "unix"\nroute.vault.allow = ["::1"]',
+        'listener.db.tls = { cert = "a.pem", key = "a.pem" }',
+        f'{CLOSE}\nupstream.db.panic_threshold = "0%"',
+        'upstream.db.drain = { soft = "5s", force = "5s" }\nupstream.db.timeouts.tunnel = "24h"',
+        'upstream_defaults = { via = false, keepalive.idle = "1s" }',
+    ],
+)
+def test_valid_configs_have_no_warnings(folder: ConfigDir, extra: str) -> None:
+    assert folder.load(BASE + extra).warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("extra", "message"),
+    [
+        ('route.vault.path = "/a"', "path has no effect on a passthrough route"),
+        ('route.vault.method = "GET"', "method has no effect on a passthrough route"),
+        ('route.vault.header.a = "b"', "header has no effect on a passthrough route"),
+        ("route.vault.cache = true", "cache has no effect on a passthrough route"),
+        ('route.vault.plugins = "request_id"', "plugins has no effect on a passthrough route"),
+        ('route.db.timeout = "1s"', "timeout has no effect on a route of a TCP listener"),
+        ('route.db.split_by = "cookie:a"', "split_by has no effect on a route of a TCP listener"),
+        ('route.x = { listener = "db", host = "x", respond.status = 404 }', "respond has no effect"),
+        ('route.x = { host = "x", passthrough = true, upstream = "db" }', "requires listener"),
+        ('route.x = { listener = ["db", "web"], host = "x", upstream = "db" }', "both a TCP listener and"),
+        ('route.x = { listener = "web", host = "x", passthrough = true, upstream = "db" }', "plain HTTP"),
+        ('route.x = { listener = "db", upstream = "app" }', 'routes "db" and "x" match the same'),
+        ('route.site.allow = "::1"', "allow has no effect on an HTTP route"),
+        ('listener.web.allow = "::1"', "allow has no effect on an HTTP listener"),
+        ('listener.db.ready_path = "/r"', "ready_path has no effect on a TCP listener"),
+        ('listener.db.plugins = "request_id"', "plugins has no effect on a TCP listener"),
+        ('listener.db.timeouts.idle = "1s"', "timeouts.idle has no effect on a TCP listener"),
+        ('listener.x = { address = ":1", protocol = "tcp" }', 'listener "x" has no upstream'),
+        ('listener.x = { address = "10.0.0.2:5432", protocol = "tcp", upstream = "db" }', "would loop"),
+        ('listener.secure.client_auth = "require"\nlistener.secure.client_ca = "a.pem"', "would bypass"),
+        ('upstream.db.balance = "hash"\nupstream.db.hash_key = "path"', "hash_key has no effect on TCP"),
+        ('upstream.db.protocol = "h2"', "protocol has no effect on an upstream that only TCP"),
+        (CLOSE, "health.close conflicts with panic mode"),
+        (CLOSE.replace(".db", ".app"), "health.close has no effect on an upstream that only HTTP"),
+    ],
+)
+def test_settings_that_cannot_work_are_errors(folder: ConfigDir, extra: str, message: str) -> None:
+    [problem] = folder.errors(BASE + extra)
+
+    assert message in problem.message
+    assert problem.hint
+    assert problem.line > 0
+
+
+def test_plugins_that_do_not_protect_tcp_connections_are_reported(folder: ConfigDir) -> None:
+    text = BASE + 'plugins.use = { use = "ip_filter", allow = ["10.0.0.0/8"] }\n'
+
+    passthrough, listener = folder.load(text).warnings
+
+    assert "(ip_filter) do not run for the TCP connections of route.vault" in passthrough
+    assert "(ip_filter) do not run for the TCP connections of listener.db" in listener
+    assert folder.load(text + 'listener.db.allow = "::1"\nroute.vault.allow = "::1"').warnings == ()
+
+
+def test_relaying_to_an_admin_api_without_tokens_is_reported(folder: ConfigDir) -> None:
+    [warning] = folder.load(BASE + 'admin.address = "127.0.0.1:9900"\n'
+                            'route.x = { listener = "db", host = "x", upstream = "x" }\n'
+                            'upstream.x.backends = "127.0.0.1:9900"').warnings  # fmt: skip
+
+    assert "upstream.x relays TCP connections to the admin API" in warning
