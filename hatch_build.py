@@ -31,6 +31,7 @@ DATA_PATH_MODULES: Final = (
     "lb/net/client_hello.py",
     "lb/net/ip.py",
     "lb/plugin/message_state.py",
+    "lb/support/charset.py",
     "lb/support/file_stamp.py",
 )
 _RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few requests"

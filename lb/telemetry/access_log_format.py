@@ -30,6 +30,7 @@ import orjson
 from lb.errors import OperatorError
 from lb.model import AccessLog
 from lb.renames import ACCESS_LOG_FIELDS, rename_message
+from lb.support.charset import charset, consists_of
 from lb.telemetry.fast_json_log import (
     REDACTED,
     SAFE_BYTES,
@@ -49,6 +50,7 @@ MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", 
 # Unsafe ASCII characters and their escapes. The backslash must come first, because the other
 # escapes contain one.
 UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7f', *range(0x20))]
+_SAFE: Final = charset(SAFE_BYTES)
 
 
 class LogFormat(Protocol):
@@ -78,7 +80,7 @@ def make_log_formatter(settings: AccessLog, node: str, worker: int) -> LogFormat
         case "json":
             return JsonFormat(redaction, node, worker)
         case "combined":
-            return TemplateFormat(COMBINED, redaction, node, worker)
+            return CombinedFormat(redaction, node, worker)
         case template:
             return TemplateFormat(template, redaction, node, worker)
 
@@ -144,7 +146,7 @@ class JsonFormat:
 
 
 class TemplateFormat:
-    """Fills in a template. The `combined` format is a predefined template."""
+    """Fills in a template."""
 
     def __init__(self, template: str, redaction: Redaction, node: str, worker: int) -> None:
         self._redaction = redaction
@@ -176,7 +178,7 @@ class TemplateFormat:
 
     def _format_line(self, record: Record) -> bytes:
         values = [read(record) or b"-" for read in self._getters]
-        if b"".join(values).translate(None, SAFE_BYTES):
+        if not consists_of(b"".join(values), _SAFE):
             values = [escape(value) for value in values]
         return self._template % tuple(values)
 
@@ -189,11 +191,15 @@ class TemplateFormat:
         if name == "query":
             return lambda record: redaction.redact_target(record.target)[1]
         if name == "target":
-            return lambda record: b"?".join(filter(None, redaction.redact_target(record.target)))
+            return self._target
         if name in RAW_FIELDS:
             return RAW_FIELDS[name]
         field = FIELDS[name]
         return lambda record: _format_value(field(record))
+
+    def _target(self, record: Record) -> bytes:
+        path, query = self._redaction.redact_target(record.target)
+        return b"%b?%b" % (path, query) if path and query else path or query
 
     def _header_values(self, head: bytes) -> list[bytes]:
         """Return the redacted values of the request headers that the template uses."""
@@ -211,6 +217,30 @@ COMBINED = (
     '{client} - - [{time}] "{method} {target} {protocol}" {status} {body_out} "{referer}" "{user_agent}"'
 )
 HEADER_FIELDS = {"user_agent": "user-agent", "referer": "referer"}
+
+
+class CombinedFormat(TemplateFormat):
+    """Writes the same lines as the template `COMBINED`, but without a call for each field."""
+
+    def __init__(self, redaction: Redaction, node: str, worker: int) -> None:
+        super().__init__(COMBINED, redaction, node, worker)
+
+    def _format_line(self, record: Record) -> bytes:
+        target = record.target
+        if self._redaction.query or target.startswith(b"?") or target.endswith(b"?"):
+            target = self._target(record)
+        headers = self._header_values(record.octets)
+        return b'%b - - [%b] "%b %b %b" %d %d "%b" "%b"\n' % (
+            escape(record.client_address.encode()) or b"-",
+            _combined_log_time(int(record.ended)),
+            escape(record.method) or b"-",
+            escape(target) or b"-",
+            _PROTOCOLS[record.minor],
+            record.status,
+            record.body_out,
+            escape(headers[0]) or b"-",
+            escape(headers[1]) or b"-",
+        )
 
 
 def parse_template(text: str) -> list[tuple[str, str, str]]:
@@ -260,7 +290,7 @@ def check_format(text: str) -> None:
 
 def escape(value: bytes) -> bytes:
     r"""Escape as `\xNN` every byte that could end a field or a line, or control a terminal."""
-    if not value.translate(None, SAFE_BYTES):
+    if consists_of(value, _SAFE):
         return value
     for unsafe, escaped in UNSAFE_ASCII:
         if unsafe in value:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from lb.errors import OperatorError
 from lb.model import AccessLog as Settings
-from lb.telemetry.access_log_format import JSON_FIELDS, check_format, make_log_formatter
+from lb.telemetry.access_log_format import COMBINED, JSON_FIELDS, check_format, make_log_formatter
 from lb.telemetry.fast_json_log import FRAGMENTS_MAX, FastJsonFormatter
 from telemetry.records import record
 
@@ -279,3 +279,24 @@ def test_fragment_caches_are_bounded() -> None:
         made.lines([record(backend_key=str(start + at)) for at in range(batch)])
     assert len(made._fragments) <= FRAGMENTS_MAX + batch
     assert len(made._last) <= FRAGMENTS_MAX + batch
+
+
+LOGGED = st.lists(st.sampled_from([b"/a", b"?", b"b=c", b'"', b"\\", b"\n", b"\xff", b" ", b"%"])).map(
+    b"".join
+)
+
+
+@given(
+    LOGGED,
+    LOGGED,
+    st.lists(st.tuples(st.sampled_from([b"Referer", b"user-agent", b"X-A"]), LOGGED), max_size=3),
+    st.sampled_from(["", "192.0.2.7", 'é"']),
+    st.sets(st.sampled_from(["query", "referer", "user-agent"])).map(tuple),
+)
+def test_combined_format_agrees_with_its_template(
+    method: bytes, target: bytes, headers: list[tuple[bytes, bytes]], client: str, redact: tuple[str, ...]
+) -> None:
+    head = b"GET / HTTP/1.1%b\r\n\r\n" % b"".join(b"\r\n%b: %b" % each for each in headers)
+    changes = {"method": method, "target": target, "octets": head, "client_address": client}
+
+    assert line_of("combined", redact, **changes) == line_of(COMBINED, redact, **changes)
