@@ -14,6 +14,7 @@ from lb.http2.events import (
     StreamClosed,
     TrailersReceived,
 )
+from lb.http2.fields import as_pairs
 from lb.http2.settings import error_code_label, new_upstream_connection
 
 BODY_BYTES_MAX: Final = 64 * 1024  # Reading a response stops at this size.
@@ -42,7 +43,7 @@ class ProbeResponse:
     def handle_event(self, event: Event) -> bool:
         """Process an event. Return True if the response has ended; raise ProbeError on error."""
         if isinstance(event, ResponseReceived | TrailersReceived):
-            for name, value in event.headers:
+            for name, value in as_pairs(event.headers):
                 self.headers[name.decode("latin-1")] = value.decode("latin-1")
         elif isinstance(event, DataReceived):
             self.body += event.data

@@ -1,7 +1,7 @@
 """
 A single-pass fast path for parsing common ("plain") heads. `head` parses all others.
 
-A plain request has a method in `_METHODS`, an origin-form target and HTTP/1.1. Its headers are
+A plain request has a method in `PLAIN_METHODS`, an origin-form target and HTTP/1.1. Its headers are
 forwarded unchanged, except for one Host, a Content-Length, and a Connection with one common option.
 A plain response has a final status, HTTP/1.1 and similarly simple headers. The parser examines each
 byte once or twice, so it is faster only when compiled with mypyc.
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 COMPILED: Final = not isinstance(parse_request_line, FunctionType)
-_METHODS: Final = frozenset({b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH"})
+PLAIN_METHODS: Final = frozenset({b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH"})
 
 # Header categories. Those up to `_FORWARDED_MAX` are forwarded unchanged.
 _OTHER: Final = 1
@@ -184,7 +184,7 @@ def _parse_request_fast(
 ) -> RequestHead | None:
     space = _skip_chars(octets, 0, _TOKEN)
     method = octets[:space]
-    if method not in _METHODS or octets[space] != _SPACE or octets[space + 1] != _SLASH:
+    if method not in PLAIN_METHODS or octets[space] != _SPACE or octets[space + 1] != _SLASH:
         return None
     target_end = _skip_chars(octets, space + 1, _TARGET)
     line_end: i64 = target_end + 9

@@ -82,15 +82,18 @@ def build_request_headers(
     return fields.memo
 
 
+def lines_after_host(block: bytes, host: bytes) -> bytes:
+    """Return the lines after Host in a result of `build_request_headers`, each preceded by CRLF."""
+    return block[len(b"\r\nHost: ") + len(host) : -4]
+
+
 def _hop_by_hop_lines(fields: RequestFields, upgrade: bytes) -> bytes:
     """Return the hop-by-hop Upgrade and TE lines, and the Connection line that lists them."""
-    lines = []
-    if upgrade:
-        lines.append(b"Upgrade: " + upgrade)
-    if fields.te:
-        lines.append(b"TE: " + fields.te)
-    names = b", ".join(line.partition(b":")[0] for line in lines)
-    return b"\r\n".join((b"\r\nConnection: " + names, *lines))
+    if not upgrade:
+        return b"\r\nConnection: TE\r\nTE: " + fields.te
+    if not fields.te:
+        return b"\r\nConnection: Upgrade\r\nUpgrade: " + upgrade
+    return b"\r\nConnection: Upgrade, TE\r\nUpgrade: %b\r\nTE: %b" % (upgrade, fields.te)
 
 
 def _via_line(received: bytes, own_name: bytes, minor: int) -> bytes:

@@ -83,6 +83,10 @@ _GRPC_TO_HTTP: Final = {
         (200, 499, 500, 400, 408, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
     )
 }
+# The trailers with which gRPC libraries end a successful call.
+GRPC_OK_TRAILERS: Final = frozenset(
+    {b"grpc-status: 0\r\n", b"grpc-status: 0\r\ngrpc-message: \r\n", b"grpc-message: \r\ngrpc-status: 0\r\n"}
+)
 # The precondition and range headers (RFC 9110 13.1 and 14.2).
 CONDITIONAL_HEADERS: Final = (
     b"if-match", b"if-modified-since", b"if-none-match", b"if-range", b"if-unmodified-since",

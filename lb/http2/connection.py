@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.events import (
@@ -26,8 +26,9 @@ from lb.http2.events import (
     SettingsReceived,
     TrailersReceived,
 )
+from lb.http2.fields import Headers
 from lb.http2.flow_control import WindowBudget
-from lb.http2.hpack import Decoder, Field, HpackError
+from lb.http2.hpack import Decoder, HpackError
 from lb.http2.sender import (
     ACK,
     CLOSED_STREAMS_MAX,
@@ -36,7 +37,6 @@ from lb.http2.sender import (
     END_HEADERS,
     END_STREAM,
     FRAME_BYTES_MAX,
-    FRAME_HEADER,
     GOAWAY,
     HEADERS,
     PADDED,
@@ -52,12 +52,14 @@ from lb.http2.sender import (
     Sender,
 )
 from lb.http2.stream import (
-    UNKNOWN,
     Stream,
     check_trailers,
     validate_request_headers,
     validate_response_headers,
 )
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 OVERHEAD_FRAMES_MAX: Final = 1000  # frames that make no progress, since the last one that did
 ACKNOWLEDGEMENTS_MAX: Final = 100  # unwritten SETTINGS and PING acknowledgements
@@ -100,11 +102,9 @@ class Connection(Sender):
         "_block_stream",
         "_decoder",
         "_got_settings",
-        "_length",
         "_limits",
         "_partial",
         "_preface",
-        "_validated",
     )  # fmt: skip
 
     def __init__(
@@ -119,9 +119,6 @@ class Connection(Sender):
         self._block_frames = 0  # frames so far in a header block that awaits CONTINUATION
         self._block_stream = self._block_size = 0
         self._block_flags = 0
-        # the last valid request, to skip revalidation
-        self._validated: tuple[Field, ...] | None = None
-        self._length = UNKNOWN  # that request's Content-Length
 
     @property
     def awaits_continuation(self) -> bool:
@@ -164,18 +161,20 @@ class Connection(Sender):
             return 0
         if self._partial:
             data = self._partial + data
-        count = at = 0
+        count = 0
+        at: i64 = 0
         try:
             if self._preface:
                 at = self._read_preface(data)
             while len(data) - at >= 9 and not self._preface:
-                high, low, kind, flags, stream_id = FRAME_HEADER.unpack_from(data, at)
-                end = at + 9 + (high << 16 | low)
+                end = at + 9 + (_read_uint16(data, at) << 8 | data[at + 2])
                 if end - at > 9 + FRAME_BYTES_MAX:
                     raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
                 if end > len(data):
                     break
-                self._dispatch_frame(kind, flags, stream_id & WINDOW_MAX, data[at + 9 : end])
+                self._dispatch_frame(
+                    data[at + 3], data[at + 4], _read_uint31(data, at + 5), data[at + 9 : end]
+                )
                 at = end
                 count += 1
                 if len(self._out) > UNWRITTEN_MAX:
@@ -216,7 +215,7 @@ class Connection(Sender):
         elif not self._got_settings and kind != SETTINGS:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first HTTP/2 frame must be SETTINGS")
         elif kind == WINDOW_UPDATE and len(payload) == 4:
-            self._on_window_update(stream_id, int.from_bytes(payload, "big") & WINDOW_MAX)
+            self._on_window_update(stream_id, _read_uint31(payload, 0))
         elif kind == SETTINGS:
             self._on_settings(flags, stream_id, payload)
         elif kind == CONTINUATION:
@@ -243,7 +242,7 @@ class Connection(Sender):
             raise H2ConnectionError(
                 ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection's flow-control window"
             )
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if stream is None or stream.remote_closed:
             self._on_data_for_closed_stream(stream_id, stream, empty=not payload)
             self.update_connection_window()
@@ -318,7 +317,7 @@ class Connection(Sender):
                 raise H2ConnectionError(
                     ErrorCode.FRAME_SIZE_ERROR, "an HTTP/2 HEADERS frame is too short for its priority fields"
                 )
-            self_dependent = int.from_bytes(payload[:4], "big") & WINDOW_MAX == stream_id
+            self_dependent = _read_uint31(payload, 0) == stream_id
             payload = payload[5:]
         ends = flags & END_STREAM != 0
         if flags & END_HEADERS:
@@ -357,7 +356,7 @@ class Connection(Sender):
             fields = self._decoder.decode(block)
         except HpackError as error:
             raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if stream is None:
             if not self._server or stream_id <= self._last_peer_id:
                 self._on_closed_stream_headers(stream_id)
@@ -391,7 +390,7 @@ class Connection(Sender):
             raise H2ConnectionError(ErrorCode.STREAM_CLOSED, "received HEADERS on a closed HTTP/2 stream")
         self._count_no_progress_frame()
 
-    def _open_stream(self, stream_id: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
+    def _open_stream(self, stream_id: int, fields: Headers | None, *, ends: bool) -> None:
         """Open a stream for a client's request, or reset it if it is refused or malformed."""
         self._last_peer_id = stream_id
         if stream_id > self._last_accepted_id or len(self.streams) >= self._limits.streams:
@@ -401,11 +400,7 @@ class Connection(Sender):
         stream.got_headers = True
         if fields is not None:
             try:
-                if fields is not self._validated:
-                    self._length = validate_request_headers(fields)
-                    # Only a repeatable block is worth retaining.
-                    self._validated = self._decoder.repeated
-                stream.expected = self._length
+                stream.expected = validate_request_headers(fields)
                 if ends and stream.length_mismatch():
                     raise ValueError("Content-Length is set, but there is no body")
             except ValueError:
@@ -422,7 +417,7 @@ class Connection(Sender):
         self._remember_closed_stream(stream_id, aborted=True)
         self._write_frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
-    def _on_trailers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
+    def _on_trailers(self, stream: Stream, fields: Headers) -> None:
         check_trailers(fields)
         if not stream.remote_closed:
             raise ValueError("the HTTP/2 trailers lack the END_STREAM flag")
@@ -430,9 +425,9 @@ class Connection(Sender):
             raise ValueError("the body length does not match Content-Length")
         self._events.append(TrailersReceived(stream.id, fields))
 
-    def _on_response_headers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
+    def _on_response_headers(self, stream: Stream, fields: Headers) -> None:
         status, length = validate_response_headers(fields)
-        if status[:1] == b"1":
+        if status.startswith(b"1"):
             if stream.remote_closed:
                 raise ValueError("an interim (1xx) response must not end the HTTP/2 stream")
             self._events.append(InformationalResponseReceived(stream.id, fields))
@@ -445,7 +440,7 @@ class Connection(Sender):
         self._events.append(ResponseReceived(stream.id, fields, stream.remote_closed))
 
     def _on_window_update(self, stream_id: int, increment: int) -> None:
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if not stream_id:
             if not increment:
                 raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero")
@@ -546,7 +541,7 @@ class Connection(Sender):
             self._on_rst_stream(stream_id, int.from_bytes(payload, "big"))
         else:
             self._count_no_progress_frame()
-            if int.from_bytes(payload[:4], "big") & WINDOW_MAX == stream_id:
+            if _read_uint31(payload, 0) == stream_id:
                 self._on_invalid_priority(stream_id, ErrorCode.PROTOCOL_ERROR)
 
     def _on_invalid_priority(self, stream_id: int, code: int) -> None:
@@ -557,7 +552,7 @@ class Connection(Sender):
             raise H2ConnectionError(code, "invalid HTTP/2 stream priority")
 
     def _on_rst_stream(self, stream_id: int, code: int) -> None:
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if stream is not None:
             stream.remote_closed = True
             self._close_stream(stream, code or (0 if stream.local_closed else ErrorCode.CANCEL))
@@ -594,6 +589,16 @@ class Connection(Sender):
             self._write_goaway(self._last_peer_id, code, reason)
             self._closed = True
             self._events.append(ConnectionClosed(code, reason))
+
+
+def _read_uint16(data: bytes, at: i64) -> i64:
+    high: i64 = data[at]
+    return high << 8 | data[at + 1]
+
+
+def _read_uint31(data: bytes, at: i64) -> i64:
+    """Read a stream ID or a window increment, without the reserved bit."""
+    return (_read_uint16(data, at) << 16 | _read_uint16(data, at + 2)) & WINDOW_MAX
 
 
 def _strip_padding(payload: bytes) -> bytes:

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-Headers = tuple[tuple[bytes, bytes], ...]
+from lb.http2.fields import Headers
 
 
 class Event:
     """Base class of all connection events."""
 
     __slots__ = ()
+
+
+class StreamEvent(Event):
+    """Base class of the events of a stream that is already open."""
+
+    __slots__ = ("stream_id",)
+
+    stream_id: int
 
 
 class RequestReceived(Event):
@@ -24,10 +32,10 @@ class RequestReceived(Event):
         self.end_stream = end_stream
 
 
-class ResponseReceived(Event):
+class ResponseReceived(StreamEvent):
     """The headers of a final (non-1xx) response arrived."""
 
-    __slots__ = ("end_stream", "headers", "stream_id")
+    __slots__ = ("end_stream", "headers")
 
     def __init__(self, stream_id: int, headers: Headers, end_stream: bool) -> None:
         self.stream_id = stream_id
@@ -35,34 +43,34 @@ class ResponseReceived(Event):
         self.end_stream = end_stream
 
 
-class InformationalResponseReceived(Event):
+class InformationalResponseReceived(StreamEvent):
     """An interim (1xx) response arrived."""
 
-    __slots__ = ("headers", "stream_id")
+    __slots__ = ("headers",)
 
     def __init__(self, stream_id: int, headers: Headers) -> None:
         self.stream_id = stream_id
         self.headers = headers
 
 
-class TrailersReceived(Event):
+class TrailersReceived(StreamEvent):
     """A trailer section arrived, which ends the message."""
 
-    __slots__ = ("headers", "stream_id")
+    __slots__ = ("headers",)
 
     def __init__(self, stream_id: int, headers: Headers) -> None:
         self.stream_id = stream_id
         self.headers = headers
 
 
-class DataReceived(Event):
+class DataReceived(StreamEvent):
     """
     Body bytes from consecutive DATA frames of one stream.
 
     The owner must pass their size to `acknowledge_received_data` to reopen the flow-control window.
     """
 
-    __slots__ = ("end_stream", "pieces", "stream_id")
+    __slots__ = ("end_stream", "pieces")
 
     def __init__(self, stream_id: int, data: bytes, end_stream: bool) -> None:
         self.stream_id = stream_id
@@ -77,10 +85,10 @@ class DataReceived(Event):
         return self.pieces[0]
 
 
-class StreamClosed(Event):
+class StreamClosed(StreamEvent):
     """A stream closed: normally if `error_code` is 0, otherwise prematurely."""
 
-    __slots__ = ("error_code", "reason", "stream_id")
+    __slots__ = ("error_code", "reason")
 
     def __init__(self, stream_id: int, error_code: int, reason: str = "") -> None:
         self.stream_id = stream_id
@@ -127,8 +135,3 @@ class ConnectionClosed(Event):
     def __init__(self, error_code: int, reason: str = "") -> None:
         self.error_code = error_code
         self.reason = reason
-
-
-StreamEvent = (
-    DataReceived | InformationalResponseReceived | ResponseReceived | StreamClosed | TrailersReceived
-)

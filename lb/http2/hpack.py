@@ -1,28 +1,33 @@
 """
 HPACK header compression (RFC 7541).
 
-Names are validated when they arrive as literals, so the dynamic table never holds an invalid name.
-Values are validated later by the header parser, which strips surrounding whitespace. RFC 9113 8.2.1
-forbids that whitespace, but gRPC libraries send it when they copy an error message verbatim.
+Fields are classified when they arrive as literals (see `lb.http2.fields`), and rejected later, with
+their message. Whitespace around a value is accepted. RFC 9113 8.2.1 forbids it, but gRPC libraries
+send it when they copy an error message verbatim.
 """
 
 from __future__ import annotations
 
-import re
-from collections import deque
-from collections.abc import Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX
 from lb.http2 import huffman
+from lb.http2.fields import (
+    CONNECTION_SPECIFIC,
+    FIELD_BYTES,
+    DecodedField,
+    Field,
+    FieldName,
+    Headers,
+    field_name,
+)
 
-Field = tuple[bytes, bytes]
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 TABLE_BYTES_MAX: Final = 4096  # Maximum bytes per dynamic table.
-FIELD_BYTES: Final = 32  # overhead per entry (RFC 7541 4.1)
-REPEATED_BYTES_MAX: Final = 4096  # the largest block that is cached in case it repeats
 # Limits the CPU time for one block. A field, a table size update and 4 decoded bytes each count 1.
 WORK_MAX: Final = 256 * 1024
-_FIELD_MEMORY: Final = 96  # bytes that the objects of a field take in addition to FIELD_BYTES
 _INTEGER_BYTES_MAX: Final = 4
 # A longer string cannot fit into the table, because a Huffman code has at most 30 bits.
 _INDEXABLE_BYTES_MAX: Final = TABLE_BYTES_MAX * 4
@@ -46,31 +51,21 @@ _STATIC: Final[list[Field]] = [
     (name, value)
     for name, _, value in (each.partition(b"=") for each in (b"=|" + _STATIC_TABLE_TEXT).split(b"|"))
 ]
-_DYNAMIC: Final = len(_STATIC)  # the index of the newest dynamic table entry
-INVALID_FIELD: Final[Field] = (b"", b"")  # replaces a field that has an invalid name
-NAMES_MAX: Final = 1024  # size of the cache of validated names
-_NAME: Final = re.compile(rb":?[!#$%&'*+\-.^_`|~0-9a-z]+")
+_STATIC_FIELDS: Final = [DecodedField(FieldName(name, is_static=True), value) for name, value in _STATIC]
+_CR: Final = 0x0D
+_SPACE: Final = 0x20
+_DYNAMIC: Final = 62  # the index of the newest dynamic table entry
+_BYTES: Final = [bytes((octet,)) for octet in range(256)]
 
 # These values rarely repeat, so indexing them would only evict useful entries.
 _RARELY_REPEATED: Final = frozenset(
-    {b":path", b"age", b"content-length", b"content-range", b"etag", b"if-modified-since",
-     b"if-none-match", b"last-modified", b"location", b"range", b"x-request-id"}
+    {b":path", b"age", b"content-length", b"content-range", b"etag", b"grpc-timeout",
+     b"if-modified-since", b"if-none-match", b"last-modified", b"location", b"range", b"x-request-id"}
 )  # fmt: skip
 # Sent as never-indexed literals: an attacker who can add fields could otherwise guess their values
 # from the compressed size (RFC 7541 7.1.3).
 _SENSITIVE: Final = frozenset({b"authorization", b"proxy-authorization", b"set-cookie"})
 _STATIC_NAMES: Final = {name: number for number, (name, _) in reversed(list(enumerate(_STATIC))) if number}
-
-_names: set[bytes] = {name for name, _ in _STATIC if name}
-
-
-def _is_valid_name(name: bytes) -> bool:
-    """Return whether `name` is a valid field name, and cache it if so."""
-    if _NAME.fullmatch(name) is None:
-        return False
-    if len(_names) < NAMES_MAX and len(name) < 64:
-        _names.add(name)
-    return True
 
 
 class HpackError(Exception):
@@ -86,6 +81,7 @@ class _PartialBlock:
         "fields",
         "has_field",
         "indexed",
+        "memory",
         "name",
         "rest",
         "size",
@@ -94,14 +90,15 @@ class _PartialBlock:
     )  # fmt: skip
 
     def __init__(self) -> None:
-        self.fields: list[Field] | None = []  # None once the block is over a limit
+        self.fields: Headers | None = []  # None once the block is over a limit
         self.size = 0  # The size of `fields` in bytes, as RFC 9113 6.5.2 counts it.
+        self.memory = 0  # The bytes of memory that `fields` occupies.
         self.work = 0  # see WORK_MAX
         self.entries = 0  # fields and table size updates, including dropped ones
         self.has_field = False  # A field has been read, so no table size update may follow.
         self.expects = _FIELD
         self.indexed = False  # The current field is added to the table.
-        self.name: bytes | None = b""  # The current field's name, or None if it was skipped.
+        self.name: FieldName | None = None  # The current field's name, unless it was skipped.
         self.rest = b""  # an incomplete integer or string
         self.skip = 0  # bytes of a skipped string that are still to come
 
@@ -110,17 +107,14 @@ class Decoder:
     """Decodes the header blocks that one peer sends."""
 
     __slots__ = (
-        "_block",
         "_bytes",
         "_count_max",
         "_entries_max",
         "_fast_path_max",
         "_partial",
         "_size_max",
-        "_sizes",
         "_table",
         "_table_max",
-        "repeated",
     )  # fmt: skip
 
     def __init__(self, size_max: int, count_max: int, entries_max: int = WORK_MAX) -> None:
@@ -134,12 +128,9 @@ class Decoder:
         self._fast_path_max = min(entries_max, _INDEXABLE_BYTES_MAX)
         self._size_max = size_max
         self._count_max = count_max
-        self._table: list[Field] = []  # the dynamic table, newest entry last
-        self._sizes: deque[int] = deque()  # the entries' sizes as received
-        self._bytes = 0
-        self._table_max = TABLE_BYTES_MAX
-        self._block: bytes | None = None  # the last block, if it left the table unchanged
-        self.repeated: tuple[Field, ...] | None = None  # its fields; the same object on each repeat
+        self._table: list[DecodedField] = []  # the dynamic table, newest entry last
+        self._bytes: i64 = 0
+        self._table_max: i64 = TABLE_BYTES_MAX
         self._partial: _PartialBlock | None = None
 
     @property
@@ -148,14 +139,15 @@ class Decoder:
         state = self._partial
         if state is None:
             return 0
-        fields = 0 if state.fields is None else state.size + _FIELD_MEMORY * len(state.fields)
-        return fields + len(state.rest) + len(state.name or b"")
+        fields = 0 if state.fields is None else state.memory
+        name = 0 if state.name is None else len(state.name.text) + state.name.memory
+        return fields + len(state.rest) + name
 
     def drop_partial_block(self) -> None:
         """Free an incomplete block. No further block can be decoded after that."""
         self._partial = None
 
-    def decode(self, block: bytes) -> tuple[Field, ...] | None:
+    def decode(self, block: bytes) -> Headers | None:
         """
         Return a block's fields, or None if they are over a limit. Raises HpackError.
 
@@ -163,8 +155,6 @@ class Decoder:
         """
         if self._partial is not None or len(block) > self._fast_path_max:
             return self._finish_block(block)
-        if block == self._block:
-            return self.repeated
         try:
             return self._decode_block(block)
         except IndexError:
@@ -181,7 +171,6 @@ class Decoder:
         state = self._partial
         if state is None:
             state = self._partial = _PartialBlock()
-            self._block = self.repeated = None
         data, at = state.rest + fragment, state.skip
         try:
             while at < len(data):
@@ -193,13 +182,13 @@ class Decoder:
             pass  # The next fragment completes what begins at `at`.
         state.rest, state.skip = data[at:], max(0, at - len(data))
 
-    def _finish_block(self, fragment: bytes) -> tuple[Field, ...] | None:
+    def _finish_block(self, fragment: bytes) -> Headers | None:
         self.feed(fragment)
         state, self._partial = self._partial, None
         assert state is not None, "internal error: no HTTP/2 header block is open"
         if state.rest or state.skip or state.expects != _FIELD:
             raise HpackError("truncated HTTP/2 header field")
-        return None if state.fields is None else tuple(state.fields)
+        return state.fields
 
     def _read_field_prefix(self, state: _PartialBlock, data: bytes, at: int) -> int:
         """Read up to the first string of a field. IndexError leaves all state unchanged."""
@@ -215,7 +204,7 @@ class Decoder:
             if octet >= 0x80:
                 self._collect_field(state, self._lookup_field(number))
             elif number:
-                state.name, state.expects = self._lookup_field(number)[0], _VALUE_STRING
+                state.name, state.expects = self._lookup_field(number).name, _VALUE_STRING
             else:
                 state.expects = _NAME_STRING
         state.work += 1
@@ -237,71 +226,61 @@ class Decoder:
             text = _decode_string(data, at)[0]
             state.work += size // 4
         if state.expects == _NAME_STRING:
-            state.name = text if text is None or text in _names or _is_valid_name(text) else b""
+            state.name = None if text is None else field_name(text)
             state.expects = _VALUE_STRING
             return start + size
-        name, state.name, state.expects = state.name, b"", _FIELD
+        name, state.name, state.expects = state.name, None, _FIELD
         if name is None or text is None:
             state.fields, state.size = None, 0
             if state.indexed:
                 self._evict(0)  # An entry that is larger than the table empties it (RFC 7541 4.4).
         else:
-            field = (name, text) if name else INVALID_FIELD
+            field = DecodedField(name, text)
             if state.indexed:
-                self._add_to_dynamic_table(field, len(name) + len(text) + FIELD_BYTES)
+                self._add_to_dynamic_table(field)
             self._collect_field(state, field)
         return start + size
 
-    def _collect_field(self, state: _PartialBlock, field: Field) -> None:
+    def _collect_field(self, state: _PartialBlock, field: DecodedField) -> None:
         if state.fields is not None:
             state.fields.append(field)
-            state.size += len(field[0]) + len(field[1]) + FIELD_BYTES
+            state.size += field.size
+            state.memory += field.memory
             if state.size > self._size_max or len(state.fields) > self._count_max:
                 state.fields, state.size = None, 0
 
-    def _decode_block(self, block: bytes) -> tuple[Field, ...] | None:
-        self._block = self.repeated = None
-        fields: list[Field] = []
-        repeatable, at, end = True, 0, len(block)
+    def _decode_block(self, block: bytes) -> Headers | None:
+        fields: Headers = []
+        size: i64 = 0
+        at: i64 = 0
+        end: i64 = len(block)
         while at < end:
-            octet = block[at]
+            octet: i64 = block[at]
             if octet >= 0x80:
-                number = octet & 0x7F
+                number: i64 = octet & 0x7F
                 at += 1
                 if number == 0x7F:
                     number, at = _decode_integer(block, at, 0x7F)
-                fields.append(self._lookup_field(number))
+                field = self._lookup_field(number)
             elif 0x20 <= octet < 0x40:
                 at = self._decode_size_update(block, at, first=not fields)
-                repeatable = False
+                continue
             else:
                 field, at = self._decode_literal(block, at, octet)
-                fields.append(field)
-                repeatable = repeatable and octet < 0x40
+            fields.append(field)
+            size += field.size
         if at > end:
             raise HpackError("a string is longer than its HTTP/2 header block")
-        found = None if self._exceeds_limits(fields, end) else tuple(fields)
-        if repeatable and end <= REPEATED_BYTES_MAX:
-            self._block, self.repeated = block, found
-        return found
+        return None if size > self._size_max or len(fields) > self._count_max else fields
 
-    def _exceeds_limits(self, fields: list[Field], size: int) -> bool:
-        """Whether `fields`, decoded from a block of `size` bytes, exceed a limit."""
-        if len(fields) > self._count_max:
-            return True
-        if size + len(fields) * (TABLE_BYTES_MAX + FIELD_BYTES) <= self._size_max:
-            return False  # Within the limit even if every field is as large as the table.
-        size = sum([len(name) + len(value) + FIELD_BYTES for name, value in fields])
-        return size > self._size_max
-
-    def _lookup_field(self, number: int) -> Field:
+    def _lookup_field(self, number: i64) -> DecodedField:
         if 0 < number < _DYNAMIC:
-            return _STATIC[number]
+            return _STATIC_FIELDS[number]
         if not number or number - _DYNAMIC >= len(self._table):
             raise HpackError("invalid HPACK table index")
         return self._table[_DYNAMIC - 1 - number]
 
-    def _decode_literal(self, block: bytes, at: int, octet: int) -> tuple[Field, int]:
+    def _decode_literal(self, block: bytes, at: int, octet: int) -> tuple[DecodedField, int]:
         """Read a literal field (RFC 7541 6.2), adding it to the table if it is to be indexed."""
         mask = 0x3F if octet >= 0x40 else 0x0F
         number = octet & mask
@@ -309,32 +288,26 @@ class Decoder:
         if number == mask:
             number, at = _decode_integer(block, at, mask)
         if number:
-            name = self._lookup_field(number)[0]
+            name = self._lookup_field(number).name
         else:
-            name, at = _decode_string(block, at)
-            if name not in _names and not _is_valid_name(name):
-                name = b""
+            text, at = _decode_string(block, at)
+            name = field_name(text)
         value, at = _decode_string(block, at)
-        field = (name, value) if name else INVALID_FIELD
+        field = DecodedField(name, value)
         if octet >= 0x40:
-            self._add_to_dynamic_table(field, len(name) + len(value) + FIELD_BYTES)
+            self._add_to_dynamic_table(field)
         return field, at
 
-    def _add_to_dynamic_table(self, field: Field, size: int) -> None:
-        self._evict(self._table_max - size)
-        if size <= self._table_max:
+    def _add_to_dynamic_table(self, field: DecodedField) -> None:
+        self._evict(self._table_max - field.size)
+        if field.size <= self._table_max:
             self._table.append(field)
-            self._sizes.append(size)
-            self._bytes += size
+            self._bytes += field.size
 
-    def _evict(self, size_max: int) -> None:
+    def _evict(self, size_max: i64) -> None:
         """Evict the oldest entries until the table has at most `size_max` bytes."""
-        evicted = 0
-        while self._sizes and self._bytes > size_max:
-            self._bytes -= self._sizes.popleft()
-            evicted += 1
-        if evicted:
-            del self._table[:evicted]
+        while self._table and self._bytes > size_max:
+            self._bytes -= self._table.pop(0).size  # A table has at most 128 entries.
 
     def _decode_size_update(self, block: bytes, at: int, *, first: bool) -> int:
         size, at = block[at] & 0x1F, at + 1
@@ -376,36 +349,97 @@ def _decode_string(block: bytes, at: int) -> tuple[bytes, int]:
 def _encode_integer(number: int, mask: int, first: int) -> bytes:
     """Encode an integer (RFC 7541 5.1). `mask` is the prefix mask, `first` the leading bits."""
     if number < mask:
-        return bytes((first | number,))
-    encoded = bytearray((first | mask,))
+        return _BYTES[first | number]
+    encoded = _BYTES[first | mask]
     number -= mask
     while number >= 0x80:
-        encoded.append(number & 0x7F | 0x80)
+        encoded += _BYTES[number & 0x7F | 0x80]
         number >>= 7
-    encoded.append(number)
-    return bytes(encoded)
+    return encoded + _BYTES[number]
 
 
-_ENCODED_STATIC: Final = {
-    field: _encode_integer(number, 0x7F, 0x80) for number, field in enumerate(_STATIC) if number
+class _EncodedName:
+    """
+    How the encoder writes the fields that have one name.
+
+    Attributes:
+        size: The length of the name.
+        is_dropped: HTTP/2 forbids the name.
+        may_index: Fields with this name are added to the dynamic table.
+        indexing_start: The start of a literal field that is added to the table, up to its value.
+        literal_start: The same for a field that is not added.
+        static: The encoded fields of the static table that have this name, by value.
+    """
+
+    __slots__ = ("indexing_start", "is_dropped", "literal_start", "may_index", "size", "static")
+
+    def __init__(self, name: bytes) -> None:
+        number = _STATIC_NAMES.get(name, 0)
+        text = b"" if number else _encode_integer(len(name), 0x7F, 0) + name
+        self.size = len(name)
+        self.is_dropped = name in CONNECTION_SPECIFIC
+        self.may_index = name not in _SENSITIVE and name not in _RARELY_REPEATED
+        self.indexing_start = _encode_integer(number, 0x3F, 0x40) + text
+        self.literal_start = _encode_integer(number, 0x0F, 0x10 if name in _SENSITIVE else 0) + text
+        self.static = _STATIC_VALUES.get(name)
+
+
+_STATIC_VALUES: Final = {
+    name: {value: _BYTES[0x80 | number] for number, (each, value) in enumerate(_STATIC) if each == name}
+    for name, value in _STATIC
+    if value
 }
+_encoded_names: Final[dict[bytes, _EncodedName]] = {}  # The key is the name as it was spelled.
+
+
+def _encoded_name(spelled: bytes) -> _EncodedName:
+    name = _encoded_names.get(spelled)
+    if name is None:
+        name = _EncodedName(spelled.lower())
+        if len(spelled) <= NAME_CACHED_BYTES_MAX:
+            if len(_encoded_names) >= NAMES_CACHED_MAX:
+                _encoded_names.clear()
+            _encoded_names[spelled] = name
+    return name
+
+
+class _TableEntry:
+    """An entry of the encoder's dynamic table."""
+
+    __slots__ = ("key", "next", "number", "size")
+
+    def __init__(self, key: bytes, number: i64, size: i64) -> None:
+        self.key = key  # This is b"" once the entry has been evicted.
+        self.number = number  # how many entries were added before it
+        self.size = size  # the length of its name and value
+        self.next: _TableEntry | None = None  # the indexed line that last followed this one
+
+    def is_line_at(self, lines: bytes, at: i64) -> bool:
+        """Whether this entry is the whole line that starts at offset `at`."""
+        end: i64 = at + len(self.key)
+        is_line_end = end == len(lines) or (at < end < len(lines) and lines[end] == _CR)
+        return is_line_end and lines[at:end] == self.key
 
 
 class Encoder:
-    """Encodes header blocks. Uses no Huffman coding, as repeated fields are indexed anyway."""
+    """
+    Encodes header blocks. Uses no Huffman coding, as repeated fields are indexed anyway.
 
-    __slots__ = ("_added", "_bytes", "_last", "_last_block", "_min_size", "_numbers", "_order",
-                 "_table_max")  # fmt: skip
+    The dynamic table is keyed by a field's HTTP/1.1 line, so a line that repeats is not parsed. Lines
+    also repeat in the same order, so most are recognised by one comparison with the expected entry.
+    `last_size` is the total length of the names and values in the last block.
+    """
+
+    __slots__ = ("_added", "_bytes", "_first", "_min_size", "_table", "_table_max", "last_size")
 
     def __init__(self) -> None:
-        self._numbers: dict[Field, int] = {}  # each entry's insertion number
-        self._order: deque[Field] = deque()
-        self._added = 0
-        self._bytes = 0
+        self._table: dict[bytes, _TableEntry] = {}  # oldest entry first
+        self._first: _TableEntry | None = None  # the first indexed line of the last block
+        self._added: i64 = 0
+        self._bytes: i64 = 0
         self._table_max = TABLE_BYTES_MAX
         self._min_size = -1  # the smallest table size since the last block, or -1 if unchanged
-        self._last: object = None
-        self._last_block = b""
+        self.last_size: i64 = 0
 
     def set_max_table_size(self, size: int) -> None:
         """Apply the peer's SETTINGS_HEADER_TABLE_SIZE."""
@@ -413,57 +447,94 @@ class Encoder:
         if size != self._table_max:
             self._min_size = size if self._min_size < 0 else min(size, self._min_size)
             self._table_max = size
-            self._last = None
             self._evict(size)
 
-    def encode(self, fields: Iterable[Field]) -> bytes:
-        """Return a header block. The result is cached by identity, so do not mutate `fields`."""
-        if fields is self._last:
-            return self._last_block
-        added, pieces = self._added, []
+    def encode(self, fields: list[Field], lines: bytes = b"") -> bytes:
+        """
+        Return a header block, without any connection-specific fields.
+
+        Args:
+            fields: The first fields of the block.
+            lines: Further fields, as valid HTTP/1.1 header lines that are each preceded by CRLF.
+        """
+        pieces: list[bytes] = []
+        self.last_size = 0
         if self._min_size >= 0:
             # The decoder must evict the same entries (RFC 7541 4.2).
             if self._min_size < self._table_max:
                 pieces.append(_encode_integer(self._min_size, 0x1F, 0x20))
             pieces.append(_encode_integer(self._table_max, 0x1F, 0x20))
             self._min_size = -1
-        numbers = self._numbers
-        for field in fields:
-            coded = _ENCODED_STATIC.get(field)
-            if coded is None:
-                number = numbers.get(field)
-                if number is None:
-                    coded = self._encode_literal(field)
-                else:
-                    coded = _encode_integer(_DYNAMIC + self._added - 1 - number, 0x7F, 0x80)
-            pieces.append(coded)
-        block = b"".join(pieces)
-        self._last = fields if added == self._added else None
-        self._last_block = block
-        return block
+        for text, value in fields:
+            name = _encoded_name(text)
+            if name.static is not None and (encoded := name.static.get(value)) is not None:
+                pieces.append(encoded)
+                self.last_size += name.size + len(value)
+            else:
+                self._append_field(pieces, name, value, b"%b:%b" % (text, value) if name.may_index else b"")
+        self._append_lines(pieces, lines)
+        return b"".join(pieces)
 
-    def _encode_literal(self, field: Field) -> bytes:
-        """Encode a literal field, indexing it unless it is sensitive, large or rarely repeated."""
-        name, value = field
-        size = len(name) + len(value) + FIELD_BYTES
-        number = _STATIC_NAMES.get(name, 0)
-        if name in _SENSITIVE:
-            start = _encode_integer(number, 0x0F, 0x10)
-        elif name in _RARELY_REPEATED or size * 2 > self._table_max:
-            start = _encode_integer(number, 0x0F, 0)
-        else:
-            start = _encode_integer(number, 0x3F, 0x40)
-            self._evict(self._table_max - size)
-            self._numbers[field] = self._added
-            self._order.append(field)
+    def _append_lines(self, pieces: list[bytes], lines: bytes) -> None:
+        at: i64 = 0
+        previous: _TableEntry | None = None
+        while at < len(lines):
+            entry = self._first if previous is None else previous.next
+            if entry is not None and entry.is_line_at(lines, at):
+                self._append_index(pieces, entry)
+                at += len(entry.key)
+                previous = entry
+                continue
+            end: i64 = lines.find(b"\r", at + 1)
+            line = lines[at:end] if end >= 0 else lines[at:]
+            at += len(line)
+            text, _, value = line.partition(b":")
+            entry = self._append_field(pieces, _encoded_name(text[2:]), _strip(value), line)
+            if entry is not None:
+                if previous is None:
+                    self._first = entry
+                elif previous.key:
+                    previous.next = entry
+                previous = entry
+
+    def _append_field(
+        self, pieces: list[bytes], name: _EncodedName, value: bytes, key: bytes
+    ) -> _TableEntry | None:
+        """Append a field, indexing it unless it is sensitive, large or rarely repeated; return its entry."""
+        if name.is_dropped:
+            return None
+        entry = self._table.get(key) if name.may_index else None
+        if entry is not None:
+            self._append_index(pieces, entry)
+            return entry
+        size = name.size + len(value)
+        self.last_size += size
+        # The second limit keeps whitespace in keys from taking more memory than the table's size.
+        if name.may_index and (size + FIELD_BYTES) * 2 <= self._table_max and len(key) <= size + FIELD_BYTES:
+            pieces.append(name.indexing_start)
+            self._evict(self._table_max - size - FIELD_BYTES)
+            entry = self._table[key] = _TableEntry(key, self._added, size)
             self._added += 1
-            self._bytes += size
-        if not number:
-            start += _encode_integer(len(name), 0x7F, 0) + name
-        return b"%b%b%b" % (start, _encode_integer(len(value), 0x7F, 0), value)
+            self._bytes += size + FIELD_BYTES
+        else:
+            pieces.append(name.literal_start)
+        pieces.append(_encode_integer(len(value), 0x7F, 0))
+        pieces.append(value)
+        return entry
+
+    def _append_index(self, pieces: list[bytes], entry: _TableEntry) -> None:
+        pieces.append(_encode_integer(_DYNAMIC + self._added - 1 - entry.number, 0x7F, 0x80))
+        self.last_size += entry.size
 
     def _evict(self, size_max: int) -> None:
-        while self._order and self._bytes > size_max:
-            field = self._order.popleft()
-            del self._numbers[field]
-            self._bytes -= len(field[0]) + len(field[1]) + FIELD_BYTES
+        while self._bytes > size_max:
+            entry = self._table.pop(next(iter(self._table)))
+            entry.key, entry.next = b"", None
+            self._bytes -= entry.size + FIELD_BYTES
+
+
+def _strip(value: bytes) -> bytes:
+    """Strip the whitespace around a line's value. In compiled code, a slice is faster than `strip`."""
+    if len(value) > 1 and value[0] == _SPACE and value[1] > _SPACE and value[-1] > _SPACE:
+        return value[1:]
+    return value.strip(b" \t")

@@ -1,12 +1,12 @@
-"""A decoder for HPACK's Huffman code (RFC 7541 5.2, appendix B) that reads a byte per step."""
+"""A decoder for HPACK's Huffman code (RFC 7541 5.2, appendix B) that reads four bits per step."""
 
 from __future__ import annotations
 
 from itertools import accumulate
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-CACHE_ENTRIES_MAX: Final = 2048  # Limits of the cache of decoded strings: entries, and bytes per key.
-CACHE_KEY_BYTES_MAX: Final = 256
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 # Symbols by code length in bits. The code is canonical: each is the previous one plus one.
 _BY_LENGTH: Final = {
@@ -53,50 +53,58 @@ def _build_tree() -> list[tuple[int, int]]:
     return [(zero, one) for zero, one in nodes]
 
 
-_TREE: Final = _build_tree()
+_TREE: Final = _build_tree()  # It has 256 nodes, so a node's index fits into a byte.
+_INVALID: Final = 2
 
 
-class _DecoderState(dict[int, tuple["_DecoderState", bytes]]):
-    """A decoder state. Maps an input byte to the next state and the decoded bytes."""
+def _build_steps() -> tuple[bytes, bytes, bytes]:
+    """
+    Return three tables whose index is 16 times a node plus the next four bits.
 
-    def __init__(self, node: int) -> None:
-        self.node = node
+    They hold the next node, the number of completed symbols (or `_INVALID`), and that symbol. No
+    code is shorter than five bits, so a step completes at most one symbol.
+    """
+    nodes, counts, symbols = bytearray(), bytearray(), bytearray()
+    for index in range(16 * len(_TREE)):
+        node, count, symbol = index >> 4, 0, 0
+        for shift in (3, 2, 1, 0):
+            node = _TREE[node][index >> shift & 1]
+            if not node:
+                count = _INVALID
+                break
+            if node < 0:
+                node, count, symbol = 0, 1, -1 - node
+        nodes.append(node)
+        counts.append(count)
+        symbols.append(symbol)
+    return bytes(nodes), bytes(counts), bytes(symbols)
 
-    def __missing__(self, octet: int) -> tuple[_DecoderState, bytes]:
-        """Compute a transition on first use. All states together have about 65,536 at most."""
-        node, text = self.node, b""
-        for at in range(7, -1, -1):
-            node = _TREE[node][octet >> at & 1] if node >= 0 else _INVALID
-            if node < 0 and node != _INVALID:
-                text += bytes([-1 - node])
-                node = 0
-            elif not node:
-                node = _INVALID
-        step = self[octet] = _states[node], text
-        return step
 
-
-_INVALID: Final = -1000
-_states: Final = {node: _DecoderState(node) for node in (*range(len(_TREE)), _INVALID)}
-# Valid final states: a string is padded with up to seven 1 bits.
-_FINAL_STATES: Final = frozenset([0, *accumulate(range(7), lambda node, _: _TREE[node][1], initial=0)])
-_cache: dict[bytes, bytes] = {}  # Clients of one kind send mostly the same strings.
+_STEPS: Final = _build_steps()
+# A string is padded with up to seven 1 bits, so it may end at these nodes.
+_FINAL_NODES: Final = bytes(accumulate(range(7), lambda node, _: _TREE[node][1], initial=0))
 
 
 def decode(data: bytes) -> bytes | None:
     """Return the decoded string, or None if the encoding is invalid."""
-    text = _cache.get(data)
-    if text is not None:
-        return text
-    state, found = _states[0], bytearray()  # Joining a list would take 90 bytes per input byte.
-    for octet in data:
-        state, piece = state[octet]
-        found += piece
-    if state.node not in _FINAL_STATES:
-        return None
-    text = bytes(found)
-    if len(data) < CACHE_KEY_BYTES_MAX:
-        if len(_cache) >= CACHE_ENTRIES_MAX:
-            _cache.clear()
-        _cache[data] = text
-    return text
+    nodes, counts, symbols = _STEPS
+    text = bytearray(data + data)  # This is only a buffer with room for two symbols per byte.
+    size: i64 = 0
+    node: i64 = 0
+    seen: i64 = 0
+    for byte in data:
+        octet: i64 = byte
+        high: i64 = node << 4 | octet >> 4
+        node = nodes[high]
+        low: i64 = node << 4 | octet & 15
+        node = nodes[low]
+        first: i64 = counts[high]
+        second: i64 = counts[low]
+        seen |= first | second
+        if first:
+            text[size] = symbols[high]
+            size += 1
+        if second:
+            text[size] = symbols[low]
+            size += 1
+    return None if seen & _INVALID or node not in _FINAL_NODES else bytes(text)[:size]

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
+from itertools import islice
 from typing import Final
 
 from lb.http2.codes import ErrorCode
 from lb.http2.events import ConnectionClosed, Event, StreamClosed
+from lb.http2.fields import Field
 from lb.http2.flow_control import INITIAL_WINDOW, NEAR_WINDOW, STREAM_WINDOW_MAX, WindowBudget
-from lb.http2.hpack import Encoder, Field
+from lb.http2.hpack import Encoder
 from lb.http2.stream import Stream
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -19,24 +21,36 @@ WINDOW_MAX: Final = 2**31 - 1
 BACKEND_WINDOW: Final = 2**30  # connection window for backends; only the stream windows limit them
 DEFAULT_WINDOW_SIZE: Final = 65535  # default initial window size, in bytes (RFC 9113 6.9.2)
 CLOSED_STREAMS_MAX: Final = 1024  # closed streams that are remembered
+_FORGOTTEN_AT_ONCE: Final = 64  # Finding a dictionary's oldest key is too slow to do for each stream.
 AHEAD_MAX: Final = 64 * 1024  # bytes that are framed ahead of `data_to_send`
 OBJECT_BYTES: Final = 64  # Bytes of memory that each queued piece takes in addition to its content.
 READ_MIN: Final = 128  # the fewest bytes that a peer is assumed to read per WINDOW_UPDATE
 
-(DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION) = (
-    range(10)
-)
-END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 1, 1, 4, 8, 32
-FRAME_HEADER: Final = struct.Struct("!BHBBI")
+# Frame types and flags (RFC 9113 6). Each is `Final`, so that mypyc inlines it.
+DATA: Final = 0
+HEADERS: Final = 1
+PRIORITY: Final = 2
+RST_STREAM: Final = 3
+SETTINGS: Final = 4
+PUSH_PROMISE: Final = 5
+PING: Final = 6
+GOAWAY: Final = 7
+WINDOW_UPDATE: Final = 8
+CONTINUATION: Final = 9
+END_STREAM: Final = 1
+ACK: Final = 1
+END_HEADERS: Final = 4
+PADDED: Final = 8
+PRIORITIZED: Final = 32
 
 
 class H2ClosedError(Exception):
     """The stream or connection no longer accepts frames. An event gives the reason."""
 
 
-def headers_memory_size(fields: Sequence[Field]) -> int:
-    """Return about how many bytes of memory decoded headers occupy."""
-    return sum([len(name) + len(value) + 2 * OBJECT_BYTES for name, value in fields])
+def _frame_header(size: int, frame_type: int, flags: int, stream_id: int) -> bytes:
+    """Return the nine bytes that start a frame (RFC 9113 4.1)."""
+    return (size << 48 | frame_type << 40 | flags << 32 | stream_id).to_bytes(9, "big")
 
 
 class Sender:
@@ -53,6 +67,7 @@ class Sender:
         "_events",
         "_initial_window",
         "_last_accepted_id",
+        "_last_data_id",
         "_last_peer_id",
         "_next_id",
         "_out",
@@ -60,6 +75,7 @@ class Sender:
         "_overhead_frames",
         "_queue_memory",
         "_ready",
+        "_recent",
         "_server",
         "_stream_windows",
         "bdp",
@@ -75,6 +91,7 @@ class Sender:
 
     def __init__(self, settings: Mapping[int, int], budget: WindowBudget, *, server: bool) -> None:
         self.streams: dict[int, Stream] = {}
+        self._recent: Stream | None = None  # an open stream: see `find_stream`
         self._server = server
         self._encoder = Encoder()
         self._events: list[Event] = []
@@ -88,6 +105,7 @@ class Sender:
         self._overhead_frames = 0  # frames that made no progress; see `Connection._count_no_progress_frame`
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
+        self._last_data_id = 0  # If `_out` ends with a DATA frame and its payload, this is its stream.
         self._ready: dict[int, Stream] = {}  # streams with queued data and an open send window
         self._initial_window = DEFAULT_WINDOW_SIZE
         self.send_window = DEFAULT_WINDOW_SIZE  # the connection's send window, in bytes
@@ -107,6 +125,13 @@ class Sender:
         self._write_frame(SETTINGS, 0, 0, payload)
         self.update_connection_window()
 
+    def find_stream(self, stream_id: int) -> Stream | None:
+        """Return an open stream, or None. Consecutive calls are mostly for the same stream."""
+        stream = self._recent
+        if stream is None or stream.id != stream_id:
+            stream = self._recent = self.streams.get(stream_id)
+        return stream
+
     def data_to_send(self, amount: int = WINDOW_MAX) -> bytes:
         """Return the bytes to write. Queued bodies are framed only up to about `amount` bytes."""
         out, ready = self._out, self._ready
@@ -115,19 +140,20 @@ class Sender:
             del ready[stream_id]  # Round robin: one frame per stream.
             self._send_queued_data(stream)
         self._out = []
-        self._out_size = self._acks = 0
+        self._out_size = self._acks = self._last_data_id = 0
         return b"".join(out)
 
     def _write_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
         size = len(payload)
-        self._out.append(FRAME_HEADER.pack(size >> 16, size & 0xFFFF, frame_type, flags, stream_id))
+        self._out.append(_frame_header(size, frame_type, flags, stream_id))
         if size:
             self._out.append(payload)
         self._out_size += size + 9
+        self._last_data_id = stream_id if frame_type == DATA and size else 0
 
-    # Messages.
+    # Messages. `fields` and `lines` are the arguments of `Encoder.encode`.
 
-    def send_request(self, fields: Sequence[Field], *, end_stream: bool = False) -> int:
+    def send_request(self, fields: list[Field], lines: bytes = b"", *, end_stream: bool = False) -> int:
         """
         Open a stream and return its ID. `:method` must be the first field.
 
@@ -141,44 +167,65 @@ class Sender:
         stream.is_head = fields[0][1] == b"HEAD"
         self._stream_windows += stream.recv_window
         self.streams[stream_id] = stream
-        self._send_headers(stream, fields, ends=end_stream)
+        self._send_headers(stream, fields, lines, ends=end_stream)
         return stream_id
 
-    def send_response(self, stream_id: int, fields: Iterable[Field], *, end_stream: bool = False) -> None:
-        """Send the headers of a final response."""
-        self._send_headers(self._writable_stream(stream_id), fields, ends=end_stream)
-
-    def send_informational_response(self, stream_id: int, fields: Iterable[Field]) -> None:
-        """Send an interim (1xx) response."""
-        self._send_headers(self._writable_stream(stream_id), fields, ends=False)
+    def send_response(
+        self, stream_id: int, fields: list[Field], lines: bytes = b"", *, end_stream: bool = False
+    ) -> int:
+        """Send the headers of a final or interim response; return the length of their names and values."""
+        self._send_headers(self._writable_stream(stream_id), fields, lines, ends=end_stream)
+        return self._encoder.last_size
 
     def send_data(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool = False) -> None:
         """Send body bytes, queueing them if flow control requires it."""
         stream = self._writable_stream(stream_id)
         size = len(data)
-        stream.end_queued = end_stream
-        window = min(stream.send_window, self.send_window, FRAME_BYTES_MAX)
-        if 0 < size <= window and not stream.queued and self._out_size < AHEAD_MAX:
-            self._send_data_frame(stream, data, size)
-        elif size:
-            stream.queue.append(bytes(data))  # Copy, so a view does not pin its whole buffer.
-            stream.queued += size
+        if size and not self._can_frame_now(stream, size):
+            stream.end_queued = end_stream
+            stream.enqueue(bytes(data))  # Copy, so a view does not pin its whole buffer.
             self.queued += size
             self._adjust_queue_memory(stream, size + OBJECT_BYTES)
             if stream.send_window > 0:
                 self._ready[stream_id] = stream
+            return
+        while size > FRAME_BYTES_MAX:
+            view = memoryview(data)
+            self._send_data_frame(stream, view[:FRAME_BYTES_MAX], FRAME_BYTES_MAX)
+            data, size = view[FRAME_BYTES_MAX:], size - FRAME_BYTES_MAX
+        stream.end_queued = end_stream
+        if size:
+            self._send_data_frame(stream, data, size)
         elif end_stream and not stream.queued:
+            self._send_end_flag(stream)
+
+    def _can_frame_now(self, stream: Stream, size: int) -> bool:
+        """Whether `size` bytes of a body may bypass the stream's queue."""
+        if stream.queued or size > stream.send_window or size > self.send_window:
+            return False
+        if size <= FRAME_BYTES_MAX:
+            return self._out_size < AHEAD_MAX
+        # Several frames must not overtake the streams that wait for their turn.
+        return not self._ready and self._out_size + size < AHEAD_MAX + FRAME_BYTES_MAX
+
+    def _send_end_flag(self, stream: Stream) -> None:
+        """End a body with its last DATA frame if that is still unwritten, or else with an empty one."""
+        if self._last_data_id == stream.id:
+            self._out[-2] = _frame_header(len(self._out[-1]), DATA, END_STREAM, stream.id)
+            self._half_close_local(stream)
+        else:
             self._send_data_frame(stream, b"", 0)
 
-    def send_trailers(self, stream_id: int, fields: Iterable[Field]) -> None:
+    def send_trailers(self, stream_id: int, fields: list[Field]) -> None:
         """End a message with trailers, after any queued body bytes."""
         stream = self._writable_stream(stream_id)
         stream.end_queued = True
         if stream.queued:
-            stream.trailers = list(fields)
-            self._adjust_queue_memory(stream, headers_memory_size(stream.trailers))
+            stream.trailers = fields
+            size = sum([len(name) + len(value) + 2 * OBJECT_BYTES for name, value in fields])
+            self._adjust_queue_memory(stream, size)
         else:
-            self._send_headers(stream, fields, ends=True)
+            self._send_headers(stream, fields, b"", ends=True)
 
     def end_stream(self, stream_id: int) -> None:
         """Send END_STREAM after any queued body bytes."""
@@ -206,7 +253,7 @@ class Sender:
 
     def can_send(self, stream_id: int, size: int) -> bool:
         """Whether `size` more bytes of a stream's body would be sent without waiting."""
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if stream is None or stream.queued or self._ready:
             return False
         return min(stream.send_window, self.send_window) >= size
@@ -228,17 +275,17 @@ class Sender:
         """Return the queued body bytes of stream `stream_id`, or of all streams if it is None."""
         if stream_id is None:
             return self.queued
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         return 0 if stream is None else stream.queued
 
     def _writable_stream(self, stream_id: int) -> Stream:
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if stream is None or stream.end_queued or self._closed:
             raise H2ClosedError("the HTTP/2 stream has ended")
         return stream
 
-    def _send_headers(self, stream: Stream, fields: Iterable[Field], *, ends: bool) -> None:
-        block = self._encoder.encode(fields)
+    def _send_headers(self, stream: Stream, fields: list[Field], lines: bytes, *, ends: bool) -> None:
+        block = self._encoder.encode(fields, lines)
         flags = END_STREAM if ends else 0
         if len(block) <= FRAME_BYTES_MAX:
             self._write_frame(HEADERS, flags | END_HEADERS, stream.id, block)
@@ -290,7 +337,7 @@ class Sender:
         ends = stream.end_queued and not stream.queued
         self._write_frame(DATA, END_STREAM if ends and stream.trailers is None else 0, stream.id, piece)
         if ends and stream.trailers is not None:
-            self._send_headers(stream, stream.trailers, ends=True)
+            self._send_headers(stream, stream.trailers, b"", ends=True)
         elif ends:
             self._half_close_local(stream)
 
@@ -308,7 +355,9 @@ class Sender:
     def _close_stream(self, stream: Stream, code: int, reason: str = "", *, aborted: bool = False) -> None:
         stream_id = stream.id
         del self.streams[stream_id]
-        self._ready.pop(stream_id, None)
+        self._recent = None
+        if self._ready:
+            self._ready.pop(stream_id, None)
         self.queued -= stream.queued
         self._queue_memory -= stream.memory
         self.unread -= stream.unread
@@ -326,8 +375,9 @@ class Sender:
     def _remember_closed_stream(self, stream_id: int, *, aborted: bool) -> None:
         closed = self._closed_streams
         closed[stream_id] = aborted
-        if len(closed) > CLOSED_STREAMS_MAX:
-            del closed[next(iter(closed))]
+        if len(closed) >= CLOSED_STREAMS_MAX + _FORGOTTEN_AT_ONCE:
+            for oldest in tuple(islice(closed, _FORGOTTEN_AT_ONCE)):
+                del closed[oldest]
 
     def _on_last_stream_closed(self) -> None:
         """After the last stream closes, shrink a client's window and finish a pending shutdown."""
@@ -382,7 +432,7 @@ class Sender:
 
         `may_grow` means that the bytes were consumed as they arrived, so the windows may grow.
         """
-        stream = self.streams.get(stream_id)
+        stream = self.find_stream(stream_id)
         if stream is None:
             return
         stream.unread -= size

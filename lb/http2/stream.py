@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections import deque
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from lb.http2.events import Headers
+from lb.http2.fields import AUTHORITY, LENGTH, METHOD, PATH, SCHEME, STATUS, TE, DecodedField, Field, Headers
 from lb.http2.flow_control import INITIAL_WINDOW
-from lb.http2.hpack import Field
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 # When this many bytes of one body are queued for the peer, the body's source is paused.
 QUEUED_MAX: Final = 32 * 1024
 UNKNOWN: Final = -1  # an unknown body length
 
-_PSEUDO: Final = frozenset({b":authority", b":method", b":path", b":scheme"})
-# Connection-specific fields, and the empty name that marks an invalid one (`hpack.INVALID_FIELD`).
-_FORBIDDEN: Final = frozenset(
-    {b"", b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
-)
-_SPECIAL: Final = _FORBIDDEN | {b"te", b"content-length"}
-_IN_ORDER: Final = re.compile(rb"(?::(?:method|scheme|path|authority)\n){3,4}(?:[^:\n][^\n]*\n)*\Z")
 _WITHOUT_BODY: Final = frozenset({b"204", b"304"})
+# Most streams never queue anything, and a deque takes 600 bytes, so they share this empty one.
+_NO_QUEUE: Final[deque[bytes]] = deque(maxlen=0)
 
 
 class Stream:
@@ -61,7 +57,7 @@ class Stream:
         self.charged = 0  # the part of `target_window` that is charged to the worker's budget
         self.is_head = False  # a HEAD request, whose response has no body
         self.send_window = send_window  # the send window
-        self.queue: deque[bytes] = deque()  # outgoing body; see QUEUED_MAX
+        self.queue = _NO_QUEUE  # outgoing body; see `enqueue` and QUEUED_MAX
         self.queued = 0
         self.offset = 0  # bytes of the queue's first piece that have been sent
         self.memory = 0  # bytes of memory that the queue and the trailers occupy
@@ -69,6 +65,13 @@ class Stream:
         self.trailers: list[Field] | None = None  # sent after the queue drains
         self.end_queued = False  # The owner has ended the outgoing message.
         self.local_closed = False  # END_STREAM has been sent.
+
+    def enqueue(self, piece: bytes) -> None:
+        """Append a piece of the outgoing body to the queue."""
+        if self.queue is _NO_QUEUE:
+            self.queue = deque()
+        self.queue.append(piece)
+        self.queued += len(piece)
 
     def length_mismatch(self) -> bool:
         """Whether the received body contradicts its Content-Length (RFC 9113 8.1.1)."""
@@ -95,54 +98,53 @@ def is_valid_length(value: bytes) -> bool:
 
 def validate_request_headers(fields: Headers) -> int:
     """Validate request headers; return the Content-Length or UNKNOWN. Raises ValueError."""
-    by_name = dict(fields)
-    if len(by_name) == len(fields) and by_name.keys().isdisjoint(_SPECIAL):
-        has_pseudo = by_name.get(b":method", b"CONNECT") != b"CONNECT" and b":scheme" in by_name
-        if has_pseudo and by_name.get(b":path") and _IN_ORDER.match(b"\n".join(by_name) + b"\n"):
-            return UNKNOWN  # Fast path for the common case.
-    pseudo: dict[bytes, bytes] = {}
+    method = path = b""
+    seen: i64 = 0  # the roles of the pseudo-headers so far
     length, regular = UNKNOWN, False
-    for name, value in fields:
-        if name[:1] == b":":
-            if regular or name in pseudo or name not in _PSEUDO:
+    for field in fields:
+        name = field.name
+        role = name.request_role
+        if name.is_pseudo:
+            if regular or role > AUTHORITY or seen & role:
                 raise ValueError("misplaced pseudo-header")
-            pseudo[name] = value
+            seen |= role
+            if role == METHOD:
+                method = field.value
+            elif role == PATH:
+                path = field.value
         else:
             regular = True
-            if name in _SPECIAL:
-                length = _parse_length_or_reject_header(name, value, length)
-    method = pseudo.get(b":method")
+            length = _check_regular_field(field, length)
     if method == b"CONNECT":
-        if b":scheme" in pseudo or b":path" in pseudo or b":authority" not in pseudo:
+        if seen != METHOD | AUTHORITY:
             raise ValueError("CONNECT must have :authority and no :path")
-    elif not method or not pseudo.get(b":path") or b":scheme" not in pseudo:
+    elif not method or not path or not seen & SCHEME:
         raise ValueError("the request lacks :method, :scheme or :path")
     return length
 
 
 def validate_response_headers(fields: Headers) -> tuple[bytes, int]:
     """Validate response headers; return the status and body length. Raises ValueError."""
-    name, status = fields[0] if fields else (b"", b"")
-    if name != b":status" or len(status) != 3 or not status.isdigit() or status == b"101":
+    status = fields[0].value if fields and fields[0].name.response_role == STATUS else b""
+    if len(status) != 3 or not status.isdigit() or status == b"101":
         raise ValueError("the response has no valid :status")
     length = UNKNOWN
-    for name, value in fields[1:]:
-        if name[:1] == b":":
+    for field in fields[1:]:
+        if field.name.is_pseudo:
             raise ValueError("misplaced pseudo-header")
-        if name in _SPECIAL:
-            length = _parse_length_or_reject_header(name, value, length)
+        length = _check_regular_field(field, length)
     return status, 0 if status in _WITHOUT_BODY else length
 
 
-def _parse_length_or_reject_header(name: bytes, value: bytes, length: int) -> int:
-    if name == b"content-length":
-        return _parse_length(value)
-    if name != b"te" or value.lower() != b"trailers":
+def _check_regular_field(field: DecodedField, length: int) -> int:
+    """Raise ValueError if RFC 9113 8.2 forbids a field. Return its Content-Length, or else `length`."""
+    role = field.name.request_role  # TE and Content-Length have the same rules in a response.
+    if field.name.is_forbidden or (role == TE and field.value.lower() != b"trailers"):
         raise ValueError("a header is not allowed in HTTP/2")
-    return length
+    return _parse_length(field.value) if role == LENGTH else length
 
 
 def check_trailers(fields: Headers) -> None:
     """Raise ValueError if trailers have a pseudo-header, invalid or connection-specific field."""
-    if any(name in _FORBIDDEN or name[:1] == b":" for name, _ in fields):
+    if any(field.name.is_forbidden or field.name.is_pseudo for field in fields):
         raise ValueError("a trailer is not allowed in HTTP/2")

@@ -3,6 +3,7 @@ Conversion between HTTP/2 field lists and HTTP/1.1 header sections.
 
 Received HTTP/2 headers are serialised as HTTP/1.1 and parsed by `lb.http1`. Both protocols thus
 share one set of request smuggling checks, and later code handles one representation.
+`fast_translate` gives the same results for common messages without parsing them again.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http.target import HOST
 from lb.http1 import fast_parser
 from lb.http1.forwarding import NOT_IN_TRAILERS
-from lb.http1.parser import SPECIAL_REQUEST_HEADERS
+from lb.http1.parser import GRPC_OK_TRAILERS, SPECIAL_REQUEST_HEADERS
+from lb.http2.fields import CONNECTION_SPECIFIC, Headers
 from lb.http2.stream import is_valid_length
 
 HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
@@ -27,19 +29,14 @@ AUTHORITY_BYTES_MAX: Final = 512  # Maximum bytes of an invalid :authority that 
 
 Fields = list[tuple[bytes, bytes]]
 
-# Connection-specific fields, which HTTP/2 forbids (RFC 9113 8.2.2).
-_CONNECTION_SPECIFIC: Final = frozenset(
-    {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
-)
 _SINGLE: Final = frozenset({b":authority", b":method", b":path", b":scheme", b"content-length", b"host"})
-_WITH_CONTENT: Final = frozenset({b"POST", b"PUT", b"PATCH"})
+METHODS_WITH_CONTENT: Final = frozenset({b"POST", b"PUT", b"PATCH"})
 _UNDERSCORED: Final = re.compile(rb"\r\n([^\r:_]*_[^\r:]*):([^\r]*)")
-_WITHOUT_LENGTH: Final = frozenset({b"204", b"304"})
+STATUSES_WITHOUT_LENGTH: Final = frozenset({b"204", b"304"})
 
 
 def request_from_h2(
     fields: Iterable[tuple[bytes, bytes]],
-    previous: RequestHead | None,
     line_max: int,
     fields_max: int,
     *,
@@ -50,7 +47,6 @@ def request_from_h2(
 
     Args:
         fields: The decoded fields, including pseudo-headers.
-        previous: The previous request on this connection, if any.
         line_max: The request line limit for the HTTP/1.1 parser.
         fields_max: The header limit for the HTTP/1.1 parser.
         end_stream: HEADERS had END_STREAM, so there is no body.
@@ -68,7 +64,7 @@ def request_from_h2(
             pseudo[name] = value
         elif name == b"cookie":
             cookies.append(value)
-        elif name in _CONNECTION_SPECIFIC or b":" in name:
+        elif name in CONNECTION_SPECIFIC or b":" in name:
             raise ClientError(400, "a header is not allowed in HTTP/2")
         else:
             lines.append(b"%b: %b" % (name, value))
@@ -83,9 +79,9 @@ def request_from_h2(
     if _has_injected_lines(raw, len(lines)):
         raise ClientError(400, "CR or LF in a header field")
     try:
-        head = fast_parser.parse_request(raw, previous, line_max, fields_max)
+        head = fast_parser.parse_request(raw, None, line_max, fields_max)
     except ClientError:  # Any other error is raised again by the second attempt.
-        head = fast_parser.parse_request(_repair_invalid_grpc_host(raw), previous, line_max, fields_max)
+        head = fast_parser.parse_request(_repair_invalid_grpc_host(raw), None, line_max, fields_max)
     head.minor = HTTP2
     return head
 
@@ -126,7 +122,7 @@ def _framing_line(length: bytes | None, method: bytes, *, end_stream: bool) -> l
     if not end_stream:
         return [b"transfer-encoding: chunked"]
     # Some servers return 411 if these methods have no Content-Length.
-    return [b"content-length: 0"] if method in _WITH_CONTENT else []
+    return [b"content-length: 0"] if method in METHODS_WITH_CONTENT else []
 
 
 def request_to_h2(block: bytes) -> Fields:
@@ -134,7 +130,7 @@ def request_to_h2(block: bytes) -> Fields:
     return [
         field
         for field in lines_to_fields(block[:-4])
-        if field[0] != b"host" and field[0] not in _CONNECTION_SPECIFIC
+        if field[0] != b"host" and field[0] not in CONNECTION_SPECIFIC
     ]
 
 
@@ -172,7 +168,7 @@ def with_underscore_headers(head: RequestHead, claimed: Iterable[str]) -> Reques
 
 
 def response_from_h2(
-    fields: Iterable[tuple[bytes, bytes]], previous: ResponseHead | None, method: bytes, *, end_stream: bool
+    fields: Iterable[tuple[bytes, bytes]], method: bytes, *, end_stream: bool
 ) -> ResponseHead:
     """
     Convert the fields of an HTTP/2 response to a `ResponseHead`.
@@ -185,7 +181,7 @@ def response_from_h2(
     for name, value in fields:
         if name == b":status":
             status = value
-        elif name in _CONNECTION_SPECIFIC or b":" in name:
+        elif name in CONNECTION_SPECIFIC or b":" in name:
             raise BackendError("a header is not allowed in HTTP/2")
         else:
             if name == b"content-length":
@@ -193,13 +189,26 @@ def response_from_h2(
                 if not is_valid_length(value):
                     raise BackendError("malformed Content-Length")
             lines.append(b"%b: %b" % (name, value))
-    if not has_length and method != b"HEAD" and status not in _WITHOUT_LENGTH and status[:1] != b"1":
+    if not has_length and method != b"HEAD" and status not in STATUSES_WITHOUT_LENGTH and status[:1] != b"1":
         lines.append(b"content-length: 0" if end_stream else b"transfer-encoding: chunked")
     reason = REASONS.get(int(status), b"") if status.isdigit() else b""
     head = b"HTTP/1.1 %b %b%b\r\n\r\n" % (status, reason, b"\r\n".join(lines))
     if _has_injected_lines(head, len(lines)):
         raise BackendError("CR or LF in a header field")
-    return fast_parser.parse_response(head, previous)
+    return fast_parser.parse_response(head, None)
+
+
+def response_to_h2(head: ResponseHead, date: bytes) -> Fields:
+    """Return the fields that a response needs besides its forwarded lines. `date` is the default Date."""
+    fields, length = [(b":status", b"%d" % head.status)], head.fields.length
+    # gRPC clients treat every field next to grpc-status as service metadata.
+    if head.status != 204 and (
+        length > 0 or (length == 0 and b"\r\ngrpc-status:" not in head.fields.forwarded)
+    ):
+        fields.append((b"content-length", b"%d" % length))
+    if not head.fields.has_date:
+        fields.append((b"date", date))
+    return fields
 
 
 def _has_injected_lines(head: bytes, count: int) -> bool:
@@ -216,16 +225,20 @@ def lines_to_fields(lines: bytes) -> Fields:
     return fields
 
 
+_GRPC_OK_FIELDS: Final = {lines: lines_to_fields(b"\r\n" + lines[:-2]) for lines in GRPC_OK_TRAILERS}
+
+
 def trailers_to_fields(lines: bytes) -> Fields:
     """Convert CRLF-terminated trailer lines to fields, dropping those forbidden in trailers."""
+    if (known := _GRPC_OK_FIELDS.get(lines)) is not None:
+        return known.copy()
     fields = lines_to_fields(b"\r\n" + lines[:-2]) if lines else []
     return [field for field in fields if field[0] not in NOT_IN_TRAILERS]
 
 
-def trailers_to_lines(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
+def trailers_to_lines(fields: Headers) -> bytes:
     """Convert trailers to CRLF-terminated lines. Raises ClientError on CR, LF or NUL."""
-    lines = [b"%b: %b\r\n" % field for field in fields]
-    data = b"".join(lines)
-    if data.count(b"\n") != len(lines) or data.count(b"\r") != len(lines) or b"\0" in data:
-        raise ClientError(400, "CR, LF or NUL in a trailer")
-    return data
+    for field in fields:
+        if not field.has_valid_value and any(octet in field.value for octet in b"\r\n\0"):
+            raise ClientError(400, "CR, LF or NUL in a trailer")
+    return b"".join([b"%b: %b\r\n" % (field.name.text, field.value) for field in fields])

@@ -55,7 +55,7 @@ from lb.http1.forwarding import (
     upstream_host_header,
 )
 from lb.http1.framing import BodyReader, BytesLike
-from lb.http1.parser import grpc_to_http_status, with_body_length, with_headers
+from lb.http1.parser import GRPC_OK_TRAILERS, grpc_to_http_status, with_body_length, with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.http2.translate import with_underscore_headers
 from lb.model import sni_from_host
@@ -658,6 +658,9 @@ class Exchange(FilterExchange):
             self._backend.resume_reading()
 
     def on_response_trailers(self, trailers: bytes) -> None:
+        if trailers in GRPC_OK_TRAILERS:
+            self.effective_status = 200
+            return
         for status in header_values(b"\r\n" + trailers, b"grpc-status"):
             self.effective_status = grpc_to_http_status(status)
 

@@ -291,7 +291,7 @@ def test_host_header_excludes_the_clients_ipv6_zone(host: str, read: bytes | Non
     assert parse_request_head(data, None, 99, 9).fields.host == read
     assert split_absolute_target(f"http://{host}/x".encode()) == (read, b"/x")
     fields = [(b":method", b"GET"), (b":path", b"/"), (b":authority", host.encode())]
-    assert translate.request_from_h2(fields, None, 99, 9, end_stream=True).fields.host == read
+    assert translate.request_from_h2(fields, 99, 9, end_stream=True).fields.host == read
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import pytest
 
 from http2.harness import SETTINGS, frame
 from lb.http2.events import ResponseReceived, StreamClosed
+from lb.http2.fields import as_pairs
 from lb.http2.hpack import WORK_MAX, Decoder, HpackError
 from lb.http2.sender import CONTINUATION, END_HEADERS, FRAME_BYTES_MAX, HEADERS
 from lb.http2.settings import HEAD_BYTES_MAX, new_upstream_connection
@@ -63,7 +64,7 @@ def test_an_oversized_block_is_not_held(kind: str, before: bytes) -> None:
     engine.receive_data(frame(HEADERS, END_HEADERS, second, OK + b"\xbe"))
     (response,) = engine.events()
     assert isinstance(response, ResponseReceived)
-    assert response.headers == ((b":status", b"200"), (b"a", b"b"))
+    assert as_pairs(response.headers) == [(b":status", b"200"), (b"a", b"b")]
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -82,7 +83,8 @@ def test_fragments_decode_like_whole_blocks(seed: int) -> None:
             block = block[size:]
 
         fits = len(fields) <= 12 and sum(len(n) + len(v) + 32 for n, v in fields) <= 6000
-        assert decoder.decode(block) == (tuple(fields) if fits else None)
+        decoded = decoder.decode(block)
+        assert (None if decoded is None else as_pairs(decoded)) == (fields if fits else None)
 
 
 @pytest.mark.parametrize(

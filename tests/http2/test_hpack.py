@@ -8,14 +8,25 @@ import hpack
 import pytest
 from hpack.huffman import HuffmanEncoder
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
+from hpack.huffman_table import decode_huffman
+from hypothesis import given
+from hypothesis import strategies as st
 
+from lb.http.message import NAMES_CACHED_MAX
 from lb.http2 import huffman
-from lb.http2.hpack import INVALID_FIELD, Decoder, Encoder, HpackError
+from lb.http2.fields import CONNECTION_SPECIFIC, Field, as_pairs, field_name
+from lb.http2.hpack import Decoder, Encoder, HpackError
+from lb.http2.translate import lines_to_fields
 
 CODE = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
 NAMES = [b":path", b":method", b"accept", b"cookie", b"authorization", b"etag"]
 NAMES += [b"x-%d" % number for number in range(40)]
 SIZES = [0, 100, 1000, 4096]
+
+
+def decoded(decoder: Decoder, block: bytes) -> list[Field] | None:
+    fields = decoder.decode(block)
+    return None if fields is None else as_pairs(fields)
 
 
 def some_fields(rng: random.Random) -> list[tuple[bytes, bytes]]:
@@ -36,10 +47,70 @@ def test_round_trip_with_the_hpack_package(seed: int) -> None:
         if rng.random() < 0.05:
             theirs.header_table_size = rng.choice(SIZES)
             ours.set_max_table_size(rng.choice(SIZES))
-        assert reads.decode(theirs.encode(fields, huffman=rng.random() < 0.5)) == tuple(fields)
-        for _ in range(2):  # The second call reuses the cached encoding.
+        assert decoded(reads, theirs.encode(fields, huffman=rng.random() < 0.5)) == fields
+        for _ in range(2):  # The second block refers to the dynamic table.
             read = read_by_them.decode(ours.encode(fields), raw=True)
             assert [tuple(map(bytes, field)) for field in read] == fields
+
+
+LINES = st.lists(
+    st.tuples(
+        st.sampled_from([b"X-A", b"x-a", b"Date", b"ETag", b"Set-Cookie", b"Connection", b"TE", b"n" * 200]),
+        st.sampled_from([b":", b": ", b":\t ", b":" + b" " * 40]),
+        st.sampled_from([b"", b"a", b"a ", b"a: b", b"\xff", b"v" * 127, b"w" * 1500, b"x" * 2100])
+        | st.integers(0, 200).map(b"%d".__mod__),
+    ).map(lambda parts: b"\r\n" + b"".join(parts)),
+    max_size=80,
+).map(b"".join)
+
+
+@given(st.lists(st.tuples(LINES, st.none() | st.sampled_from(SIZES)), max_size=6))
+def test_lines_encode_like_their_fields(blocks: list[tuple[bytes, int | None]]) -> None:
+    encoder, decoder = Encoder(), hpack.Decoder(max_header_list_size=2**20)
+    first = [(b":status", b"200"), (b"x-a", b"a")]
+    for lines, table_size in blocks * 2:
+        if table_size is not None:
+            encoder.set_max_table_size(table_size)
+        fields = first + [each for each in lines_to_fields(lines) if each[0] not in CONNECTION_SPECIFIC]
+
+        read = list(decoder.decode(encoder.encode(first, lines), raw=True))
+
+        assert [tuple(map(bytes, field)) for field in read] == fields
+        assert encoder.last_size == sum(len(name) + len(value) for name, value in fields)
+        assert [each.indexable for each in read] == [name != b"set-cookie" for name, _ in fields]
+
+
+def test_a_repeated_line_takes_one_byte() -> None:
+    encoder = Encoder()
+    encoder.encode([], b"\r\nVary: Cookie")
+
+    assert encoder.encode([], b"\r\nVary: Cookie") == b"\xbe"
+
+
+def test_padded_line_is_not_retained() -> None:
+    """The table's size does not count whitespace, so it would not limit the memory of such lines."""
+    encoder, line = Encoder(), b"\r\nVary:" + b" " * 1000 + b"Cookie"
+
+    assert encoder.encode([], line) == encoder.encode([], line) == b"\x0f\x2c\x06Cookie"
+
+
+def test_the_cache_of_names_is_bounded() -> None:
+    first = field_name(b"x-first")
+    assert field_name(b"x-first") is first
+    for number in range(NAMES_CACHED_MAX):
+        field_name(b"x-%d" % number)
+
+    assert field_name(b"x-first") is not first
+    assert field_name(b"x" * 200) is not field_name(b"x" * 200)
+
+
+@given(st.binary(max_size=12) | st.builds(bytes.__add__, st.binary().map(CODE.encode), st.binary(max_size=2)))
+def test_huffman_decoding_agrees_with_the_hpack_package(data: bytes) -> None:
+    try:
+        expected = decode_huffman(data)
+    except hpack.HPACKDecodingError:
+        expected = None
+    assert huffman.decode(data) == expected
 
 
 def test_huffman_decoding() -> None:
@@ -73,11 +144,9 @@ def test_malformed_block_is_rejected(block: bytes) -> None:
 def test_invalid_name_stays_invalid_when_indexed() -> None:
     decoder = Decoder(1000, 100)
 
-    assert decoder.decode(b"\x40\x01A\x011") == (INVALID_FIELD,)
-    assert decoder.decode(b"\xbe\x7e\x012") == (
-        INVALID_FIELD,
-        INVALID_FIELD,
-    )  # by full index and by name index
+    assert decoded(decoder, b"\x40\x01A\x011") == [(b"", b"1")]
+    # The first field is a full index, and the second one has an indexed name.
+    assert decoded(decoder, b"\xbe\x7e\x012") == [(b"", b"1"), (b"", b"2")]
 
 
 def test_oversized_block_is_dropped_but_updates_the_table() -> None:
@@ -85,17 +154,7 @@ def test_oversized_block_is_dropped_but_updates_the_table() -> None:
 
     assert decoder.decode(b"\x40\x01a\x7f\x49" + b"b" * 200) is None
     assert decoder.decode(b"\x40\x01a\x01b" + b"\xbe" * 200) is None
-    assert decoder.decode(b"\xbe") == ((b"a", b"b"),)
-
-
-def test_large_block_is_not_cached() -> None:
-    """Otherwise each of ten thousand connections could make the worker hold one."""
-    decoder = Decoder(size_max=1 << 16, count_max=100)
-    large, small = (Encoder().encode([(b"authorization", b"a" * size)]) for size in (9000, 9))
-
-    assert decoder.decode(small) is decoder.decode(small) is decoder.repeated
-    assert decoder.decode(large) == ((b"authorization", b"a" * 9000),)
-    assert decoder.repeated is None
+    assert decoded(decoder, b"\xbe") == [(b"a", b"b")]
 
 
 def test_encoder_signals_the_smallest_interim_table_size() -> None:

@@ -12,7 +12,7 @@ LENGTHS = b" 5", b"5 ", b"\t5", b"5, 5", b"+5", b"5\r\nx: y", b"", b"0" * 30 + b
 
 def ask(method: bytes = b"POST", path: bytes = b"/", *more: tuple[bytes, bytes]) -> None:
     pseudo = (b":method", method), (b":scheme", b"https"), (b":authority", b"a"), (b":path", path)
-    request_from_h2([*pseudo, *more], None, 8192, 100, end_stream=False)
+    request_from_h2([*pseudo, *more], 8192, 100, end_stream=False)
 
 
 def test_valid_headers_are_accepted() -> None:
@@ -25,7 +25,7 @@ def test_content_length_must_be_a_plain_number(length: bytes) -> None:
     with pytest.raises(ClientError):
         ask(b"POST", b"/", (b"content-length", length))
     with pytest.raises(BackendError):
-        response_from_h2([(b":status", b"200"), (b"content-length", length)], None, b"GET", end_stream=False)
+        response_from_h2([(b":status", b"200"), (b"content-length", length)], b"GET", end_stream=False)
 
 
 @pytest.mark.parametrize(
@@ -47,10 +47,10 @@ def test_invalid_authority_is_replaced_only_for_grpc(authority: bytes, host: byt
     fields = [(b":method", b"POST"), (b":scheme", b"http"), (b":authority", authority), (b":path", b"/a/B")]
     grpc = [*fields, (b"content-type", b"application/grpc+proto")]
 
-    assert request_from_h2(grpc, None, 8192, 100, end_stream=False).fields.host == host
+    assert request_from_h2(grpc, 8192, 100, end_stream=False).fields.host == host
     for rejected in (fields, [*grpc, (b"x", b"\0")], [*grpc, (b"x", b"1\r\ny: 2")]):
         with pytest.raises(ClientError):
-            request_from_h2(rejected, None, 8192, 100, end_stream=False)
+            request_from_h2(rejected, 8192, 100, end_stream=False)
 
 
 LINES = b" HTTP/1.1\r\nhost: y\r\n\r\n", b" HTTP/1.1\r\nupgrade: x\r\ny: ", b"\nx", b"\rx"
@@ -62,7 +62,7 @@ def test_line_breaks_in_pseudo_headers_are_rejected(more: bytes) -> None:
         with pytest.raises(ClientError):
             ask(method, path)
     with pytest.raises(BackendError):
-        response_from_h2([(b":status", b"200" + more)], None, b"GET", end_stream=True)
+        response_from_h2([(b":status", b"200" + more)], b"GET", end_stream=True)
 
 
 def test_space_in_the_path_is_rejected() -> None:

@@ -15,6 +15,7 @@ import pytest
 
 from lb.errors import InternalError
 from lb.model import Endpoint, ListenerLimits, ListenerTimeouts, Retries, Upstream
+from lb.proxy.clients.http1 import ClientConnection
 from wire.harness import (
     DEADLINE_S,
     GET,
@@ -246,6 +247,7 @@ def test_large_headers_are_not_retained_for_idle_connections() -> None:
 
         def remembered() -> int:
             [client] = proxy.http_clients
+            assert isinstance(client, ClientConnection)
             [backend] = proxy.pools[0]._idle
             header_blocks = [each for each in (client._head, backend._head) if each is not None]
             return sum(

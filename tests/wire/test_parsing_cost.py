@@ -48,7 +48,7 @@ def http2_head(*fields: tuple[bytes, bytes]) -> Work:
     pseudo = [(b":method", b"GET"), (b":path", b"/"), (b":authority", b"a")]
 
     def work() -> object:
-        read = http2.request_from_h2([*pseudo, *fields], None, ANY, ANY, end_stream=True)
+        read = http2.request_from_h2([*pseudo, *fields], ANY, ANY, end_stream=True)
         return http2.forwardable_underscore_headers(read, [], ())
 
     return work

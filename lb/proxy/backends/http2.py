@@ -20,13 +20,14 @@ from lb.errors import BackendError, ClientError
 from lb.http.local_reply import BODILESS, Reply
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.client_timeout import client_timeout
-from lb.http1.forwarding import build_request_headers
+from lb.http1.forwarding import build_request_headers, lines_after_host
 from lb.http1.framing import BytesLike, ChunkedDecoder
 from lb.http2 import events as h2_events
 from lb.http2 import grpc
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode, Setting
-from lb.http2.hpack import FIELD_BYTES
+from lb.http2.fast_translate import translate_response
+from lb.http2.fields import FIELD_BYTES, Headers
 from lb.http2.reset_budget import ResetCounter
 from lb.http2.sender import H2ClosedError
 from lb.http2.stream import QUEUED_MAX
@@ -34,7 +35,6 @@ from lb.http2.translate import (
     Fields,
     forwardable_underscore_headers,
     request_to_h2,
-    response_from_h2,
     trailers_to_fields,
     trailers_to_lines,
 )
@@ -47,7 +47,6 @@ from lb.proxy.sockets.http2_socket import (
     QUEUE_LOW,
     RPC_IDLE_S,
     Http2Socket,
-    HttpFields,
 )
 from lb.proxy.sockets.read_after_reset import has_unread_data
 from lb.proxy.sockets.tls import TlsAlertError
@@ -77,25 +76,23 @@ class Http2BackendConnection(Http2Socket):
 
     __slots__ = (
         "_advertised_head_max",
-        "_block",
-        "_fields",
         "_got_goaway",
         "_large_head_request",
         "_last_frame_at",
         "_ping_pending",
         "_poll",
         "_resets",
-        "_scheme",
         "_streams_max",
         "_unanswered_since",
         "deadline",
         "expires",
-        "head",
         "head_max",
         "idle_since",
         "lagging",
         "pool",
         "presumed_dead_at",
+        "response_count",
+        "scheme",
         "streams",
     )  # fmt: skip
 
@@ -103,7 +100,7 @@ class Http2BackendConnection(Http2Socket):
         super().__init__(h2_settings.new_upstream_connection(), loop)
         self.streams: dict[int, Http2BackendStream] = {}
         self.lagging: set[Http2BackendStream] = set()  # streams whose request body is blocked
-        self.head: ResponseHead | None = None  # the previous response headers, for reuse
+        self.response_count = 0
         self.expires = expires  # No new streams are opened after this monotonic time.
         self.idle_since = NEVER  # when the connection became idle
         self.deadline = NEVER
@@ -114,7 +111,7 @@ class Http2BackendConnection(Http2Socket):
         )
         self.pool = pool
         self._poll = select.poll()
-        self._scheme = b"http"
+        self.scheme = b"http"
         self._streams_max = -1  # -1 until the backend's SETTINGS arrive
         self._last_frame_at = 0.0
         self._unanswered_since = NEVER  # the first write of a request since `_last_frame_at`
@@ -122,8 +119,6 @@ class Http2BackendConnection(Http2Socket):
         self._resets = ResetCounter()
         self._ping_pending = False  # A liveness PING is outstanding.
         self._got_goaway = False
-        self._block = b""  # the previous request headers, to reuse `_fields`
-        self._fields: Fields = []
 
     # asyncio protocol callbacks.
 
@@ -133,7 +128,7 @@ class Http2BackendConnection(Http2Socket):
         self._poll.register(transport.get_extra_info("socket").fileno(), select.POLLIN)
         tls = transport.get_extra_info("tls")
         if tls is not None:
-            self._scheme = b"https"
+            self.scheme = b"https"
             if tls.protocol != HTTP2:
                 self._fail_connection(
                     "the backend does not offer HTTP/2: remove the upstream's `protocol` setting"
@@ -150,6 +145,7 @@ class Http2BackendConnection(Http2Socket):
                 "the backend does not support HTTP/2 on this port: remove `protocol`, or check the port"
             )
             return
+        self._expect_write()
         self.engine.receive_data(data)
         now, events = monotonic(), self.engine.events()
         if events or not self.engine.awaits_continuation:  # An unfinished header block stalls all streams.
@@ -246,7 +242,7 @@ class Http2BackendConnection(Http2Socket):
     @property
     def got_goaway_after_response(self) -> bool:
         """Whether the backend has sent both a response and a GOAWAY on this connection."""
-        return self._got_goaway and self.head is not None
+        return self._got_goaway and self.response_count > 0
 
     def mark_awaiting_reply(self, now: float) -> None:
         """Note that part of a request was sent."""
@@ -307,13 +303,6 @@ class Http2BackendConnection(Http2Socket):
         """Adopt a header size limit that the pool inferred, unless the backend advertised one."""
         if not self._advertised_head_max:
             self.head_max = size
-
-    def request_fields(self, head: RequestHead, block: bytes, request_id: bytes) -> Fields:
-        """Return a request's HTTP/2 fields. `block` holds the HTTP/1.1 header lines."""
-        if block != self._block:
-            self._block, self._fields = block, request_to_h2(block)
-        return [(b":method", head.method), (b":scheme", self._scheme), (b":path", head.target),
-                (b"x-request-id", request_id), *self._fields]  # fmt: skip
 
     def remove_stream(self, stream: Http2BackendStream, now: float) -> None:
         """Remove a closed stream and notify the pool."""
@@ -397,6 +386,15 @@ class Http2BackendConnection(Http2Socket):
             stream.fail(Failure.STALE if self._got_goaway else Failure.RESET, reason)
 
 
+def _underscore_metadata(
+    head: RequestHead, fields: Fields, block: bytes, exchange: BackendExchange
+) -> Fields:
+    """Return a call's metadata with `_` in its names, unless it collides with `fields` or `block`."""
+    if head.fields.plain:
+        return []
+    return forwardable_underscore_headers(head, fields + request_to_h2(block), exchange.plugin_headers)
+
+
 class Http2BackendStream(BackendStream):
     """
     One request on an HTTP/2 backend connection, presented to an exchange as a `BackendStream`.
@@ -455,21 +453,23 @@ class Http2BackendStream(BackendStream):
         connection = self._connection
         self._exchange = exchange
         block = build_request_headers(head, host=host, client=exchange.client_info, via=via)
-        fields = connection.request_fields(head, block, exchange.request_id)
-        fields.insert(3, (b":authority", host))
+        fields = [(b":method", head.method), (b":scheme", connection.scheme), (b":path", head.target),
+                  (b":authority", host), (b"x-request-id", exchange.request_id)]  # fmt: skip
         self._is_rpc = grpc.may_be_streaming_rpc(head.fields.forwarded)
         if self._is_rpc:
-            fields += forwardable_underscore_headers(head, fields, exchange.plugin_headers)
+            fields += _underscore_metadata(head, fields, block, exchange)
             self._response_s = self._stall_s = RPC_IDLE_S
         if len(head.raw) > HEAD_BYTES_SAFE:
-            size = sum(len(name) + len(value) + 32 for name, value in fields)
+            size = sum(len(name) + len(value) + FIELD_BYTES for name, value in fields + request_to_h2(block))
             if size > connection.head_max:
                 connection.schedule_431(exchange)
                 return
             if size > HEAD_BYTES_TYPICAL_MAX:
                 connection.record_large_head(size, self)
         try:
-            self.id = connection.engine.send_request(fields, end_stream=body is None)
+            self.id = connection.engine.send_request(
+                fields, lines_after_host(block, host), end_stream=body is None
+            )
         except H2ClosedError:  # A GOAWAY has just arrived.
             connection.fail_stream_unprocessed_soon(self)
             return
@@ -498,7 +498,8 @@ class Http2BackendStream(BackendStream):
         trailers = trailers_to_fields(body.trailers) if body.is_last_chunk and body.trailers else []
         try:
             if payload or (body.is_last_chunk and not trailers):
-                engine.send_data(self.id, bytes(payload), end_stream=body.is_last_chunk and not trailers)
+                data = payload if isinstance(payload, bytes) else bytes(payload)
+                engine.send_data(self.id, data, end_stream=body.is_last_chunk and not trailers)
             if trailers:
                 engine.send_trailers(self.id, trailers)
             if engine.queued_body_size(self.id) > QUEUED_MAX:
@@ -529,7 +530,7 @@ class Http2BackendStream(BackendStream):
 
     @property
     def unsent_bytes(self) -> int:
-        stream = self._connection.engine.streams.get(self.id)
+        stream = self._connection.engine.find_stream(self.id)
         return 0 if stream is None else stream.memory
 
     def send_tunnel_data(self, data: bytes) -> None:
@@ -592,14 +593,14 @@ class Http2BackendStream(BackendStream):
         elif isinstance(event, h2_events.StreamClosed):
             self._on_stream_closed(event, now)
 
-    def _on_interim_response(self, fields: HttpFields) -> None:
+    def _on_interim_response(self, fields: Headers) -> None:
         """Forward a 1xx response, up to a limit: flow control does not apply to headers."""
         exchange = self._exchange
         if exchange is None or self._interim_bytes > INTERIM_BYTES_MAX:
             return
-        self._interim_bytes += sum([len(name) + len(value) + FIELD_BYTES for name, value in fields])
+        self._interim_bytes += sum([field.size for field in fields])
         self._update_deadline()
-        exchange.on_interim_response(response_from_h2(fields, None, exchange.method, end_stream=True))
+        exchange.on_interim_response(translate_response(fields, exchange.method, end_stream=True))
 
     def _on_stream_closed(self, event: h2_events.StreamClosed, now: float) -> None:
         """Handle the closing of the stream, and fail the exchange if it is unfinished."""
@@ -608,7 +609,9 @@ class Http2BackendStream(BackendStream):
         if event.error_code:
             self._connection.count_reset(event.error_code, now)
         self._connection.remove_stream(self, now)
-        if self._exchange is not None and self._exchange.method == b"HEAD" and self.has_response:
+        if self._exchange is None:
+            self.deadline = NEVER
+        elif self._exchange.method == b"HEAD" and self.has_response:
             self._finish_response(now)  # Tolerate a body in a response to HEAD, which Granian sends.
         elif event.reason:
             self.fail(Failure.BAD_RESPONSE, event.reason)
@@ -624,12 +627,12 @@ class Http2BackendStream(BackendStream):
             code, responded=self.has_response, has_deadline=client_timeout(fields) != NEVER
         )
 
-    def _on_response_head(self, fields: HttpFields, now: float, *, end_stream: bool) -> None:
+    def _on_response_head(self, fields: Headers, now: float, *, end_stream: bool) -> None:
         exchange, connection = self._exchange, self._connection
         if exchange is None:
             return
-        head = response_from_h2(fields, connection.head, exchange.method, end_stream=end_stream)
-        connection.head = self._head = head
+        head = self._head = translate_response(fields, exchange.method, end_stream=end_stream)
+        connection.response_count += 1
         if not self._is_rpc:
             exchange.mark_non_grpc_upstream()
         self._body = body = ChunkedDecoder()  # Only stores trailers; END_STREAM ends the body.

@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Final
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
 from lb.http.local_reply import Reply
-from lb.http.message import RequestHead, ResponseHead
-from lb.http1.parser import HEAD_CACHED_MAX
+from lb.http.message import RequestHead
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode
 from lb.http2.events import (
@@ -31,6 +30,8 @@ from lb.http2.events import (
     StreamClosed,
     TrailersReceived,
 )
+from lb.http2.fast_translate import translate_request
+from lb.http2.fields import Headers, memory_size
 from lb.http2.flow_control import INITIAL_WINDOW, WINDOW_BUDGET_BYTES, WORKER_BUDGET
 from lb.http2.memory_budget import (
     PROGRESS_BYTES_MIN,
@@ -38,8 +39,7 @@ from lb.http2.memory_budget import (
     UNCOUNTED_BYTES_MAX,
     ConnectionMemoryAccount,
 )
-from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError, headers_memory_size
-from lb.http2.translate import Fields, lines_to_fields, request_from_h2
+from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError
 from lb.model import Listener
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.clients.addresses import build_proxy_header
@@ -47,7 +47,7 @@ from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, Conn
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
-from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket, HttpFields
+from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket
 from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
 
@@ -125,13 +125,10 @@ class Http2Connection(Http2Socket):
         "_calm_goaway_sent",
         "_draining_since",
         "_exempt_max",
-        "_fields",
         "_flood_refill_at",
         "_flood_tokens",
         "_goaway_fragile",
         "_got_settings",
-        "_head",
-        "_head_end_stream",
         "_holding_requests",
         "_host",
         "_idle_since",
@@ -142,8 +139,6 @@ class Http2Connection(Http2Socket):
         "_read_paused",
         "_reset_refill_at",
         "_reset_tokens",
-        "_response",
-        "_response_key",
         "_unacked",
         "_unsent",
         "_waiting",
@@ -193,7 +188,7 @@ class Http2Connection(Http2Socket):
         self.lagging: set[Http2Stream] = set()  # streams with a blocked or finished response
         self.deadline = NEVER
         # Requests not yet started (at most one per stream), each with its headers and later events.
-        self._waiting: dict[Http2Stream, tuple[HttpFields, list[Event]]] = {}
+        self._waiting: dict[Http2Stream, tuple[Headers, list[Event]]] = {}
         self._got_settings = False  # The client's SETTINGS have arrived.
         self._goaway_fragile = False  # A GOAWAY makes this client fail its in-flight requests.
         self._holding_requests = (
@@ -212,13 +207,7 @@ class Http2Connection(Http2Socket):
         self._reset_tokens = float(h2_settings.RESET_RATE_LIMIT[0])  # tokens that are left
         self._flood_refill_at = self._reset_refill_at = now
         self._calm_goaway_sent = False  # It has been sent a GOAWAY for too many resets.
-        # The previous request and response headers, cached because they often repeat.
-        self._fields: HttpFields = ()
-        self._head_end_stream = False
-        self._host: bytes | None = None
-        self._head: RequestHead | None = None
-        self._response_key: tuple[int, bytes, int, bytes] = (0, b"", 0, b"")
-        self._response: tuple[Fields, int] = ([], 0)
+        self._host: bytes | None = None  # the last host that was accepted on this connection
 
     @property
     def peer(self) -> str:
@@ -255,6 +244,7 @@ class Http2Connection(Http2Socket):
             self.write()
 
     def data_received(self, data: bytes) -> None:
+        self._expect_write()
         if len(data) > PARSE_BATCH_BYTES:  # Parse in batches, so that a flood is stopped early.
             for offset in range(0, len(data), PARSE_BATCH_BYTES):
                 self._process_input(data[offset : offset + PARSE_BATCH_BYTES])
@@ -387,7 +377,7 @@ class Http2Connection(Http2Socket):
         if isinstance(event, TrailersReceived):
             if (stream := self.streams.get(event.stream_id)) in self._waiting:
                 self._waiting[stream][1].append(event)
-                size = headers_memory_size(event.headers)
+                size = memory_size(event.headers)
                 stream.set_memory_charge(stream.header_bytes + size, stream.body_bytes)
             elif stream is not None:
                 stream.on_trailers(event.headers)
@@ -402,9 +392,7 @@ class Http2Connection(Http2Socket):
         else:
             self.size_window_from_rtt(event, now)
 
-    def _open_stream(
-        self, stream_id: int, fields: HttpFields | None, now: float, *, end_stream: bool
-    ) -> None:
+    def _open_stream(self, stream_id: int, fields: Headers | None, now: float, *, end_stream: bool) -> None:
         if self.end_reason:
             return
         stream = self.streams[stream_id] = Http2Stream(self, stream_id, end_stream=end_stream)
@@ -412,7 +400,7 @@ class Http2Connection(Http2Socket):
         if fields is None:
             self._charge_flood_tokens(LONG_HEAD_COST, now)  # Reading it was work, too.
             error = ClientError(431, "the request headers are too large", "limits.header_size")
-            stream.reject((), stream.error_reply(error), now)
+            stream.reject([], stream.error_reply(error), now)
         elif self.rejection is not None:
             stream.reject(fields, self.rejection, now)
         elif (
@@ -421,7 +409,7 @@ class Http2Connection(Http2Socket):
             or ((self.lagging or self.write_paused) and not self._can_start_request())
         ):
             self._waiting[stream] = fields, []
-            stream.set_memory_charge(headers_memory_size(fields) + STREAM_BYTES, 0)
+            stream.set_memory_charge(memory_size(fields) + STREAM_BYTES, 0)
         else:
             stream.start_request(fields, now)
 
@@ -503,20 +491,16 @@ class Http2Connection(Http2Socket):
     def unwatch_stream_deadline(self, stream: HasDeadline) -> None:
         self.worker.deadlines.unwatch(stream)
 
-    def parse_head(self, fields: HttpFields, *, end_stream: bool) -> RequestHead:
-        """Parse request headers, reusing the previous result if equal. Raises ClientError."""
-        head = self._head
-        if head is None or end_stream is not self._head_end_stream or fields != self._fields:
-            limits = self.listener.limits
-            head = request_from_h2(fields, head, limits.request_line, limits.headers, end_stream=end_stream)
-            if len(head.raw) > limits.header_size:
-                raise ClientError(431, "the request headers are too large", "limits.header_size")
-            if head.fields.host != self._host:
-                self._reject_misdirected_host(head.fields.host or b"")
-            if len(head.raw) <= HEAD_CACHED_MAX:  # Idle connections would retain large ones.
-                self._head, self._fields, self._head_end_stream = head, fields, end_stream
-            else:
-                self._head, self._fields = None, ()
+    def parse_head(self, fields: Headers, *, end_stream: bool) -> RequestHead:
+        """Parse request headers. Raises ClientError."""
+        limits = self.listener.limits
+        head = translate_request(
+            fields, self._host, limits.request_line, limits.headers, end_stream=end_stream
+        )
+        if len(head.raw) > limits.header_size:
+            raise ClientError(431, "the request headers are too large", "limits.header_size")
+        if head.fields.host != self._host:
+            self._reject_misdirected_host(head.fields.host or b"")
         return head
 
     def _reject_misdirected_host(self, host: bytes) -> None:
@@ -527,22 +511,6 @@ class Http2Connection(Http2Socket):
         if transport is not None and tls is not None and tls.is_misdirected(transport, name):
             raise ClientError(421, "this connection is for another hostname")  # RFC 9110 15.5.20
         self._host = host
-
-    def response_fields(self, head: ResponseHead) -> tuple[Fields, int]:
-        """Return a response's HTTP/2 fields and their size in bytes."""
-        fields = head.fields
-        length = fields.length if head.status != 204 else -1
-        key = (head.status, fields.forwarded, length, b"" if fields.has_date else self.worker.date)
-        if key != self._response_key:
-            response = [(b":status", b"%d" % head.status), *lines_to_fields(fields.forwarded)]
-            # gRPC clients treat every field next to grpc-status as service metadata.
-            if length > 0 or (length == 0 and b"\r\ngrpc-status:" not in fields.forwarded):
-                response.append((b"content-length", b"%d" % length))
-            if not fields.has_date:
-                response.append((b"date", self.worker.date))
-            self._response = response, sum(len(name) + len(value) for name, value in response)
-            self._response_key = key
-        return self._response
 
     def adjust_buffered_upload_bytes(self, size: int) -> None:
         """
@@ -777,7 +745,6 @@ class Http2Connection(Http2Socket):
     def set_listener(self, listener: Listener) -> None:
         """Use this listener config for subsequent requests."""
         self.listener = listener
-        self._head, self._fields = None, ()
 
     def kill(self, outcome: str) -> None:
         """Close immediately. In-flight requests end with `outcome`."""

@@ -16,13 +16,14 @@ from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import connection_bound_auth_scheme
 from lb.http2 import grpc
 from lb.http2.codes import ErrorCode
+from lb.http2.fields import Headers, as_pairs
 from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.sender import OBJECT_BYTES, H2ClosedError
 from lb.http2.stream import QUEUED_MAX
-from lb.http2.translate import HTTP2, Fields, lines_to_fields, trailers_to_fields, trailers_to_lines
+from lb.http2.translate import HTTP2, lines_to_fields, response_to_h2, trailers_to_fields, trailers_to_lines
 from lb.proxy.clients.client import Client
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.http2_socket import BRIEF_PAUSE_S, QUEUE_LOW, RPC_IDLE_S, HttpFields
+from lb.proxy.sockets.http2_socket import BRIEF_PAUSE_S, QUEUE_LOW, RPC_IDLE_S
 
 if TYPE_CHECKING:
     from lb.proxy.clients.http2 import Http2Connection
@@ -39,6 +40,7 @@ class Http2Stream(Client):
         "_body",
         "_connection",
         "_connection_sent",
+        "_is_watched",
         "_queued_estimate",
         "_read_paused",
         "_read_paused_at",
@@ -65,6 +67,7 @@ class Http2Stream(Client):
         self.pinned = None
         self.write_paused = False
         self.deadline = NEVER
+        self._is_watched = False  # The worker's timer checks `deadline`.
         self._request: RequestHead | None = None
         self._request_done = end_stream  # The whole request has arrived.
         self._trailers = b""
@@ -135,7 +138,7 @@ class Http2Stream(Client):
 
     # Called by the connection: input from the client.
 
-    def start_request(self, fields: HttpFields, now: float) -> None:
+    def start_request(self, fields: Headers, now: float) -> None:
         """Parse the request headers and start an exchange, or send an error response."""
         connection = self._connection
         try:
@@ -146,18 +149,18 @@ class Http2Stream(Client):
                 self._request_done = True  # No body, even if END_STREAM has not arrived yet.
             if not self._request_done:
                 self._streaming_rpc = grpc.may_be_streaming_rpc(head.fields.block)
-                connection.watch(self)
+                self._watch_deadline()
                 if not head.fields.expects_continue:  # Otherwise the client awaits 100 Continue.
                     self._start_body_timers()
             connection.server.open_exchange(self, head, now)
         except ClientError as error:
             self.reject(fields, self.error_reply(error), now)
 
-    def reject(self, fields: HttpFields, reply: Reply, now: float) -> None:
+    def reject(self, fields: Headers, reply: Reply, now: float) -> None:
         """Respond with `reply` instead of forwarding the request."""
         head = self._request
         if head is None:
-            by_name = dict(fields)
+            by_name = dict(as_pairs(fields))
             method, target = by_name.get(b":method", b""), by_name.get(b":path", b"")
             head = RequestHead(b"", method, target, HTTP2, RequestFields(b"\r\n"))
         self._connection.server.respond(self, head, now, reply)
@@ -191,7 +194,7 @@ class Http2Stream(Client):
             self._connection.release_window(self.id, len(payload), flows=exchange.has_backend)
         self.update_body_memory_charge()
 
-    def on_trailers(self, fields: HttpFields) -> None:
+    def on_trailers(self, fields: Headers) -> None:
         """Store the request trailers and end the body."""
         if self.exchange is not None:
             try:
@@ -205,7 +208,8 @@ class Http2Stream(Client):
     def on_closed(self) -> None:
         """Clean up after the stream has closed, and abort its exchange if it is still running."""
         self.deadline = NEVER
-        self._connection.unwatch_stream_deadline(self)
+        if self._is_watched:
+            self._connection.unwatch_stream_deadline(self)
         self._release_window()
         self._free_request_memory()
         self.write_paused = False
@@ -248,7 +252,7 @@ class Http2Stream(Client):
         if (stream := engine.streams.get(self.id)) is not None:
             self._sent, self._connection_sent = stream.sent, engine.sent
             self.deadline = now + self.listener.timeouts.stall
-            self._connection.watch(self)
+            self._watch_deadline()
 
     def _is_stalled(self) -> bool:
         """Whether the client has made no real progress since `_start_send_timeout`."""
@@ -284,19 +288,18 @@ class Http2Stream(Client):
     def send_interim(self, head: ResponseHead) -> int:
         if self._connection.write_paused and head.status != 100:
             return 0  # The client is not reading, and this response is optional.
-        fields = [(b":status", b"%d" % head.status), *lines_to_fields(head.fields.forwarded)]
-        return self._send_informational(fields)
+        return self._send_informational(head.status, head.fields.forwarded)
 
     def send_continue(self) -> None:
-        self._send_informational([(b":status", b"100")])
+        self._send_informational(100, b"")
 
-    def _send_informational(self, fields: Fields) -> int:
+    def _send_informational(self, status: int, lines: bytes) -> int:
         try:
-            self._connection.engine.send_informational_response(self.id, fields)
+            size = self._connection.engine.send_response(self.id, [(b":status", b"%d" % status)], lines)
         except H2ClosedError:
             return 0  # The stream is closed; a StreamClosed event follows.
         self._connection.flush_frames_soon()
-        return sum(len(name) + len(value) for name, value in fields)
+        return size
 
     def send_head(
         self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: BytesLike
@@ -305,13 +308,15 @@ class Http2Stream(Client):
             self._send_rst_stream(ErrorCode.HTTP_1_1_REQUIRED)  # Other requests share this connection.
             return 0
         connection = self._connection
-        fields, size = connection.response_fields(head)
+        fields = response_to_h2(head, connection.worker.date)
         self._body = body
         if self.body_bytes:
             self.update_body_memory_charge()
         self._response_done = body is None
         try:
-            connection.engine.send_response(self.id, fields, end_stream=body is None)
+            size = connection.engine.send_response(
+                self.id, fields, head.fields.forwarded, end_stream=body is None
+            )
         except H2ClosedError:
             return 0
         connection.flush_frames_soon()
@@ -324,8 +329,10 @@ class Http2Stream(Client):
             engine.send_data(self.id, payload)
         except H2ClosedError:
             return 0
-        self._queued_estimate += len(payload) + OBJECT_BYTES
-        if self._queued_estimate > QUEUED_MAX or (engine.queued and connection.worker.budget.under_pressure):
+        under_pressure = connection.worker.budget.under_pressure
+        if engine.queued or under_pressure:  # Otherwise the write can wait for the end of the response.
+            self._queued_estimate += len(payload) + OBJECT_BYTES
+        if self._queued_estimate > QUEUED_MAX or (engine.queued and under_pressure):
             connection.write()
             queued = self._queued_estimate = engine.queued_body_size(self.id)
             if queued > QUEUED_MAX and not self.write_paused:
@@ -465,6 +472,10 @@ class Http2Stream(Client):
         self._connection.connection_limits.count_limit_hit(limit)
 
     # Internal helpers.
+
+    def _watch_deadline(self) -> None:
+        self._is_watched = True
+        self._connection.watch(self)
 
     def _free_request_memory(self) -> None:
         """Free the request: the stream may stay open for long if its response is not read."""

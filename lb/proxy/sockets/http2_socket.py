@@ -20,8 +20,6 @@ RPC_IDLE_S: Final = 3600.0  # how long a gRPC call may be idle
 BRIEF_PAUSE_S: Final = 0.25  # a shorter pause does not count as slow reading, so windows may grow
 PING_TIMEOUT_S: Final = 20.0  # timeout for a PING acknowledgement
 
-HttpFields = tuple[tuple[bytes, bytes], ...]
-
 
 class Http2Socket(ABC):
     """Connects the HTTP/2 state machine (`engine`) to a socket. Subclasses handle its events."""
@@ -54,6 +52,10 @@ class Http2Socket(ABC):
         if not self._write_scheduled:
             self._write_scheduled = True
             self._loop.call_soon(self.write)
+
+    def _expect_write(self) -> None:
+        """Note that the caller will call `write` before it returns, so that none is scheduled."""
+        self._write_scheduled = True
 
     def write(self) -> None:
         """Write pending frames until none are left or writing is paused."""
