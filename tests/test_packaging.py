@@ -55,6 +55,15 @@ def test_compose_file_config_is_valid(tmp_path: Path) -> None:
     assert config_in("compose.yaml", tmp_path).admin.probe_address == "0.0.0.0:9902"
 
 
+def test_compose_discovery_example_connects_the_agent_to_the_instance(tmp_path: Path) -> None:
+    text = (PACKAGING / "compose-discovery.yaml").read_text()
+    config = config_in("compose-discovery.yaml", tmp_path)
+
+    assert f"docker --admin {config.admin.address}\n" in text
+    assert re.findall(r"lb\.upstream: (\w+)", text) == list(config.upstream)
+    assert text.count("docker.sock:") == 1, "only the agent gets the Docker socket"
+
+
 @pytest.mark.parametrize("name", ["build.sh", "postinst", "prerm", "postrm"])
 def test_scripts_of_the_debian_package_can_be_run(name: str) -> None:
     assert (PACKAGING / "debian" / name).stat().st_mode & 0o111

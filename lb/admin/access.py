@@ -85,7 +85,9 @@ class AccessControl:
             with connection.protect_from_eviction():
                 if not role_allows(caller.role, permission):
                     raise _missing_permission_error(caller, permission)
-                if permission is Permission.REGISTER and caller.role == "register":
+                # An operation without an upstream in its path limits its own results.
+                is_scoped = permission is Permission.REGISTER and "upstream" in request.match_info
+                if is_scoped and caller.role == "register":
                     check_register_token_scope(request, caller, self._registry())
                 return await handler(request)
 

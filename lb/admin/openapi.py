@@ -20,7 +20,7 @@ from lb.support.json_types import JsonDict
 TYPES = ChainMap(*map(vars, (cluster, dashboard, instance, registry, request_bodies, routing)))
 # Each tag, with the first path segments (after `/v1`) of its operations. The rest are `instance`.
 TAGS = {
-    "upstreams": ("upstreams",),
+    "upstreams": ("upstreams", "agents"),
     "traffic": ("splits", "clients", "cache", "explain", "requests"),
     "config": ("config", "rollouts", "plugins"),
     "cluster": ("cluster", "store"),
@@ -108,6 +108,7 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "upstream": (Name, "The upstream's name."),
         "backend": (NonEmpty, "The backend's name or address, percent-encoded where needed."),
         "name": (Name, "The name of the member, lock or route."),
+        "agent": (Name, "The agent's name, which its backends have in the label `agent`."),
         "client": (NonEmpty, "A client's IP address, or a network in CIDR notation."),
         "id": (NonEmpty, "The rollout ID (the revision at which it was proposed), or the request ID."),
     },

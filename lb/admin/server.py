@@ -19,6 +19,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import AccessControl
+from lb.admin.agents import AgentHandlers
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.cache import CacheHandlers
 from lb.admin.client_blocks import BlockHandlers, ClientHandlers
@@ -131,7 +132,7 @@ class AdminServer(Server):
         handlers = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),
             *(reads, writes, ActionHandlers(instance), PluginHandlers(instance), BlockHandlers(writes)),
-            CacheHandlers(instance, writes),
+            *(CacheHandlers(instance, writes), AgentHandlers(instance)),
             *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
             *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),
         )

@@ -60,10 +60,7 @@ def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
-admin_options = combine_options(
-    option_stored_in_context(
-        "--admin", metavar="URL", help="Address of the admin API: http(s)://host:port or unix:/path."
-    ),
+config_and_ca_options = combine_options(
     option_stored_in_context(
         "-c",
         "--config",
@@ -75,6 +72,12 @@ admin_options = combine_options(
         metavar="FILE",
         help=("CA certificates (PEM) for verifying the admin API. Defaults to $LB_CA or the system's CAs."),
     ),
+)
+admin_options = combine_options(
+    option_stored_in_context(
+        "--admin", metavar="URL", help="Address of the admin API: http(s)://host:port or unix:/path."
+    ),
+    config_and_ca_options,
 )
 output_option = option_stored_in_context(
     "-o",

@@ -123,6 +123,7 @@ class RootGroup(LazyGroup):
         ),
         "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
         "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
+        "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),
         "store": (
             "store_migration:store",
             "Move the cluster state to or from an external store such as etcd.",

@@ -48,7 +48,7 @@ wait $!
 
 mkdir -p "$root/usr/bin" "$root/usr/lib/systemd/system" "$root/etc/lb" "$root/etc/logrotate.d"
 ln -s "..${home#/usr}/bin/lb" "$root/usr/bin/lb"
-cp conf/lb.service conf/lb.socket "$root/usr/lib/systemd/system/"
+cp conf/lb.service conf/lb.socket conf/lb-docker.service "$root/usr/lib/systemd/system/"
 cp conf/lb.toml "$root/etc/lb/lb.toml"
 cp packaging/debian/logrotate "$root/etc/logrotate.d/accord-lb"
 lb="$root$home/bin/python -P -m lb.cli"

@@ -10,6 +10,8 @@ import pytest
 from admin_harness import AdminHarness
 
 from admin.conftest import admin_with_tokens, bearer, with_admin
+from lb.admin.agents import CONCURRENT_RENEWALS_MAX
+from lb.cluster.registry_store import NoQuorum, RefusedError
 
 BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
 MINE = bearer("register")
@@ -83,3 +85,56 @@ def test_token_can_remove_its_backend_even_if_it_is_the_last(office: AdminHarnes
 
     assert office.ask("DELETE", BACKEND, **MINE).status == 200
     assert not office.instance.store.registry.upstreams["app"].backends
+
+
+# --- Agents ---
+
+
+def add_labelled(admin: AdminHarness, upstream: str, name: str, agent: str, ttl: str = "15s") -> None:
+    body = {"address": "10.0.0.9:80", "ttl": ttl, "labels": {"agent": agent}}
+    assert (
+        admin.ask("PUT", f"/v1/upstreams/{upstream}/backends/{name}", body, **bearer("write")).status == 201
+    )
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "/v1/agents/one"), ("POST", "/v1/agents/one/renew")])
+def test_agent_has_only_its_leased_backends_in_the_tokens_upstreams(
+    office: AdminHarness, method: str, path: str
+) -> None:
+    add_labelled(office, "app", "own", "one")
+    add_labelled(office, "app", "other-agent", "two")
+    add_labelled(office, "app", "permanent", "one", ttl="0s")
+    add_labelled(office, "images", "other-upstream", "one")
+
+    upstreams = office.ask(method, path, **MINE).plain["upstreams"]
+
+    assert list(upstreams) == ["app"]
+    assert upstreams["app"]["has_health_check"]
+    [backend] = upstreams["app"]["backends"]
+    assert backend["name"] == "own"
+    assert "health" not in backend
+    renewals = [call for call in office.instance.cluster.called if call[0] == "renew"]
+    assert renewals == ([("renew", "app", "own")] if method == "POST" else [])
+    assert not office.ask(method, path, **bearer("write")).plain["upstreams"]["images"]["has_health_check"]
+
+
+@pytest.mark.parametrize(
+    ("error", "status"), [(RefusedError("not-found", "expired"), 200), (NoQuorum("none"), 503)]
+)
+def test_agent_renewal_skips_an_expired_lease_but_reports_other_failures(
+    office: AdminHarness, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int
+) -> None:
+    names = {f"backend{number}" for number in range(CONCURRENT_RENEWALS_MAX + 2)}
+    for name in names:
+        add_labelled(office, "app", name, "one")
+    renewed = set()
+
+    async def renew(upstream: str, key: str, by: object) -> None:
+        if key == "backend0":
+            raise error
+        renewed.add(key)
+
+    monkeypatch.setattr(office.instance.cluster, "renew", renew)
+
+    assert office.ask("POST", "/v1/agents/one/renew", **MINE).status == status
+    assert status != 200 or renewed == names - {"backend0"}

@@ -58,6 +58,8 @@ MAY = {
     "DELETE /v1/upstreams/{upstream}/backends/{backend}": "gwa",
     "POST /v1/upstreams/{upstream}/backends/{backend}/renew": "gwa",
     "POST /v1/upstreams/{upstream}/backends/{backend}/force": "wa",
+    "GET /v1/agents/{agent}": "gwa",
+    "POST /v1/agents/{agent}/renew": "gwa",
     "GET /v1/events": "rwa",
     "GET /v1/cluster": "rwa",
     "GET /v1/cluster/ok-to-stop": "rwa",
@@ -167,7 +169,7 @@ def test_undeclared_handler_requires_the_admin_role() -> None:
 
 
 def concrete(path: str) -> str:
-    names = {"upstream": "app", "backend": "127.0.0.1:9100", "name": "x", "id": "1"}
+    names = {"upstream": "app", "backend": "127.0.0.1:9100", "name": "x", "id": "1", "agent": "x"}
     for name, text in names.items():
         path = path.replace(f"{{{name}}}", text)
     return path

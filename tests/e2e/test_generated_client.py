@@ -144,10 +144,12 @@ def form_cluster(call: GeneratedClient, cluster: Cluster) -> None:
 
 def change_backends(call: GeneratedClient) -> None:
     backend, path = "upstreams_upstream_backends_backend", ("app", "leased")
-    spec = {"address": "127.0.0.1:2", "ttl": "1h", "labels": {"zone": "a"}}
+    spec = {"address": "127.0.0.1:2", "ttl": "1h", "labels": {"agent": "a"}}
     assert call(f"put_{backend}", *path, body=spec, wait="all").backend.ttl == 3600
     assert call(f"patch_{backend}", *path, body={"weight": 3}, for_="1h").backend.weight == 3
     assert call(f"post_{backend}_renew", *path).ttl == 3600
+    for operation in ("get_agents_agent", "post_agents_agent_renew"):
+        assert call(operation, "a").upstreams["app"].backends[0].name == "leased"
     assert call(f"post_{backend}_force", *path, body={"to": "down"}).forced == "down"
     assert "b" in call(f"get_{backend}", *path, view="cluster").members
     call("get_status")

@@ -150,6 +150,19 @@ class Registered(BackendSettings):
     reason: str | None
 
 
+class AgentUpstream(TypedDict):
+    """An upstream in which the caller may register backends, and the agent's backends in it."""
+
+    has_health_check: bool
+    backends: list[Registered]
+
+
+class Agent(TypedDict):
+    """The leased backends of one agent, by upstream."""
+
+    upstreams: dict[str, AgentUpstream]
+
+
 class LeavingBackend(TypedDict):
     """A backend that was removed, but still has in-flight requests."""
 

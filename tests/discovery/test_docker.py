@@ -1,0 +1,264 @@
+"""Which containers are backends, according to events and details that real daemons produced."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from discovery.container_recordings import ENGINES, EXPECTED_PORTS, load_steps
+from lb.discovery.docker import (
+    ContainerBackend,
+    ContainerTracker,
+    LabelError,
+    RegistrationPlan,
+    default_agent_name,
+    parse_container,
+)
+from lb.registry.validate import is_valid_name
+
+HOST = "10.0.1.7"
+UPSTREAMS = {"app": True}
+
+
+def plan_of(tracker: ContainerTracker) -> RegistrationPlan:
+    return tracker.plan("host", UPSTREAMS, {})
+
+
+def addresses(tracker: ContainerTracker) -> set[str]:
+    return {backend.address for backend in plan_of(tracker).wanted.values()}
+
+
+def apply_events(tracker: ContainerTracker, step: dict[str, Any]) -> None:
+    for event in step["events"]:
+        if container_id := tracker.apply_event(event):
+            tracker.apply_details(container_id, step["details"].get(container_id))
+
+
+def apply_list(tracker: ContainerTracker, step: dict[str, Any]) -> None:
+    for container_id in tracker.apply_list(step["list"]):
+        tracker.apply_details(container_id, step["details"].get(container_id))
+
+
+def tracker_after(step: dict[str, Any], advertise: str = HOST) -> ContainerTracker:
+    tracker = ContainerTracker(advertise)
+    apply_list(tracker, step)
+    return tracker
+
+
+# --- Lifecycle ---
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_events_alone_give_the_right_backends(engine: str) -> None:
+    tracker = ContainerTracker(HOST)
+    for name, step in load_steps(engine).items():
+        apply_events(tracker, step)
+        if (engine, name) == ("podman", "begin to stop"):
+            apply_list(tracker, step)  # Podman has no event for this.
+
+        assert addresses(tracker) == {f"{HOST}:{port}" for port in EXPECTED_PORTS[name]}, name
+    assert tracker.apply_list([]) == [], "nothing is retained for containers that have exited"
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_restarted_agent_reaches_the_same_result_from_old_events_and_the_list(engine: str) -> None:
+    history: list[Any] = []
+    for name, step in load_steps(engine).items():
+        history += step["events"]
+        tracker = ContainerTracker(HOST)
+        apply_events(tracker, step | {"events": history})
+        apply_list(tracker, step)
+
+        assert addresses(tracker) == {f"{HOST}:{port}" for port in EXPECTED_PORTS[name]}, name
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_replayed_events_never_remove_a_running_container(engine: str) -> None:
+    step = load_steps(engine)["restart"]
+    tracker = tracker_after(step)
+
+    for event in step["events"]:
+        tracker.apply_event(event)
+        assert addresses(tracker) == {f"{HOST}:8001"}, event["Action"]
+
+
+@pytest.mark.parametrize(("engine", "action"), [("docker", "kill"), ("docker", "die"), ("podman", "die")])
+def test_a_stop_takes_effect_without_waiting_for_details(engine: str, action: str) -> None:
+    steps = load_steps(engine)
+    tracker = tracker_after(steps["disconnect"])
+
+    tracker.apply_event(next(event for event in steps["stop"]["events"] if event["Action"] == action))
+
+    assert plan_of(tracker).waiting == [("web", "stopping")]
+    assert not addresses(tracker)
+
+
+@pytest.mark.parametrize(
+    ("stop_signal", "sent", "stops"),
+    [
+        (None, "15", True),
+        (None, "3", False),
+        ("SIGQUIT", "15", False),
+        ("SIGQUIT", "9", True),
+        ("quit", "3", True),
+        ("3", "3", True),
+        ("SIGRTMIN+3", "37", True),
+        ("SIGWINCH", "28", True),
+    ],
+)
+def test_only_the_stop_signal_and_sigkill_remove_a_container(
+    stop_signal: str | None, sent: str, stops: bool
+) -> None:
+    step = load_steps("docker")["reload"]
+    [details] = step["details"].values()
+    [kill] = [event for event in step["events"] if event["Action"] == "kill"]
+    details["Config"]["StopSignal"], kill["Actor"]["Attributes"]["signal"] = stop_signal, sent
+    tracker = ContainerTracker(HOST)
+
+    apply_events(tracker, step)
+
+    assert bool(addresses(tracker)) is not stops
+
+
+def test_connecting_a_second_network_makes_the_address_ambiguous() -> None:
+    steps = load_steps("docker")
+    tracker = tracker_after(steps["restart"], advertise="")
+
+    apply_events(tracker, steps["connect"])
+    assert plan_of(tracker).skipped == [
+        "skipping container web: it is connected to several networks;"
+        " set the label lb.network to one of back, bridge"
+    ]
+    apply_events(tracker, steps["disconnect"])
+    assert addresses(tracker) == {"172.17.0.2:80"}
+
+
+# --- Comparing with the registry ---
+
+
+def test_plan_adds_missing_backends_and_removes_stale_ones() -> None:
+    tracker = tracker_after(load_steps("docker")["start"])
+    [key] = plan_of(tracker).wanted
+    stale = ("app", "host-0123456789ab")
+
+    assert plan_of(tracker).add == [key]
+    assert tracker.plan("host", UPSTREAMS, {key: f"{HOST}:9999"}).add == [key]
+    plan = tracker.plan("host", UPSTREAMS, {key: f"{HOST}:8001", stale: f"{HOST}:8000"})
+    assert (plan.add, plan.remove) == ([], [stale])
+
+
+def test_a_backend_stays_while_its_details_have_not_arrived() -> None:
+    tracker = ContainerTracker(HOST)
+    [container_id] = tracker.apply_list(load_steps("docker")["start unlabelled"]["list"])
+
+    assert not tracker.plan("host", UPSTREAMS, {("app", f"host-{container_id[:12]}"): "x:1"}).remove
+
+
+def test_an_unknown_upstream_skips_the_container() -> None:
+    plan = tracker_after(load_steps("docker")["start"]).plan("host", {"other": True}, {})
+
+    assert not plan.wanted
+    assert 'web: the label lb.upstream is "app"' in plan.skipped[0]
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize(
+    ("step", "has_health_check", "warns"),
+    [("start", False, True), ("start", True, False), ("become healthy", False, False)],
+)
+def test_warning_if_nothing_checks_health(
+    engine: str, step: str, has_health_check: bool, warns: bool
+) -> None:
+    plan = tracker_after(load_steps(engine)[step]).plan("host", {"app": has_health_check}, {})
+
+    assert bool(plan.warnings) is warns
+
+
+def test_any_host_name_gives_a_valid_backend_name() -> None:
+    assert default_agent_name("web-1.example.com") == "web-1.example.com"
+    assert is_valid_name(f"{default_agent_name('Zoë’s laptop ' * 9)}-0123456789ab")  # noqa: RUF001
+
+
+# --- Labels ---
+
+
+def web(labels: dict[str, str], step: str = "start", **network_settings: Any) -> dict[str, Any]:
+    [details] = load_steps("docker")[step]["details"].values()
+    details["Config"]["Labels"] |= labels
+    details["NetworkSettings"] |= network_settings
+    return dict(details)
+
+
+def backend_of(details: dict[str, Any], advertise: str = "") -> ContainerBackend | LabelError:
+    container = parse_container(details, advertise)
+    assert container is not None
+    return container.backend
+
+
+def published(*bindings: tuple[str, str]) -> dict[str, Any]:
+    return {"80/tcp": [{"HostIp": address, "HostPort": port} for address, port in bindings]}
+
+
+def test_weight_and_backup_labels() -> None:
+    backend = backend_of(web({"lb.weight": "3", "lb.backup": "True", "lb.port": "8000"}))
+
+    assert backend == ContainerBackend("web", "app", "172.17.0.2:8000", weight=3, backup=True)
+
+
+@pytest.mark.parametrize(
+    ("labels", "settings", "advertise", "address"),
+    [
+        ({"lb.network": "back"}, {}, "", "172.18.0.2:80"),
+        ({"lb.network": "back"}, {}, HOST, "172.18.0.2:80"),
+        ({}, {"Networks": {"six": {"IPAddress": "", "GlobalIPv6Address": "fd00::2"}}}, "", "[fd00::2]:80"),
+        ({}, {"Ports": published(("::", "6"), ("0.0.0.0", "4"))}, HOST, f"{HOST}:4"),
+        ({}, {"Ports": published(("0.0.0.0", "4"), ("::", "6"))}, "fd00::7", "[fd00::7]:6"),
+        ({}, {"Ports": published(("127.0.0.1", "1"), (HOST, "2"))}, HOST, f"{HOST}:2"),
+        ({}, {"Ports": published(("", "1")) | {"53/udp": None}}, HOST, f"{HOST}:1"),
+    ],
+)
+def test_address(labels: dict[str, str], settings: dict[str, Any], advertise: str, address: str) -> None:
+    backend = backend_of(web(labels, "connect", **settings), advertise)
+
+    assert backend == ContainerBackend("web", "app", address, weight=1, backup=False)
+
+
+@pytest.mark.parametrize(("advertise", "address"), [("", "127.0.0.1:80"), (HOST, f"{HOST}:80")])
+def test_host_network_needs_no_published_port(advertise: str, address: str) -> None:
+    details = web({}, Ports={}, Networks={"host": {"IPAddress": ""}}) | {
+        "HostConfig": {"NetworkMode": "host"}
+    }
+
+    assert backend_of(details, advertise) == ContainerBackend("web", "app", address, weight=1, backup=False)
+
+
+@pytest.mark.parametrize(
+    ("labels", "settings", "advertise", "problem", "fix"),
+    [
+        ({"lb.prot": "80"}, {}, "", "lb.prot is unknown", "lb.port"),
+        ({"lb.upstream": ""}, {}, "", "lb.upstream is missing", "name of an upstream"),
+        ({"lb.port": "http"}, {}, "", 'lb.port is "http"', "1 to 65535"),
+        ({"lb.port": "65536"}, {}, "", 'lb.port is "65536"', "1 to 65535"),
+        ({"lb.weight": "-1"}, {}, "", 'lb.weight is "-1"', "0 to 1000"),
+        ({"lb.backup": "yes"}, {}, "", 'lb.backup is "yes"', '"true" or "false"'),
+        ({"lb.network": "front"}, {}, "", 'network "front"', "one of bridge"),
+        ({}, {"Ports": {"443/tcp": None}}, "", "ports 80, 443", "lb.port"),
+        ({}, {"Networks": {}}, "", "no IP address", "--advertise"),
+        ({}, {"Ports": {"80/tcp": None}}, HOST, "80 is not published", "-p 80"),
+        ({}, {"Ports": published(("127.0.0.1", "1"))}, HOST, f"not published on {HOST}", "-p 80"),
+    ],
+)
+def test_a_bad_label_is_explained(
+    labels: dict[str, str], settings: dict[str, Any], advertise: str, problem: str, fix: str
+) -> None:
+    error = backend_of(web(labels, **settings), advertise)
+
+    assert isinstance(error, LabelError)
+    assert problem in error.message
+    assert fix in error.hint
+
+
+def test_a_one_off_compose_container_is_ignored() -> None:
+    assert parse_container(web({"com.docker.compose.oneoff": "True"}), "") is None
+    assert parse_container(web({"com.docker.compose.oneoff": "False"}), "") is not None
