@@ -93,7 +93,9 @@ def _add_explanation(record: JsonDict, snapshot: ConfigSnapshot) -> JsonDict:
         explanation = explain_request(question, decoded)
     except AccordError:
         explanation = result  # The request was invalid, or its listener has been removed.
-    if (explanation.get("route") or "") == record["route"]:
+    if record["status"] == 421 and explanation.get("method") == "TCP":
+        result["reason"] = f"the host belongs to the passthrough route {explanation['route']}"
+    elif (explanation.get("route") or "") == record["route"]:
         result |= {"reason": explanation["reason"], "routes": explanation["routes"]}
     else:
         result["reason"] = "the route depended on request headers, which are not recorded"

@@ -53,6 +53,16 @@ def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], option
     assert all(float(row[2]) > 0 for row in rows)
 
 
+@pytest.mark.long
+def test_tcp_table_has_a_row_for_each_workload(tmp_path: Path) -> None:
+    command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "1"]
+
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=150, check=False)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert len(re.findall(r"\| [\d.]+ \[[\d.]+, [\d.]+\] \|", done.stdout)) == 4
+
+
 def test_unknown_argument_is_rejected(tmp_path: Path) -> None:
     done = run_benchmark(tmp_path, "compare.py", "--only", "apache")
 

@@ -103,6 +103,8 @@ def test_connections_of_an_expired_lease_end_after_drain_force(shared: Shared, r
     path = f"/v1/upstreams/app/backends/{redis}"
     assert one.admin(path, "PUT", body={}).status in (200, 201)
     with connect(one) as sock:
+        # The last active backend of an upstream never expires.
+        assert one.admin("/v1/upstreams/app/backends/127.0.0.1:1", "PUT", body={}).status == 201
         assert one.admin(path, "PUT", body={"ttl": f"{TTL_MIN}s"}).status == 200
 
         assert read_to_end(sock) == (b"", "reset")

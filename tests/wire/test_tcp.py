@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -290,6 +291,21 @@ def test_connections_follow_weights() -> None:
                 seen[receive(client, 1)] += 1
 
     assert seen == {b"a": 6, b"b": 2}
+
+
+def test_backend_can_be_a_unix_socket(tmp_path: Path) -> None:
+    path = tmp_path / "db.sock"
+    with socket.socket(socket.AF_UNIX) as server, tcp_proxy(Endpoint("db", f"unix:{path}")) as proxy:
+        server.bind(str(path))
+        server.listen()
+        server.settimeout(DEADLINE_S)
+        with proxy.connect() as client:
+            with server.accept()[0] as backend:
+                client.shutdown(socket.SHUT_WR)
+                assert read_to_end(backend) == (b"", "fin")
+                backend.sendall(b"bye")
+
+            assert read_to_end(client) == (b"bye", "fin")
 
 
 def test_traffic_split_applies_to_connections() -> None:

@@ -120,6 +120,16 @@ def test_allow_on_a_passthrough_route_does_not_affect_the_other_sites() -> None:
             assert ask(client)[1] == b"site"
 
 
+def test_allow_from_a_reload_applies_to_a_client_that_delays_its_hello() -> None:
+    with by_name() as proxy, proxy.connect() as client:
+        until(lambda: proxy.server.worker.deadlines.watched, "the wait for the ClientHello")
+        proxy.install(replace(proxy._plans, listeners=(replace(proxy.listener, allow=("192.0.2.1",)),)))
+        client.sendall(HELLO)
+
+        assert read_to_end(client)[0] == b""
+        assert ending(logged(proxy)[0]) == (403, "denied", "proxy")
+
+
 def test_per_client_limit_covers_both_kinds_of_connection() -> None:
     listener = replace(HTTPS, limits=ListenerLimits(connections_per_client=1))
     with shared_port(listener=listener) as proxy, connected(proxy, VAULT):

@@ -145,17 +145,16 @@ class TcpConnection:
             return
         self._peer = self.peer
         is_tcp = self.listener.protocol == TCP
+        router = self._server.tcp_routes.routers.get(self.listener.name)
         excess = self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX
         if self._phase is _CLOSED or self._peer == UNKNOWN_ADDRESS or excess:
             self.kill("")
-        elif not is_tcp or self._admit(None):
-            router = self._server.tcp_routes.routers.get(self.listener.name)
-            if is_tcp and router is not None and not router.needs_hello:
-                self._route(b"")
-            else:
-                self._phase = _HELLO
-                self.deadline = monotonic() + self.listener.timeouts.header
-                self.watch(self)
+        elif is_tcp and router is not None and not router.needs_hello:
+            self._route(b"")
+        elif not is_tcp or self._admit(None):  # A refused client must not hold a slot or cost a handshake.
+            self._phase = _HELLO
+            self.deadline = monotonic() + self.listener.timeouts.header
+            self.watch(self)
 
     def data_received(self, data: bytes) -> None:
         if self._relay is not None:  # This data arrived together with the PROXY header.
@@ -316,8 +315,7 @@ class TcpConnection:
 
     def _start_relay(self, route: Route | None, kind: StreamKind, data: bytes) -> None:
         server, rng = self._server, self.worker.rng
-        # A TCP listener has already admitted the client, so only the route's restriction is left.
-        if route is not None and (route.allow or self.listener.protocol != TCP) and not self._admit(route):
+        if not self._admit(route):
             return
         if server.shedder.shed_ratio and rng.random() < server.shedder.shed_ratio:
             self._reject(route, Reply(503, "overloaded"))
