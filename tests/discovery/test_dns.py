@@ -11,7 +11,7 @@ import pytest
 from dns_server import DnsServer
 
 from lb.discovery import dns as naming
-from lb.discovery.dns import DnsAnswer, DnsClient, LookupFailedError, NoSuchNameError
+from lb.discovery.dns import TCP_TIMEOUT_S, DnsAnswer, DnsClient, LookupFailedError, NoSuchNameError
 
 
 def ask(server: DnsServer, question: str, hosts: str = "/nowhere") -> DnsAnswer:
@@ -23,6 +23,7 @@ def _ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: True)
     # Otherwise a busy machine would get partial results.
     monkeypatch.setattr(naming, "GRACE_S", 60)
+    monkeypatch.setattr(naming, "TCP_TIMEOUT_S", 60)
 
 
 def test_lookup_returns_all_addresses_and_the_shortest_ttl() -> None:
@@ -89,6 +90,7 @@ async def test_many_names_resolve_on_a_server_without_edns() -> None:
 def test_unanswered_tcp_query_times_out_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many networks allow DNS only over UDP, and startup waits for the first results."""
     monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(naming, "TCP_TIMEOUT_S", TCP_TIMEOUT_S)  # Restore the default.
     many = [f"10.0.1.{number}" for number in range(20)]
     with DnsServer() as server:
         server.serve_tcp(silent=True)

@@ -8,7 +8,6 @@ import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from time import monotonic
 
 import pytest
 from h2.settings import SettingCodes
@@ -322,8 +321,12 @@ def test_short_deadlines_are_not_a_flood() -> None:
 
 
 @pytest.mark.parametrize("completed", [0, 1])
-def test_rapid_resets_stop_new_streams_but_not_running_ones(completed: int) -> None:
+def test_rapid_resets_stop_new_streams_but_not_running_ones(
+    completed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Requests that complete in between do not earn further resets."""
+    # Without a refill, a pause of this process cannot earn the client more tokens.
+    monkeypatch.setattr("lb.http2.settings.RESET_RATE_LIMIT", (RESET_RATE_LIMIT[0], 0))
     route = Route("all", respond=Respond(200, body="ok"))
     head = b"\x02\x04HEAD" + GET[1:]
     with Proxy([], routes=[route]) as proxy, with_window(proxy, 0) as client:
@@ -337,7 +340,6 @@ def test_rapid_resets_stop_new_streams_but_not_running_ones(completed: int) -> N
                 frames = frame(HEADERS, END_HEADERS | END_STREAM, number, GET)
                 frames += frame(RST_STREAM, 0, number, bytes(4))
                 frames += frame(HEADERS, END_HEADERS | END_STREAM, number + 2, head) * completed
-                connection._reset_refill_at = monotonic()  # A slow machine earns no more tokens.
                 connection.data_received(frames)
                 if connection._calm_goaway_sent:
                     return running in connection.streams
