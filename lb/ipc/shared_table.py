@@ -16,7 +16,9 @@ before any that expire later.
 There are no locks. A slot is written with one 16-byte copy, and its first half is a checksum of its
 second half and its key, so a torn or mixed write reads as absent. The checksum is a product because
 that costs a tenth as much as a hash. Concurrent writers may lose a write, but a reader only ever
-gets a value that was stored for its key.
+gets a value that was stored for its key. This needs no memory ordering, so it also holds on ARM64.
+Writes to different keys may become visible in any order, unless both the writer and the reader
+call `memory_fence` between them.
 
 The table does not support resizing, counting or deletion. Its size is fixed at startup.
 """

@@ -14,8 +14,9 @@ A block is a header followed by one record per series, in 64-bit words:
     text      name, label, value, label, value: UTF-8, separated by NUL bytes
 
 The header's `EDITS` word is a seqlock: it is odd while records are added or removed, and has a new
-value afterwards. A reader copies the block, and retries if the word changed meanwhile. Every field
-is checked against the bounds of the copy, so corruption results only in missing series.
+value afterwards. A reader copies the block, and retries if the word changed meanwhile. Both sides
+separate that word from the records with memory fences, which ARM64 needs. Every field is checked
+against the bounds of the copy, so corruption results only in missing series.
 
 `exposition` renders the scrape text. Exemplars and summaries are not supported.
 """
@@ -33,6 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lb.errors import InternalError
 from lb.support.linux import create_memfd, seal_memfd
+from lb.support.memory_fence import memory_fence
 from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType
 
 if TYPE_CHECKING:
@@ -249,14 +251,23 @@ class MetricsWriter:
                 view[at]
             ).size  # Keep the hole's size, which `_iter_records` depends on.
         text_at = (at + RECORD_HEAD + slots) * 8
-        view[EDITS] += 1
+        self._begin_edit()
         for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):
             view[slot] = 0
         self._memory[text_at : text_at + len(text)] = text
         view[at + 1] = _checksum(text, slots) | len(text) << 32
         view[at] = _pack_record_header(LIVE, slots, size)
         view[END] = max(view[END], at + size)
-        view[EDITS] += 1
+        self._end_edit()
+
+    def _begin_edit(self) -> None:
+        """Make `EDITS` odd and new to every reader. It is already odd if a predecessor died in an edit."""
+        self.view[EDITS] = ((self.view[EDITS] | 1) & LOW_63) + 2
+        memory_fence()
+
+    def _end_edit(self) -> None:
+        memory_fence()
+        self.view[EDITS] += 1
 
     def _index_series(self, entry: SeriesLocation) -> None:
         self._bases[entry.name, entry.labels] = entry.base
@@ -268,9 +279,9 @@ class MetricsWriter:
         view = self.view
         at = entry.base - RECORD_HEAD
         head = _unpack_record_header(view[at])
-        view[EDITS] += 1
+        self._begin_edit()
         view[at] = _pack_record_header(FREE, 0, head.size)
-        view[EDITS] += 1
+        self._end_edit()
         del self._bases[entry.name, entry.labels]
         self._slots_used -= entry.slots
         self._holes.setdefault(head.size, []).append(at)
@@ -278,7 +289,7 @@ class MetricsWriter:
     def _load_or_init(self) -> None:
         """Load a predecessor's records, or initialise a new or unrecognised block."""
         view = self.view
-        view[EDITS] = ((view[EDITS] | 1) & LOW_63) + 2  # odd, and new to every reader
+        self._begin_edit()
         if view[MAGIC_AT] != MAGIC or not HEADER_WORDS <= view[END] <= len(view):
             view[END] = HEADER_WORDS
             view[MAGIC_AT] = MAGIC
@@ -294,7 +305,7 @@ class MetricsWriter:
                 self._holes.setdefault(size, []).append(at)
             end = at + size
         view[END] = end  # Nothing after this point can be parsed.
-        view[EDITS] += 1
+        self._end_edit()
 
 
 class Histogram(NamedTuple):
@@ -498,12 +509,18 @@ def _consistent_copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
     """Return a copy of the block and its `EDITS` value, which is None if every copy was torn."""
     raw = b""
     for _ in range(COPY_ATTEMPTS_MAX):
-        before, end = (int.from_bytes(memory[at * 8 : at * 8 + 8], "little") for at in (EDITS, END))
-        raw = memory[: max(HEADER_WORDS, min(end, len(memory) // 8)) * 8]
-        after = int.from_bytes(memory[EDITS * 8 : EDITS * 8 + 8], "little")
+        before = _read_word(memory, EDITS)
+        memory_fence()
+        raw = memory[: max(HEADER_WORDS, min(_read_word(memory, END), len(memory) // 8)) * 8]
+        memory_fence()
+        after = _read_word(memory, EDITS)
         if before == after and not before & 1:
             return raw, before
     return raw, None
+
+
+def _read_word(memory: mmap.mmap, at: int) -> int:
+    return int.from_bytes(memory[at * 8 : at * 8 + 8], "little")
 
 
 class _RecordHeader(NamedTuple):

@@ -10,6 +10,7 @@ import re
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -596,3 +597,38 @@ def test_read_series_are_not_tracked_by_the_garbage_collector(memory: int) -> No
     series = {key: values for name in names for key, values in reading.series(name).items()}
     assert len(series) == 20
     assert not any(map(gc.is_tracked, [*series, *series.values(), *block._entries[0]]))
+
+
+def test_fences_separate_the_edit_word_from_the_records(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On ARM64, the stores between two fences may become visible in any order."""
+    with mmap.mmap(memory, 4096) as block:
+        states = [block[:]]
+        monkeypatch.setattr(metrics, "memory_fence", lambda: states.append(block[:]))
+        meters = MetricsWriter(memory)
+        meters.counter("lb_requests_total", **REQUESTS)
+        meters.set_existing_config_objects(set(), 0.0)
+        meters.free_expired_series(metrics.REMOVED_TTL_S)
+        states.append(block[:])
+        meters.close()
+
+    edit_word = slice(metrics.EDITS * 8, metrics.EDITS * 8 + 8)
+    edits = [pair for pair in pairwise(states) if pair[0][edit_word.stop :] != pair[1][edit_word.stop :]]
+    assert len(edits) == 5  # The header, two built-in series, and adding and freeing the counter.
+    for before, after in edits:
+        assert before[edit_word] == after[edit_word]
+        assert before[edit_word][0] % 2 == 1
+
+
+def test_reader_copies_the_records_between_two_fences(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    meters = MetricsWriter(memory)
+    slot = meters.counter("lb_requests_total", **REQUESTS)
+
+    def count_fence() -> None:
+        meters.view[slot] += 1
+
+    monkeypatch.setattr(metrics, "memory_fence", count_fence)
+    snapshot = MetricsSnapshot([memory])
+
+    assert (snapshot.total("lb_requests_total"), meters.view[slot]) == (1, 2)
+    snapshot.close()
+    meters.close()

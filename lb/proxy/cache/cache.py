@@ -37,6 +37,7 @@ from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore
 from lb.support.json_types import JsonDict
+from lb.support.memory_fence import memory_fence
 from lb.telemetry.local_counters import CounterSlotsByLabel
 
 if TYPE_CHECKING:
@@ -98,10 +99,12 @@ class UrlWriteTimes:
     def record_write(self, host: bytes, target: bytes, now: float) -> None:
         """Invalidate the responses for this URL whose fetch started no later than `now`."""
         self._table.put(host.lower() + target, now)
+        memory_fence()  # A worker that sees the new `last` must also see the URL's time.
         self._table.put(_LAST_WRITE_KEY, now)
 
     def written_since(self, fetched_at: float, host: bytes, target: bytes) -> bool:
         """Whether the URL was written to at or after monotonic time `fetched_at`."""
+        memory_fence()  # The caller has read `last`. See `record_write`.
         return self._table.get(host.lower() + target) >= fetched_at
 
 
