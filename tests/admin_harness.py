@@ -301,10 +301,11 @@ class FakeInstance:
     def snapshot_at(self, at: float) -> ConfigSnapshot:
         return self.snapshot
 
+    async def purge_locally(self, scopes: list[tuple[str, str, str, str]], seconds: float) -> bool:
+        self.purged_here += scopes
+        return True
+
     async def query_workers(self, question: str, **fields: Any) -> list[dict[str, Any]]:
-        if question == "purge":
-            self.purged_here += fields["scopes"]
-            return [{}]
         if question == "clients":
             return [dict(each) for each in self.clients]
         return [dict(each) for each in self.remembered if fields["id"] in ("", each["id"])]

@@ -23,7 +23,7 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import PURGE, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.purge_request import parse_purge_request
-from lb.admin.write_endpoints import WriteHandlers, raise_if_refused
+from lb.admin.write_endpoints import ROUTED_TIMEOUT_S, WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
 from lb.http.routing import normalise_path_pattern
 from lb.registry import Outcome, PurgeCache, Reply
@@ -97,20 +97,19 @@ class CacheHandlers:
         return name
 
     async def _purge_locally(self, command: PurgeCache) -> JsonResponse[api.WriteResult]:
-        """Purge only this instance's workers. A worker that starts later has an empty cache."""
+        """Purge only this instance's cache."""
         instance, revision = self._instance, self._instance.store.registry.revision
         if refusal := check_purge(command):
             raise_if_refused(Reply(Outcome.REFUSED, revision, refusal))
         rest = command.host, command.path, command.route
         scopes = [(tag, *rest) for tag in command.tags or ("",)]
-        acks = await instance.query_workers("purge", scopes=scopes)
+        routed = await instance.purge_locally(scopes, ROUTED_TIMEOUT_S)
         log.info(
             "audit: cache purged on this instance only: %s; by %s",
             format_purge(command),
             command.by.token or command.by.source,
         )
-        workers = sum(each.up for each in instance.status().workers)
-        return respond({"revision": revision, "routed": len(acks) >= workers})
+        return respond({"revision": revision, "routed": routed})
 
     def _validate_route(self, name: object) -> str:
         """Validate a route name, because purging a misspelt route would silently do nothing."""

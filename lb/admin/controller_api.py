@@ -136,7 +136,14 @@ class ControllerApi(Protocol):
           empty.
         - `clients`: the busiest clients.
         - `cache` (see `build_worker_cache_queries` in `explain`): what the cache would do with a request.
-        - `purge` (`scopes`): purge the matching cached responses and acknowledge.
+        """
+        ...
+
+    async def purge_locally(self, scopes: list[tuple[str, str, str, str]], seconds: float) -> bool:
+        """
+        Purge this instance's cache. Each scope is a tag, a host, a path and a route.
+
+        Return whether all workers have applied the purge within `seconds`.
         """
         ...
 

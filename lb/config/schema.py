@@ -230,8 +230,9 @@ class Cache(Section):
 
     memory: Bytes = setting(
         64 * 1024 * 1024,
-        "Maximum memory for cached responses on this instance, divided among the workers. When the"
-        " cache is full, older responses that have not been requested recently are evicted first.",
+        "Maximum memory for cached responses on this instance, which all workers share. When the"
+        " cache is full, older responses that have not been requested recently are evicted first."
+        " Changing it empties the cache. Responses in transit need additional memory.",
     )
 
 

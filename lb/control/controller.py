@@ -64,7 +64,8 @@ from lb.ipc import channel
 from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
 from lb.ipc.channel import Message
 from lb.ipc.child_process import SupervisorLink
-from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
+from lb.ipc.config_snapshot import PURGES, ConfigSnapshot, SnapshotBuilder, SnapshotInputs
+from lb.ipc.purge_history import PurgeHistory, Scope
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
@@ -286,8 +287,9 @@ class Controller:
             self._overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
             self._prober.restore(orjson.loads(saved.parts[CHECKS_PART]))
             self._resolver.restore(orjson.loads(saved.parts[NAMES_PART]))
+        self._purges = PurgeHistory(b"[]" if saved is None else saved.parts.get(PURGES, b"[]"))
         self._publisher = SnapshotPublisher(
-            SnapshotBuilder(self.name, via_pseudonym(self._cluster.registry.id, self.name)),
+            SnapshotBuilder(self.name, via_pseudonym(self._cluster.registry.id, self.name), self._purges),
             self._sources_to_publish,
             self._supervisor.save_snapshot,
             self._controller_state_parts,
@@ -332,6 +334,10 @@ class Controller:
         self.wait_routed = self._publisher.wait_routed
         self.read_counters, self.upgrade = self._supervisor.read_counters, self._supervisor.upgrade
         self.sync, self.changes = self._reloader.sync, self._changes.latest_changes
+
+    async def purge_locally(self, scopes: list[Scope], seconds: float) -> bool:
+        self._purges.add_local(scopes, time.monotonic())
+        return not await self._publisher.wait_acked(self._publisher.publish().number, seconds)
 
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         entry = self._cluster.registry.upstreams.get(upstream)

@@ -16,7 +16,7 @@ supervisor -> child
     stop       Exit immediately.
     link       One end of a FrameStream. The controller also gets the slot.
 supervisor -> worker
-    welcome    slot, workers, drain, log, stopping; fds: counters, config snapshot.
+    welcome    slot, workers, drain, log, stopping; fds: counters, config snapshot, tables, cache.
     sockets    open: [[address, slot], ...], with one fd each.
     return     slot: the accept queues of this slot have their own worker again.
     forget     addresses: empty their accept queues, then close them. given: those whose

@@ -28,6 +28,7 @@ from dataclasses import dataclass, field, is_dataclass, replace
 from functools import cache
 from hashlib import blake2b
 from operator import is_not
+from time import monotonic
 from types import UnionType
 from typing import TYPE_CHECKING, Any, get_args, get_origin, get_type_hints
 
@@ -44,6 +45,7 @@ from lb.ipc.backend_endpoints import (
     backend_rows,
     needs_resolving,
 )
+from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.ipc.worker_config import (
     NO_CERTIFICATES,
     LoadedCertificates,
@@ -65,7 +67,7 @@ from lb.model import (
 
 if TYPE_CHECKING:
     from lb.config import schema
-    from lb.registry import Block, Purge, Registry
+    from lb.registry import Block, Registry
 
 FORMAT = 1
 READABLE_FORMATS = frozenset({FORMAT})  # When FORMAT is increased, add the previous format.
@@ -163,7 +165,7 @@ class SnapshotBuilder:
     backend among a thousand re-encodes only `verdicts`.
     """
 
-    def __init__(self, node: str, via: str) -> None:
+    def __init__(self, node: str, via: str, purges: PurgeHistory | None = None) -> None:
         self._node = node
         self._via = via
         self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
@@ -171,7 +173,7 @@ class SnapshotBuilder:
         self._health: tuple[object, bytes] = (None, b"")
         self._ejections: tuple[object, bytes] = (None, b"")
         self._blocks: tuple[object, bytes] = (None, b"")
-        self._purges: tuple[object, bytes] = (None, b"")
+        self._purges = purges or PurgeHistory()
         self._plugins: tuple[object, dict[str, bytes]] = (None, {})
         self._upstreams: dict[str, _EncodedUpstream] = {}
 
@@ -190,8 +192,9 @@ class SnapshotBuilder:
             parts[EJECTIONS] = self._ejections_part(sources.ejections)
         if sources.registry.blocks:
             parts[BLOCKS] = self._blocks_part(sources.registry.blocks)
-        if sources.registry.purges:
-            parts[PURGES] = self._purges_part(sources.registry.purges)
+        self._purges.update(sources.registry.purges, monotonic())
+        if self._purges.body:
+            parts[PURGES] = self._purges.body
         if sources.tickets is not None:
             parts[TICKETS] = orjson.dumps(sources.tickets)
         parts.update(sources.certificates.parts)
@@ -244,13 +247,6 @@ class SnapshotBuilder:
         if last is not blocks:
             body = orjson.dumps({client: block.until for client, block in blocks.items()})
             self._blocks = (blocks, body)
-        return body
-
-    def _purges_part(self, purges: Sequence[Purge]) -> bytes:
-        last, body = self._purges
-        if last is not purges:
-            body = orjson.dumps([(each.revision, each.at, *each.scope) for each in purges])
-            self._purges = (purges, body)
         return body
 
     def _upstream_parts(
@@ -519,7 +515,7 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
     HEALTH: decode_health,
     EJECTIONS: decode_ejections,
     BLOCKS: orjson.loads,  # Expiry time by client.
-    PURGES: orjson.loads,  # See `proxy.purges`.
+    PURGES: decode_purges,
 }
 
 
@@ -540,7 +536,7 @@ class SnapshotDelta:
     ejections: dict[str, dict[str, Ejection]] | None = None
     sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `config`.
     blocks: dict[str, float] | None = None
-    purges: list[list[object]] | None = None
+    purges: list[list[Any]] | None = None
     tickets: TicketSecrets | None = None
 
 

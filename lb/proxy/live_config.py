@@ -97,7 +97,7 @@ class LiveConfig:
         self.ejections = EjectionReporter(worker.worker, worker.rng)
         self._static_roots = StaticRoots(worker.loop, worker.meters)
         self.plugins = PluginHost(worker.loop, worker.meters, worker.rng, table)
-        self.cache = WorkerCache(worker.meters, self.purges, table, workers)
+        self.cache = WorkerCache(worker.loop, worker.meters, self.purges, table, workers)
         self._worker = worker
         self._workers = workers
         self._clients = clients
@@ -267,7 +267,8 @@ class LiveConfig:
             for status, digest in listener.error_pages
             if digest in sources  # A removed listener's pages are no longer in the snapshot.
         }
-        self.cache.set_memory_limit(config.cache_memory)
+        body_max = max((route.cache.body_max for route in config.routes if route.cache), default=0)
+        self.cache.set_memory_limit(config.cache_memory, body_max)
         self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
             client.set_listener(self.listener_of(client.address) or client.listener)
@@ -411,7 +412,7 @@ class LiveConfig:
 
     def close(self) -> None:
         """Stop plugins, close idle backend connections and flush the log. Serve nothing after."""
-        self.cache.background.stop()
+        self.cache.close()
         self.tcp_routes.flush()
         self.plugins.close()
         self._static_roots.close()

@@ -26,7 +26,6 @@ from lb.ipc.channel import Frame, FrameStream, Message
 from lb.ipc.child_process import SupervisorLink
 from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta, unpack
 from lb.ipc.shared_table import SharedTableMemory
-from lb.proxy.cache.purges import PurgeScope
 from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
@@ -151,6 +150,8 @@ class Worker:
         channel.close_fds(fds)
         if self._stream is None and snapshot.number > self._assembly.number:
             self._install_snapshot(self._assembly.load(snapshot))
+            assert self._server is not None, "internal error: the worker is not initialized"
+            self._server.config.purges.unknown_before = monotonic()
 
     async def _fail_readiness(self, message: Message, _: list[int]) -> None:
         self._supervisor.send_heartbeat()
@@ -185,8 +186,8 @@ class Worker:
             self._meters.view[slot] = max(0, int(seconds * 1e6))
 
     async def _initialise(self, message: Message, fds: list[int]) -> None:
-        """Initialise from the metrics, snapshot and shared tables that the supervisor holds."""
-        metrics, snapshot, tables = fds
+        """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
+        metrics, snapshot, tables, cache = fds
         await self._apply_settings(message, [])
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
@@ -197,6 +198,8 @@ class Worker:
             random.Random(),
             SharedTableMemory(tables).table,
         )
+        server.config.cache.store.use_shared_memory(cache)
+        server.config.purges.unknown_before = monotonic()
         server.ready = not message["stopping"]
         self._server = server
         self._listeners = Listeners(self._loop, server)
@@ -340,6 +343,8 @@ class Worker:
                 self._assembly.remove_part(frame.fields["name"])
             case "commit":
                 self._install_snapshot(self._assembly.commit(frame.fields["number"]))
+                assert self._server is not None, "internal error: the worker is not initialized"
+                self._server.config.purges.unknown_before = 0.0
             case "cut":
                 assert self._server is not None, "internal error: the worker is not initialized"
                 self._server.config.schedule_backend_abort(**frame.fields)
@@ -355,12 +360,6 @@ class Worker:
                 number = frame.fields.pop("number")
                 result = explain_cache(self._server.worker, self._server.config, frame.fields)
                 self._stream.send("told", orjson.dumps([{"worker": self._slot, **result}]), number=number)
-            case "purge":
-                assert self._server is not None, "internal error: the worker is not initialized"
-                assert self._stream is not None, "internal error: the worker has no controller link"
-                scopes = frame.fields["scopes"]
-                self._server.config.purges.add(PurgeScope(*each) for each in scopes)
-                self._stream.send("told", b"[{}]", number=frame.fields["number"])
             case kind:
                 log.error(
                     "internal error: the controller process sent an unknown message type %r to a worker", kind
@@ -386,7 +385,7 @@ class Worker:
         if change.blocks is not None:
             self._server.config.set_blocklist(change.blocks)
         if change.purges is not None:
-            self._server.config.purges.apply_new_purges(change.purges)
+            self._server.config.purges.replace(change.purges)
         if any(queue[0] in self._addresses for queue in self._pending_sockets):
             self._inbox.put_nowait(({"kind": "tend"}, []))
         self._report_serving_and_snapshot()

@@ -12,6 +12,7 @@ from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
 from lb.supervisor.sockets import ListenSockets
+from lb.support.linux import create_growable_memfd
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import create_metrics_memory
 
@@ -78,6 +79,7 @@ class InstanceState:
     controller: Child | None = None
     snapshot_fd: int | None = None  # file descriptor of the latest worker config snapshot
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
+    cache: int = field(default_factory=lambda: create_growable_memfd("lb-cache"))  # The workers size it.
     grace: float = DEFAULT_GRACE_S
     drain: float = DEFAULT_DRAIN_S
     log: dict[str, str] | None = None  # the `[log]` settings, for children started later

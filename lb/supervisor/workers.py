@@ -129,7 +129,7 @@ class WorkerManager:
         child.stage = ChildStage.INITIALIZED
         child.channel.send(
             "welcome",
-            [slot.metrics, instance.snapshot_fd, instance.tables],
+            [slot.metrics, instance.snapshot_fd, instance.tables, instance.cache],
             slot=slot.number,
             workers=len(instance.slots),
             drain=instance.drain,

@@ -69,6 +69,23 @@ def create_memfd(name: str) -> int:
         raise OSError(error.errno, f"memfd_create: {error.strerror}") from None
 
 
+def create_growable_memfd(name: str) -> int:
+    """
+    Create an empty memfd that can grow but not shrink. Return its file descriptor, which the caller owns.
+
+    Processes that share the descriptor can use its offset as an atomic counter.
+    """
+    fd = create_memfd(name)
+    fcntl.fcntl(fd, _ADD_SEALS, _SEAL_SEAL | _SEAL_SHRINK)
+    try:
+        # Linux guarantees atomic updates of the offset only for descriptors that come from `open`.
+        reopened = os.open(f"/proc/self/fd/{fd}", os.O_RDWR)
+    except OSError:  # A sandbox may deny this. Most kernels also lock a memfd's offset for SEEK_CUR.
+        return fd
+    os.close(fd)
+    return reopened
+
+
 def seal_memfd(fd: int, *, content: bool = False) -> None:
     """Seal a memfd's size, and also its content if `content` is true."""
     seals = _SEAL_SEAL | _SEAL_SHRINK | _SEAL_GROW | (_SEAL_WRITE if content else 0)

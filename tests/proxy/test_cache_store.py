@@ -1,24 +1,58 @@
-"""Eviction in a worker's cache, and behavior when no space can be freed."""
+"""A worker's own cache memory, and its behavior when no space can be freed."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+import pytest
+
 from lb.http.cache_policy import Freshness
-from lb.proxy.cache.entry import CacheEntry
-from lb.proxy.cache.store import CacheStore
+from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry
+from lb.proxy.cache.store import CacheKey, CacheStore
 
 
-def keep(store: CacheStore, path: bytes, size: int) -> bool:
-    key = ("r", "u", b"http", b"a", path, None, b"", False)
-    what = 200, b"200 OK", b""
-    return store.insert(CacheEntry(store.get_or_create_slot(key), what, b"x" * size, Freshness(60.0), 0.0, 0))
+@pytest.fixture
+def store() -> Iterator[CacheStore]:
+    made = CacheStore()
+    made.set_shared_size(10**6)
+    made.set_limit(100_000)
+    yield made
+    made.close()
 
 
-def test_in_flight_responses_may_use_the_whole_cache() -> None:
-    """Once every cached response is evicted, no more space can be freed."""
-    store = CacheStore()
-    store.set_limit(100_000)
-    assert keep(store, b"/1", 10_000)
+def key(path: bytes) -> CacheKey:
+    return "r", "u", b"http", b"a", path, None, b"", False
+
+
+def keep(store: CacheStore, path: bytes, size: int) -> CacheEntry:
+    entry = CacheEntry(store.get_or_create_slot(key(path)), (200, b"200 OK", b""), Freshness(60.0), 0.0)
+    entry.set_body(b"x" * size)
+    assert store.insert(entry, b"")
+    return entry
+
+
+def test_in_flight_responses_may_use_all_of_the_workers_memory(store: CacheStore) -> None:
+    """Once every copy is dropped, no more space can be freed."""
+    keep(store, b"/1", 10_000)
     assert store.reserve(80_000)
     assert not store.reserve(30_000)
-    assert not store.slots[("r", "u", b"http", b"a", b"/1", None, b"", False)].entries
+    assert not store.slots
     assert store.bytes == 80_000
+
+
+@pytest.mark.parametrize(("size", "loaded"), [(CHUNK_BYTES, True), (CHUNK_BYTES + 1, False)])
+def test_only_a_small_body_is_copied_without_room(store: CacheStore, size: int, loaded: bool) -> None:
+    keep(store, b"/1", size)
+    assert store.reserve(80_000)
+    entry = store.find(key(b"/1"), b"", b"")
+    assert entry is not None
+    assert store.load_body(entry) is loaded
+    assert store.bytes == 80_000
+
+
+def test_copy_that_a_fetch_holds_is_not_dropped(store: CacheStore) -> None:
+    held = keep(store, b"/1", 70_000)
+    held.holders = 1
+    keep(store, b"/2", 10_000)
+    assert not store.reserve(50_000)
+    assert store.find(key(b"/1"), b"", b"") is held

@@ -4,15 +4,34 @@ from __future__ import annotations
 
 import pytest
 
+from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.model import PURGES_MAX
 from lb.proxy.cache.purges import PurgeLog, PurgeScope
+from lb.registry import Purge
 
 ANSWER = (("product-17", "shelf"), "shop.example", "/catalogue/17", "shop")
 
 
-def row(revision: int, tag: str = "", path: str = "", at: float = 1.0) -> list[object]:
-    """Return a purge as it appears in a worker config snapshot."""
-    return [revision, at, tag, "", path, ""]
+def log_of(history: PurgeHistory) -> PurgeLog:
+    """Return the log of a worker that has received this history."""
+    log = PurgeLog()
+    log.replace(decode_purges(history.body))
+    return log
+
+
+def purged_at(now: float, scope: PurgeScope) -> PurgeLog:
+    history = PurgeHistory()
+    history.add_local([(scope.tag, scope.host, scope.path, scope.route)], now)
+    return log_of(history)
+
+
+def is_purged(history: PurgeHistory, since: float, tag: str) -> bool:
+    return log_of(history).is_purged(since, [tag], "", "/", "")
+
+
+def numbered(first: int) -> list[Purge]:
+    """Return a full list of purges whose tags are their revisions."""
+    return [Purge(each, 1.0, str(each)) for each in range(first, first + PURGES_MAX)]
 
 
 @pytest.mark.parametrize(
@@ -38,65 +57,80 @@ def row(revision: int, tag: str = "", path: str = "", at: float = 1.0) -> list[o
     ],
 )
 def test_purge_invalidates_responses_in_its_scope(scope: PurgeScope, is_void: bool) -> None:
-    purges = PurgeLog()
-    before = purges.sequence
-    purges.add([scope])
+    purges = purged_at(5.0, scope)
 
-    assert purges.is_purged(before, *ANSWER) is is_void
-    assert not purges.is_purged(purges.sequence, *ANSWER), "the request began after the purge"
+    assert purges.is_purged(4.0, *ANSWER) is is_void
+    assert not purges.is_purged(purges.newest, *ANSWER), "the request began after the purge"
 
 
 @pytest.mark.parametrize("path", ["/catalogue%2F17", "/catalogue\\17", "/catalogue;v=1/17"])
 def test_purge_matches_equivalent_path_spellings(path: str) -> None:
-    purges = PurgeLog()
-    purges.add([PurgeScope(path="/catalogue/17")])
+    purges = purged_at(5.0, PurgeScope(path="/catalogue/17"))
 
     assert purges.is_purged(0, (), "shop.example", path, "shop")
 
 
-def test_only_new_purges_in_a_snapshot_apply() -> None:
-    purges = PurgeLog()
-    purges.apply_new_purges([row(7, "a")])
-    began = purges.sequence
-    purges.apply_new_purges([row(7, "a"), row(9, "b")])
+@pytest.mark.parametrize("restarted", [False, True])
+def test_purge_keeps_the_time_at_which_it_arrived(restarted: bool) -> None:
+    history = PurgeHistory()
+    history.update([Purge(7, 1.0, "a")], 10.0)
+    history.add_local([("local", "", "", "")], 11.0)
+    if restarted:
+        history = PurgeHistory(history.body)
+    history.update([Purge(7, 1.0, "a"), Purge(9, 1.0, "b")], 20.0)
 
-    assert purges.is_purged(began, ["b"], "", "/", "")
-    assert not purges.is_purged(began, ["a"], "", "/", "")
-    number = purges.sequence
-    purges.apply_new_purges([row(7, "a"), row(9, "b")])
-    assert purges.sequence == number, "no entry is checked again"
+    assert [is_purged(history, 10.5, tag) for tag in ("a", "local", "b", "c")] == [False, True, True, False]
+    assert log_of(history).newest == 20.0
+
+
+def test_repeated_purge_replaces_the_earlier_one_and_affects_nothing_else() -> None:
+    history = PurgeHistory()
+    history.update([Purge(7, 1.0, "a")], 10.0)
+    history.update([Purge(8, 2.0, "a")], 20.0)
+
+    assert is_purged(history, 15.0, "a")
+    assert not is_purged(history, 5.0, "b")
 
 
 def test_purges_from_another_cluster_may_have_lower_revisions() -> None:
-    purges = PurgeLog()
-    purges.apply_new_purges([row(7_000, "a")])
-    began = purges.sequence
+    history = PurgeHistory()
+    history.update([Purge(7_000, 1.0, "a")], 10.0)
+    history.update([Purge(3, 2.0, "b")], 20.0)
 
-    purges.apply_new_purges([row(3, "b", at=2.0)])
-
-    assert purges.is_purged(began, ["b"], "", "/", "")
+    assert is_purged(history, 15.0, "b")
+    assert is_purged(history, 5.0, "a")
 
 
 def test_response_older_than_the_purge_history_is_invalid() -> None:
-    purges = PurgeLog()
-    began = purges.sequence
-    for revision in range(PURGES_MAX):
-        purges.apply_new_purges([row(each, str(each)) for each in range(revision + 1)])
-    assert not purges.is_purged(began, ["x"], "", "/", "")
-    later = purges.sequence
+    history = PurgeHistory()
+    history.update(numbered(0)[:1], 10.0)
+    history.update(numbered(0), 20.0)
+    assert not is_purged(history, 5.0, "x")
 
-    purges.apply_new_purges([row(each, str(each)) for each in range(1, PURGES_MAX + 1)])
+    history.update(numbered(1), 30.0)
 
-    assert purges.is_purged(began, ["x"], "", "/", "")
-    assert not purges.is_purged(later, ["x"], "", "/", "")
+    assert is_purged(history, 5.0, "x")
+    assert not is_purged(history, 15.0, "x")
+
+
+def test_local_purges_are_limited() -> None:
+    history = PurgeHistory()
+    history.add_local([("first", "", "", "")], 10.0)
+    history.add_local([each.scope for each in numbered(0)], 20.0)
+
+    assert len(decode_purges(history.body)) == PURGES_MAX + 1
+    assert is_purged(history, 5.0, "first")
+    assert not is_purged(history, 15.0, "first")
 
 
 def test_gap_in_the_purge_history_invalidates_older_responses() -> None:
-    purges = PurgeLog()
-    purges.apply_new_purges([row(1, "a")])
-    began = purges.sequence
+    history = PurgeHistory()
+    history.update([Purge(1, 1.0, "a")], 10.0)
+    history.update(numbered(5_000), 20.0)
 
-    purges.apply_new_purges([row(5_000 + each, str(each)) for each in range(PURGES_MAX)])
+    assert is_purged(history, 15.0, "x")
+    assert not is_purged(history, 20.0, "x")
 
-    assert purges.is_purged(began, ["x"], "", "/", "")
-    assert not purges.is_purged(purges.sequence, ["x"], "", "/", "")
+
+def test_unix_times_from_an_older_version_are_not_taken_for_monotonic_times() -> None:
+    assert decode_purges(b'[[7, 1800000000.5, "a", "", "", ""]]') == []

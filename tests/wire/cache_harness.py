@@ -8,10 +8,14 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 from lb.model import PluginCode, PluginUse, Route, RouteCache, WorkerConfig
 from lb.plugin.loader import source_digest
+from lb.proxy.cache.entry import decode_entry
+from lb.proxy.cache.purges import PurgeScope
+from lb.proxy.cache.store import CacheSlot
 from wire.harness import Connection, Origin, Proxy, response, response_script, until
 
 ROUTE = Route("shop", upstream="app", cache=RouteCache())
@@ -55,10 +59,30 @@ def body(answer: bytes) -> bytes:
 
 def age_cache(proxy: Proxy, seconds: float = 3600.0) -> None:
     """Age all cached responses by `seconds`."""
-    for place in proxy.server.config.cache.store.slots.values():
-        for kept in place.entries:
-            # Backdating `fetched_at` instead could give a time before boot on a freshly started machine.
-            kept.freshness = kept.freshness._replace(age=kept.freshness.age + seconds)
+    store = proxy.server.config.cache.store
+    ring = store.ring
+    assert ring is not None
+    copies = {each.record.metadata: each for each in store._order if each.record is not None}
+    slot = CacheSlot(("", "", b"", b"", b"", None, b"", False))
+    records = [each for each in map(ring._read_record, ring._positions) if each is not None]
+    for record, content in [(each, ring.read_body(each, 0, each.length)) for each in records]:
+        assert content is not None
+        entry = copies.get(record.metadata) or decode_entry(slot, record)
+        # Backdating `fetched_at` instead could give a time before boot on a freshly started machine.
+        entry.freshness = entry.freshness._replace(age=entry.freshness.age + seconds)
+        for old in ring.find(record.digest):  # An earlier `append` may have moved it.
+            if old.metadata == record.metadata:
+                ring.unlink(old)
+        entry.record = ring.append(record.digest, entry.encode_metadata(), content)
+        if entry.record is not None and entry.disputed:
+            ring.set_flag(entry.record)
+
+
+def purge(proxy: Proxy, at: float | None = None, **scope: str) -> None:
+    """Give a worker one more purge, which the controller learned of at monotonic time `at`, or now."""
+    log = proxy.server.config.purges
+    rows = [(when, "", *each) for when, each in (*log._purges, (at or monotonic(), PurgeScope(**scope)))]
+    proxy.call(lambda: log.replace(rows))
 
 
 def background_count(proxy: Proxy) -> int:

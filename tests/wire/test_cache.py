@@ -13,7 +13,6 @@ import pytest
 from http2.harness import connect
 from lb.model import RouteCache
 from lb.proxy.cache import background_fetch as background
-from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import (
     MINUTE,
     ROUTE,
@@ -24,6 +23,7 @@ from wire.cache_harness import (
     coalesced_requests,
     counting_script,
     install_bundled,
+    purge,
 )
 from wire.harness import DEADLINE_S, Connection, read_all, read_response, response, response_script, until
 from wire.plugin_harness import install
@@ -333,13 +333,13 @@ def test_purge_also_invalidates_in_flight_fetches() -> None:
             connection.send(response(b"%d" % next(number), MINUTE, b"Cache-Tag: a, b"))
 
     with caching(script) as (proxy, origin), coalesced_requests(proxy, 5) as socks:
-        purge = proxy.server.config.purges.add
-        proxy.call(lambda: purge([PurgeScope(tag="b")]))
+        purge(proxy, tag="b")
         go.set()
         assert [read_response(sock)[1] for sock in socks] == [b"1", b"2", b"2", b"2", b"2"]
-        proxy.call(lambda: purge([PurgeScope(tag="c"), PurgeScope(host="other.example")]))
+        purge(proxy, tag="c")
+        purge(proxy, host="other.example")
         assert body(ask(proxy)) == b"2"
-        proxy.call(lambda: purge([PurgeScope(path="=/", route="shop")]))
+        purge(proxy, path="=/", route="shop")
         assert body(ask(proxy)) == b"3"
         assert len(origin.requests) == 3
 

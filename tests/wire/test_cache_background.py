@@ -16,7 +16,6 @@ import pytest
 from http2.harness import connect
 from lb.model import Buffer, RouteCache, Upstream
 from lb.proxy.cache import background_fetch as background
-from lb.proxy.cache.purges import PurgeScope
 from wire.cache_harness import (
     MINUTE,
     ROUTE,
@@ -29,6 +28,7 @@ from wire.cache_harness import (
     coalesced_requests,
     counting_script,
     disconnect,
+    purge,
 )
 from wire.harness import (
     DEADLINE_S,
@@ -265,7 +265,7 @@ def test_purge_invalidates_a_revalidation_in_progress(late: bytes) -> None:
     with stale_page() as (proxy, origin, responses):
         ask(proxy)
         await_requests(origin, 2)
-        proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(path="/")]))
+        purge(proxy, path="/")
         responses.put(late)
         await_background(proxy)
         responses.put(NEW)
@@ -502,7 +502,7 @@ def test_purge_during_a_range_request_is_not_undone_by_the_fetch_that_follows() 
         age_cache(proxy)
         sock.sendall(GET[:-2] + b"Range: bytes=0-0\r\n\r\n")
         await_requests(origin, 2)
-        proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(path="/")]))
+        purge(proxy, path="/")
         responses.put(response(b"o", MINUTE, b'ETag: "1"', b"Content-Range: bytes 0-0/3", status=b"206 Part"))
         await_requests(origin, 3)
         assert b"If-None-Match" not in origin.requests[2]

@@ -13,8 +13,7 @@ import pytest
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache import background_fetch as background
 from lb.proxy.cache.coalescing import WAITS_MAX
-from lb.proxy.cache.purges import PurgeScope
-from wire.cache_harness import MINUTE, age_cache, ask, caching, coalesced_requests
+from wire.cache_harness import MINUTE, age_cache, ask, caching, coalesced_requests, purge
 from wire.harness import DEADLINE_S, Connection, Proxy, read_response, response, until
 
 SECOND = b"Cache-Control: max-age=1"
@@ -135,7 +134,7 @@ def test_a_request_waits_for_a_limited_number_of_fetches(how: str, monkeypatch: 
         for number in range(1, WAITS_MAX + 1):
             until(lambda n=number: (len(origin.requests), waiting(proxy)) == (n, size - n))  # type: ignore[misc]
             if how == "purged":
-                proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(route="shop")]))
+                purge(proxy, route="shop")
                 go[number - 1].set()
             else:
                 socks[number - 1].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1" + bytes(7))

@@ -8,16 +8,11 @@ from dataclasses import replace
 import pytest
 
 from lb.admin.purge_request import parse_purge_request
-from lb.proxy.cache.purges import PurgeScope
-from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script
-from wire.harness import DEADLINE_S, LISTENER, Connection, Proxy, read_response, response, until
+from wire.cache_harness import MINUTE, age_cache, ask, body, caching, counting_script, purge
+from wire.harness import DEADLINE_S, LISTENER, Connection, read_response, response, until
 from wire.plugin_harness import install
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
-
-
-def purge(proxy: Proxy, **said: str) -> None:
-    proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(**said)]))
 
 
 def test_purge_invalidates_only_matching_entries() -> None:
@@ -33,7 +28,7 @@ def test_purge_invalidates_only_matching_entries() -> None:
             ({"route": "shop", "path": "/y"}, [b"3", b"4"]),
             ({"tag": "c d"}, [b"5", b"6"]),
         ):
-            purge(proxy, **said)
+            purge(proxy, None, **said)
             assert shown() == then, said
 
 

@@ -12,8 +12,7 @@ from h2.settings import SettingCodes
 
 from http2.harness import connect
 from lb.proxy.cache import store as store_module
-from lb.proxy.cache.purges import PurgeScope
-from wire.cache_harness import MINUTE, age_cache, ask, body, caching
+from wire.cache_harness import MINUTE, age_cache, ask, body, caching, purge
 from wire.harness import Connection, Proxy, read_all, response, until
 
 TEXT = bytes(range(256)) * 1600
@@ -88,7 +87,7 @@ def test_stalled_readers_of_hits_are_aborted_beyond_the_share(
                 age_cache(proxy)
             socks = [stall(proxy, stack, f"/{number}") for number in range(8)]
             if how == "purged":
-                proxy.call(lambda: proxy.server.config.purges.add([PurgeScope(route="shop")]))
+                purge(proxy, route="shop")
                 for number in range(8):
                     ask(proxy, f"/{number}", method="HEAD")  # A lookup drops the entry.
             assert becomes_a_hit(proxy)

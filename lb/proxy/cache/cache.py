@@ -31,16 +31,19 @@ from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Table
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
+from lb.proxy.cache.claims import FetchClaims
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
 from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
 from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
-from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore
+from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore, find_variant
 from lb.support.json_types import JsonDict
 from lb.support.memory_fence import memory_fence
 from lb.telemetry.local_counters import CounterSlotsByLabel
 
 if TYPE_CHECKING:
+    import asyncio
+
     from lb.model import Route
     from lb.model import RouteCache as Settings
     from lb.proxy.plugins.chain import PluginChain
@@ -48,6 +51,8 @@ if TYPE_CHECKING:
 
 PARSED_REQUESTS_MAX: Final = 1024  # parsed request header blocks that are memoised
 REQUEST_BYTES_MAX: Final = 8192  # A request with larger headers bypasses the cache.
+COPIES_DIVISOR: Final = 16  # One part in this many of `cache.memory` is for the workers' idle copies.
+TRANSFER_BYTES_MIN: Final = 16 * 1024**2  # See `WorkerCache.set_memory_limit`.
 SAFE_METHODS: Final = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 # These do not identify a user.
 TRACING_HEADERS: Final = frozenset({"traceparent", "tracestate", "x-request-id"})
@@ -109,12 +114,18 @@ class UrlWriteTimes:
 
 
 class WorkerCache:
-    """The cache storage and invalidation state that all routes of a worker share."""
+    """A worker's access to the instance's cache, which all its routes share."""
 
     def __init__(
-        self, meters: MetricsWriter, purges: PurgeLog, table: Callable[[str], Table], workers: int
+        self,
+        loop: asyncio.AbstractEventLoop,
+        meters: MetricsWriter,
+        purges: PurgeLog,
+        table: Callable[[str], Table],
+        workers: int,
     ) -> None:
         self.store = CacheStore()
+        self.claims = FetchClaims(loop, self.store, enabled=workers > 1)
         self.background = BackgroundFetches()
         self._meters = meters
         self._bytes = meters.gauge("lb_cache_bytes")
@@ -124,20 +135,39 @@ class WorkerCache:
         self._workers = workers
         self._parsed: dict[bytes, tuple[bytes, RequestCacheTraits | None]] = {}
 
-    def set_memory_limit(self, memory: int) -> None:
-        """Limit the cache to this worker's share of `memory`, the instance's total in bytes."""
-        self.store.set_limit(memory // self._workers)
+    def set_memory_limit(self, memory: int, body_max: int = 0) -> None:
+        """
+        Apply `cache.memory`. `body_max` is the largest `cache.body_max` of any route. Both are bytes.
+
+        Responses that are being recorded or read slowly need memory in addition to `memory`. The
+        workers together get a quarter of `memory` for them. If that leaves a worker too little for
+        a few large responses, it gets more, but the total is never more than `memory`.
+        """
+        store, share = self.store, memory // self._workers
+        store.set_shared_size(memory - memory // COPIES_DIVISOR)
+        store.idle_bytes_max = share // COPIES_DIVISOR
+        store.set_limit(min(share, max(share // 4, TRANSFER_BYTES_MIN, 4 * body_max)))
         if memory:
             self.background.enabled = True
         else:
             self.background.stop()
 
+    def close(self) -> None:
+        """Abort the background fetches and unmap the shared memory. Serve nothing afterwards."""
+        self.background.stop()
+        self.claims.close()
+        self.store.close()
+
     def on_tick(self, now: float) -> None:
-        """Update the cache metrics."""
-        view, store = self._meters.view, self.store
-        view[self._bytes] = store.bytes
-        view[self._evicted] += store.evicted
-        store.evicted = 0
+        """Update the cache metrics, and drop the copies that clients have finished reading."""
+        view, ring = self._meters.view, self.store.ring
+        if ring is None:
+            view[self._bytes] = 0
+            return
+        view[self._bytes] = ring.live_bytes // self._workers  # The gauge is summed over the workers.
+        view[self._evicted] += ring.evicted
+        ring.evicted = 0
+        self.store.drop_idle_copies(keep=1)
 
     def view_for_route(
         self, route: Route, upstream: str, chain: PluginChain | None, routing_cookies: Collection[str]
@@ -169,14 +199,20 @@ class WorkerCache:
 
     def validate_or_evict(self, entry: CacheEntry) -> bool:
         """Whether an entry is still valid. If a purge or a write has invalidated it, drop it."""
-        purge_seq, last = self.purges.sequence, self.writes.last
-        if entry.purge_seq == purge_seq and entry.last_write == last:
+        purges, last = self.purges, self.writes.last
+        if entry.fetched_at < purges.unknown_before:
+            return False  # Other workers can still use it.
+        if entry.purges_checked_at >= purges.newest and entry.last_write == last:
             return True
         key = entry.slot.key
         if self._is_purged(entry) or self.writes.written_since(entry.fetched_at, key[3], key[4]):
             self.store.remove(entry)
             return False
-        entry.purge_seq, entry.last_write = purge_seq, last
+        entry.last_write = last
+        if entry.purges_checked_at < purges.newest:
+            entry.purges_checked_at = purges.newest
+            if entry.record is not None:
+                entry.record.ring.write_note(entry.record, purges.newest)  # Later copies skip the check.
         return True
 
     def _is_purged(self, entry: CacheEntry) -> bool:
@@ -185,15 +221,16 @@ class WorkerCache:
 
         The two can be mixed, because a backend also learns the public host from X-Forwarded-Host.
         """
-        if entry.purge_seq == self.purges.sequence:
+        if entry.purges_checked_at >= self.purges.newest:
             return False
         route, _, _, host, target, forwarded, _, _ = entry.slot.key
         sent_host, sent_target = forwarded or (host, target)
         hosts = {normalise_host(host), normalise_host(sent_host or host)}
+        tags = frozenset(entry.tags.split("\n"))
         for each in {target, sent_target}:
             path = normalise_path(each.partition(b"?")[0].decode("latin-1"))
             for name in hosts:
-                if self.purges.is_purged(entry.purge_seq, entry.tags, name, path, route):
+                if self.purges.is_purged(entry.purges_checked_at, tags, name, path, route):
                     return True
         return False
 
@@ -230,24 +267,30 @@ class RouteCacheView:
 
     def try_serve(self, exchange: FilterExchange, now: float) -> bool:
         """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
-        found = self._look_up(exchange)
+        found = self._look_up(exchange, now)
         if found is None:
             if exchange.outgoing_head.method not in SAFE_METHODS:
                 exchange.prepend_filter(WriteInvalidator(self, exchange))
             self.record_status(exchange, "pass")
             return False
         key, identity, entry = found
-        # A slow response can be stale on arrival. It still serves the requests that waited.
-        if entry is not None and (
-            entry.ttl(now) > 0 or (exchange.cache and entry.stored_at >= exchange.first_miss_at)
-        ):
-            self._serve_entry(exchange, entry, "collapsed" if exchange.cache else "hit")
-            return True
+        if entry is not None:
+            # A slow response can be stale on arrival. It still serves the requests that waited.
+            usable = entry.ttl(now) > 0 or bool(exchange.cache and entry.stored_at >= exchange.first_miss_at)
+            status = "collapsed" if exchange.cache else "hit"
+            if not entry.size:  # It comes from shared memory, and its body has not been copied.
+                if usable and entry.length > CHUNK_BYTES and self._serve_part(exchange, entry, status, now):
+                    return True
+                if not self.shared.store.load_body(entry):
+                    entry = None
+            if usable and entry is not None:
+                self._serve_entry(exchange, entry, status)
+                return True
         return self._handle_miss(exchange, key, identity, entry, now)
 
     def explain(self, exchange: FilterExchange, now: float) -> JsonDict:
         """Describe what `try_serve` would do with a request, without serving or fetching anything."""
-        found = self._look_up(exchange)
+        found = self._look_up(exchange, now)
         if found is None:
             reason = "the request's method or headers bypass the cache"
             return {"result": "pass", "detail": reason, "entry": None, "reason": ""}
@@ -256,7 +299,8 @@ class RouteCacheView:
         result, detail = "hit", "the cached response is fresh"
         if entry is None or entry.ttl(now) <= 0:
             variant = _coalescing_key(slot, identity, exchange.forwarded_header_lines())
-            action = self._decide_miss(exchange, slot, slot.fetches.get(variant), identity, entry, now)
+            fetching = variant in slot.fetches or self.shared.claims.is_claimed(key, variant, now)
+            action = self._decide_miss(exchange, slot, identity, entry, now, fetching=fetching)
             result, detail = _EXPLANATIONS[action]
             if result == "miss":
                 detail = self._miss_detail(slot, identity, entry)
@@ -267,7 +311,7 @@ class RouteCacheView:
                 "status": entry.status,
                 "age_s": age_s,
                 "ttl_s": int(entry.ttl(now)),
-                "bytes": len(entry.body),
+                "bytes": entry.length,
             }
         return {"result": result, "detail": detail, "entry": described, "reason": slot.reason}
 
@@ -275,7 +319,9 @@ class RouteCacheView:
         """Return the reason why none of a key's entries serves a request."""
         if stale is not None:
             return "the cached response has expired, and the request waits for the backend"
-        entries = [each for each in tuple(slot.entries) if self.shared.validate_or_evict(each)]
+        entries = [
+            each for each in self.shared.store.variants(slot.key) if self.shared.validate_or_evict(each)
+        ]
         if not entries:
             return "no response is cached for this request"
         allowed = [each for each in entries if each.allows_identity(identity)]
@@ -286,7 +332,9 @@ class RouteCacheView:
             return "the request has a cookie or credentials, and the cached response is not public"
         return "the cached responses are for other values of the headers that plugins set"
 
-    def _look_up(self, exchange: FilterExchange) -> tuple[CacheKey, IdentityKey, CacheEntry | None] | None:
+    def _look_up(
+        self, exchange: FilterExchange, now: float
+    ) -> tuple[CacheKey, IdentityKey, CacheEntry | None] | None:
         """
         Return a request's key, its identity, and the matching entry, which may be stale.
 
@@ -312,12 +360,17 @@ class RouteCacheView:
             request.key_headers, request.has_origin,
         )  # fmt: skip
         identity = _client_identity_key(exchange, request, head)
-        slot = self.shared.store.slots.get(key)
+        store = self.shared.store
+        slot = store.slots.get(key)
         entry = None
         if slot is not None:
-            entry = slot.find_variant(identity, exchange.forwarded_header_lines() if slot.varies else b"")
-            if entry is not None and not self.shared.validate_or_evict(entry):
-                entry = None
+            lines = exchange.forwarded_header_lines() if slot.varies else b""
+            entry = find_variant(slot.entries, identity, lines)
+        # Another worker may have replaced or disputed a stale entry.
+        if entry is None or entry.ttl(now) <= 0 or not store.touch_if_current(entry):
+            entry = store.find(key, identity, exchange.forwarded_header_lines())
+        if entry is not None and not self.shared.validate_or_evict(entry):
+            entry = None
         return key, identity, entry
 
     def _strip_ignored_cookies_and_query(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
@@ -343,22 +396,36 @@ class RouteCacheView:
 
     def _serve_entry(self, exchange: FilterExchange, entry: CacheEntry, status: str) -> None:
         self.record_status(exchange, status)
-        entry.used = True
         exchange.backend_key = ""  # Clear any value that the static file lookup has set.
-        exchange.serve_locally(
-            entry if len(entry.body) <= CHUNK_BYTES else CachedBodyStream(entry, self.shared.store)
-        )
+        if entry.length <= CHUNK_BYTES:
+            exchange.serve_locally(entry)
+        else:
+            part = entry.select_head_and_range(exchange, exchange.outgoing_head, monotonic())
+            exchange.serve_locally(CachedBodyStream(entry, self.shared.store, part))
+
+    def _serve_part(self, exchange: FilterExchange, entry: CacheEntry, status: str, now: float) -> bool:
+        """Serve a request that needs at most half of a large body by copying only that part, if possible."""
+        response, start, end = entry.select_head_and_range(exchange, exchange.outgoing_head, now)
+        if exchange.outgoing_head.method != b"GET":
+            end = start
+        if end - start > entry.length // 2 or not self.shared.store.load_range(entry, start, end):
+            return False
+        self.record_status(exchange, status)
+        exchange.backend_key = ""
+        exchange.serve_locally(CachedBodyStream(entry, self.shared.store, (response, 0, end - start)))
+        return True
 
     def _decide_miss(
         self,
         exchange: FilterExchange,
         slot: CacheSlot,
-        fetch: PendingFetch | None,
         identity: IdentityKey,
         stale: CacheEntry | None,
         now: float,
+        *,
+        fetching: bool,
     ) -> MissAction:
-        """Decide on a request without a fresh entry. `fetch` is in progress for the same variant."""
+        """Decide on a request without a fresh entry. `fetching` means that its variant is being fetched."""
         # Long polls and event streams are never coalesced: each must reach the backend.
         long_poll = is_long_poll(exchange.head)
         passes = now < (slot.personal_pass_until if identity is None else slot.pass_until)
@@ -367,7 +434,7 @@ class RouteCacheView:
                 return MissAction.SERVE_STALE
             # If the last request with credentials got a private response, this one may get one too.
             if stale.is_usable_while_revalidating(now) and not (passes and identity is None):
-                if fetch is not None:
+                if fetching:
                     return MissAction.SERVE_STALE
                 if not long_poll and self._may_fetch_in_background(exchange, abandoned=False):
                     return MissAction.REFRESH
@@ -378,7 +445,7 @@ class RouteCacheView:
         may_wait = not exchange.cache or (
             exchange.coalesced_waits < WAITS_MAX and now < exchange.first_miss_at + WAIT_S_MAX
         )
-        return MissAction.WAIT if fetch is not None and may_wait else MissAction.SHARED_FETCH
+        return MissAction.WAIT if fetching and may_wait else MissAction.SHARED_FETCH
 
     def _handle_miss(
         self,
@@ -396,28 +463,32 @@ class RouteCacheView:
         """
         slot, lines = self.shared.store.get_or_create_slot(key), exchange.forwarded_header_lines()
         variant = _coalescing_key(slot, identity, lines)
-        fetch = slot.fetches.get(variant)
-        action = self._decide_miss(exchange, slot, fetch, identity, stale, now)
+        fetch, claims = slot.fetches.get(variant), self.shared.claims
+        # Only a request's first wait may be for another worker, or workers could take turns.
+        fetching = fetch is not None or (not exchange.cache and claims.is_claimed(key, variant, now))
+        action = self._decide_miss(exchange, slot, identity, stale, now, fetching=fetching)
         if action is MissAction.PASS:
             self.shared.store.release_slot(slot)
             self.record_status(exchange, "pass")
             return False
         if stale is not None and action in (MissAction.SERVE_STALE, MissAction.REFRESH):
             if action is MissAction.REFRESH and self.admit_background_fetch(exchange, abandoned=False):
-                fetch = slot.fetches[variant] = PendingFetch(variant)
+                fetch = claims.start_fetch(slot, variant, now)
                 self.fetch_in_background(exchange, slot, fetch, identity, stale)
+            self.shared.store.release_slot(slot)
             self._serve_entry(exchange, stale, "stale")
             return True
         if not exchange.cache:
             exchange.first_miss_at, exchange.coalesced_waits = now, 0
-        if fetch is not None and action is MissAction.WAIT:
+        if action is MissAction.WAIT:
+            fetch = fetch or claims.follow_fetch(slot, variant)
             exchange.cache = "collapsed"
             exchange.coalesced_waits += 1
             exchange.serve_locally(Waiter(exchange, fetch, identity, lines))
             return True
         fetch = None
         if action is MissAction.SHARED_FETCH:
-            fetch = slot.fetches[variant] = PendingFetch(variant)
+            fetch = claims.start_fetch(slot, variant, now)
         exchange.cache = "miss"
         exchange.prepend_filter(CacheFill(self, exchange, slot, fetch, identity, stale, now))
         return False
@@ -451,14 +522,6 @@ class RouteCacheView:
         fill = CacheFill(self, fork, slot, fetch, identity, stale, fork.started)
         fork.set_filters(fill, BackgroundSink(self.shared.background, fork, fill.is_recording))
         fork.worker.loop.call_soon(fork.start_background_request)  # The client gets its response first.
-
-    def finish_fetch(self, slot: CacheSlot, fetch: PendingFetch | None) -> None:
-        """End a fetch and wake its waiters, whether or not the response was stored."""
-        if fetch is not None:
-            if slot.fetches.get(fetch.variant) is fetch:  # A newer fetch may have replaced it.
-                del slot.fetches[fetch.variant]
-            fetch.wake_all()
-        self.shared.store.release_slot(slot)
 
 
 def _coalescing_key(slot: CacheSlot, identity: IdentityKey, lines: bytes) -> tuple[bytes, ...]:

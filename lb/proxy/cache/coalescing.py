@@ -3,7 +3,7 @@ Request coalescing: concurrent misses for one cache key share one fetch.
 
 Waiters are released together as soon as the response headers show that the response cannot be
 shared with them, so requests for uncacheable responses are never serialised. They are also released
-after `WAIT_S_MAX`. Compare nginx's proxy_cache_lock.
+after `WAIT_S_MAX`. Compare nginx's proxy_cache_lock. `claims` extends this to other workers' fetches.
 """
 
 from __future__ import annotations

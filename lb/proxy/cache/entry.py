@@ -1,13 +1,15 @@
 """
 Cache entries, and the local origins that serve them.
 
-A small response is served directly by its entry, which all requests share. A body larger than
-`CHUNK_BYTES` is served by a per-request object that tracks the client's position. All times are
-monotonic seconds.
+An entry is a worker's private copy of a record in shared memory, so nothing can overwrite it while
+a client reads it. A small response is served directly by its entry, which all requests share. A
+body larger than `CHUNK_BYTES` is served by a per-request object that tracks the client's position.
+All times are monotonic seconds, which are the same in all workers.
 """
 
 from __future__ import annotations
 
+import marshal
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +26,7 @@ from lb.http.message import RequestHead, ResponseHead, build_response_head, head
 from lb.http1.framing import BytesLike, ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
+from lb.proxy.cache.ring import Record
 
 if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
@@ -33,7 +36,6 @@ CHUNK_BYTES: Final = 64 * 1024  # body bytes that are sent to a client at a time
 # largest request header block to memoise; most browsers send less
 MEMO_BYTES_MAX: Final = 1024
 OBJECTS_BYTES: Final = 2048  # approximate memory overhead per entry
-TAG_BYTES: Final = 128  # approximate memory overhead per tag
 # A view that waits in a client's send buffer keeps the whole body alive, also after the entry is
 # unpinned. The end of a body is therefore copied: as much as such a buffer can hold.
 COPIED_TAIL: Final = 3 * CHUNK_BYTES
@@ -59,13 +61,16 @@ class CacheEntry(LocalOrigin):
         "etag",
         "fetched_at",
         "freshness",
+        "holders",
         "identity",
         "last_write",
+        "length",
         "lines",
         "modified",
         "progressed_at",
-        "purge_seq",
+        "purges_checked_at",
         "readers",
+        "record",
         "size",
         "slot",
         "status",
@@ -82,47 +87,46 @@ class CacheEntry(LocalOrigin):
         self,
         slot: CacheSlot,
         head: tuple[int, bytes, bytes],
-        body: bytes,
         freshness: Freshness,
         fetched_at: float,
-        purge_seq: int,
+        validators: tuple[bytes, bytes] | None = None,
     ) -> None:
         """
-        Create an entry.
+        Create an entry with an empty body. Call `set_body` when the body is complete.
 
         Args:
             slot: The state of its cache key.
             head: The status code, the code and reason phrase as received, and the header lines.
-            body: The body. If it is not yet complete, call `set_body` later.
             freshness: Its freshness lifetime and related directives.
             fetched_at: When the fetch started.
-            purge_seq: The value of `PurgeLog.sequence` when the fetch started.
+            validators: The ETag and Last-Modified values, if they have already been extracted.
         """
         super().__init__()
         self.slot = slot
         self.status, self.text, self.lines = head
-        self.body = body
+        self.record: Record | None = None  # its record in shared memory, once it is stored
+        self.body = b""
+        self.length = 0  # the length of the whole body, which `body` may not hold yet
         self.freshness = freshness
         self.fetched_at = fetched_at
         self.stored_at = 0.0  # when the fetch was complete
-        self.purge_seq = purge_seq  # `PurgeLog.sequence` at the last validity check
+        self.purges_checked_at = fetched_at  # No purge up to this time affects it.
         self.vary: tuple[bytes, ...] = ()  # the request headers that it varies by
         self.variant: tuple[bytes, ...] = ()  # their values in the request that fetched it
         self.identity: IdentityKey = b""
-        self.tags: frozenset[str] = frozenset()
+        self.tags = ""  # one per line, because a set would have to be rebuilt for each copy
         self.tag_lines = b""  # the tag headers, which only trusted proxies receive
         # A revalidation was denied, so the entry is served stale only if the backend fails.
         self.disputed = False
         self.last_write = -1.0  # `UrlWriteTimes.last` at the last validity check
         self.readers: dict[EntryReader, None] = {}  # clients that get it piece by piece
-        self.progressed_at = 0.0  # when one of them last took a piece
+        self.holders = 0  # fetches that may still need its body, if that is large
+        self.progressed_at = 0.0  # when one of the readers last took a piece
         self.abandoned_at = 0.0  # when one of them last left early; 0 after one has finished
         self.counted = False  # included in `CacheStore.bytes`
-        self.used = False  # the reference bit for second-chance eviction
-        self.etag = b"".join(header_values(self.lines, b"etag")[:1])
-        self.modified = b"".join(header_values(self.lines, b"last-modified")[:1])
+        self.used = False  # the reference bit for second-chance eviction of this copy
+        self.etag, self.modified = validators or _validators(self.lines)
         self.size = 0
-        self.set_body(body)
         self._age = -1
         self._head: ResponseHead | None = None
         self._via = self._head_tags = b""
@@ -131,10 +135,24 @@ class CacheEntry(LocalOrigin):
 
     def set_body(self, body: bytes) -> None:
         """Set the complete body, and compute the entry's size in memory."""
-        self.body = body
-        key_size = self.slot.size + sum(map(len, self.variant)) + len(self.identity or b"")
-        response_size = len(body) + len(self.lines) + len(self.tag_lines) + len(self.tags) * TAG_BYTES
-        self.size = response_size + key_size + OBJECTS_BYTES
+        self.body, self.length = body, len(body)
+        self.size = len(body) + self.size_without_body
+
+    @property
+    def size_without_body(self) -> int:
+        """The approximate number of bytes that the entry occupies, apart from its body."""
+        metadata = len(self.lines) + len(self.tag_lines) + len(self.tags) + len(self.identity or b"")
+        for value in self.variant:
+            metadata += len(value)
+        return 2 * metadata + self.slot.size + OBJECTS_BYTES  # `record` holds the metadata again.
+
+    def encode_metadata(self) -> bytes:
+        """Serialise everything except the key and the body. `decode_entry` reverses this."""
+        response = (self.status, self.text, self.lines), tuple(self.freshness), (self.etag, self.modified)
+        times = self.fetched_at, self.stored_at, self.purges_checked_at
+        return marshal.dumps(
+            (*response, *times, self.vary, self.variant, self.identity, self.tags, self.tag_lines)
+        )
 
     def allows_identity(self, identity: IdentityKey) -> bool:
         """Whether a client with this identity may get it."""
@@ -168,7 +186,7 @@ class CacheEntry(LocalOrigin):
         if head is None or age != self._age or via is not self._via or tags is not self._head_tags:
             ttl = int(self.freshness.lifetime) - age
             extra = b"\r\nAge: %d\r\nCache-Status: %b; hit; ttl=%d" % (age, via, ttl)
-            lines, length = self.lines + tags + extra, len(self.body)
+            lines, length = self.lines + tags + extra, self.length
             head = self._head = build_response_head(self.status, self.text, lines, length, has_date=True)
             self._age, self._via, self._head_tags = age, via, tags
         return head
@@ -187,7 +205,7 @@ class CacheEntry(LocalOrigin):
             unchanged = request is exchange.head and request.fields.plain
             wanted = request_conditions(request.fields) if unchanged else ConditionalHeaders(block)
             part = self._apply_conditions(request.method, wanted, full)
-        part = part or (full, 0, len(self.body))
+        part = part or (full, 0, self.length)
         if len(block) <= MEMO_BYTES_MAX:
             self._memo = full, request.method, block, part
         return part
@@ -197,7 +215,7 @@ class CacheEntry(LocalOrigin):
     ) -> ResponseRange | None:
         """Evaluate preconditions and Range. Return None if the full response is to be sent."""
         selection = evaluate_conditions(
-            method, wanted, etag=self.etag, modified=self.modified, size=len(self.body)
+            method, wanted, etag=self.etag, modified=self.modified, size=self.length
         )
         if selection.status == OK:
             return None
@@ -223,6 +241,23 @@ class CacheEntry(LocalOrigin):
         else:
             exchange.on_response_head(response, _COMPLETE_BODY, self.body[at:end], now)
         exchange.on_response_end(now, reusable=False)
+
+
+def decode_entry(slot: CacheSlot, record: Record) -> CacheEntry:
+    """Return the entry that a record holds, without its body."""
+    fields = marshal.loads(record.metadata)  # Only this instance's workers write records.
+    entry = CacheEntry(slot, fields[0], Freshness(*fields[1]), fields[3], fields[2])
+    entry.stored_at, checked_at = fields[4], fields[5]
+    entry.purges_checked_at = max(checked_at, record.note)
+    entry.vary, entry.variant, entry.identity = fields[6], fields[7], fields[8]
+    entry.tags, entry.tag_lines = fields[9], fields[10]
+    entry.record, entry.length = record, record.length
+    entry.disputed = record.ring.is_flagged(record)
+    return entry
+
+
+def _validators(lines: bytes) -> tuple[bytes, bytes]:
+    return b"".join(header_values(lines, b"etag")[:1]), b"".join(header_values(lines, b"last-modified")[:1])
 
 
 class EntryReader:
@@ -280,10 +315,12 @@ class EntryReader:
 class CachedBodyStream(LocalOrigin):
     """Streams a large cached body, or a range of it, to one client with backpressure."""
 
-    __slots__ = ("_entry", "_exchange", "_paused", "_reader", "_store")
+    __slots__ = ("_entry", "_exchange", "_part", "_paused", "_reader", "_store")
 
-    def __init__(self, entry: CacheEntry, store: CacheStore) -> None:
+    def __init__(self, entry: CacheEntry, store: CacheStore, part: ResponseRange) -> None:
+        """`part` has the response headers, and the offsets in `entry.body` of the bytes to send."""
         super().__init__()
+        self._part = part
         self._entry: CacheEntry | None = entry  # The entry is held until `send_request`.
         self._store = store
         self._paused = False
@@ -301,7 +338,7 @@ class CachedBodyStream(LocalOrigin):
     ) -> None:
         entry, self._entry = self._entry, None
         assert entry is not None, "internal error: a cached response was served twice"
-        response, at, end = entry.select_head_and_range(exchange, head, now)
+        response, at, end = self._part
         if head.method != b"GET" or at == end:
             exchange.on_response_head(response, None, b"", now)
             exchange.on_response_end(now, reusable=False)

@@ -89,7 +89,6 @@ class CacheFill(ResponseFilter):
         "_lines",
         "_pieces",
         "_pinned",
-        "_purge_seq",
         "_read_ahead",
         "_reader",
         "_request",
@@ -122,8 +121,9 @@ class CacheFill(ResponseFilter):
         self._fetch = fetch  # None if no other request may wait for this fetch
         self._identity = identity
         self._stale = stale
+        if stale is not None and stale.length > CHUNK_BYTES:
+            stale.holders += 1  # Otherwise each fetch could hold its own uncounted copy.
         self._fetched_at = now
-        self._purge_seq = cache.shared.purges.sequence
         self._entry: CacheEntry | None = None  # the entry that is being recorded
         self._pieces: list[bytes] = []
         self._buffered = 0  # total bytes in `_pieces`
@@ -172,7 +172,13 @@ class CacheFill(ResponseFilter):
             else:
                 self._buffer_body(bytes(payload))
             self.next_filter.send_head(self._with_cache_status(head), body, payload, now)
-        self._stale = None  # Once evicted, its body would stay in memory without being counted.
+        self._release_stale()
+
+    def _release_stale(self) -> None:
+        """Forget the stale entry. Once dropped, its body would stay in memory without being counted."""
+        stale, self._stale = self._stale, None
+        if stale is not None and stale.length > CHUNK_BYTES:
+            stale.holders -= 1
 
     def send_data(self, payload: BytesLike) -> None:
         if self._state is _REPLACED:
@@ -199,8 +205,7 @@ class CacheFill(ResponseFilter):
             else:
                 unsent = 0  # The client gets the rest from `_read_ahead`, and does not pin the entry.
             self._free_buffers()
-            self._remove_matched_entry()
-            if not store.insert(entry):
+            if not store.insert(entry, self._lines):
                 self._mark_uncacheable(CACHE_FULL, now)
             self._open_reader_for_rest(entry, size - unsent, size)
         self._finish_fetch()
@@ -219,7 +224,7 @@ class CacheFill(ResponseFilter):
         now, stale, exchange = monotonic(), self._stale, self._exchange
         self._record_backend_failure(now)
         if stale is not None and reply.status >= 500 and self._can_serve_stale(now):
-            self._stale = None
+            self._release_stale()
             self._serve_entry(stale, "stale", now)
             if not exchange.is_finished:  # A plugin may have ended it.
                 self.send_end(now)
@@ -342,6 +347,7 @@ class CacheFill(ResponseFilter):
 
     def close(self) -> None:
         self._abort_fill()
+        self._release_stale()
         del self._exchange
 
     def _abort_fill(self) -> None:
@@ -424,13 +430,14 @@ class CacheFill(ResponseFilter):
         if status in CACHEABLE_STATUSES and identity in (b"", stale.identity):
             self._cache.shared.store.remove(stale)
         elif status in CACHEABLE_STATUSES or status in DENIED_STATUSES:
-            stale.disputed = True
+            self._cache.shared.store.dispute(stale)
 
     def _remove_matched_entry(self) -> None:
-        """Remove the entry that this request matched. It stays in use until the new one is complete."""
-        previous = self._slot.find_variant(self._identity, self._lines)
+        """Remove the entry that this request matched, because the new response is too large to store."""
+        store = self._cache.shared.store
+        previous = store.find(self._slot.key, self._identity, self._lines)
         if previous is not None:
-            self._cache.shared.store.remove(previous)
+            store.remove(previous)
 
     def _with_cache_status(self, head: ResponseHead) -> ResponseHead:
         """Return the client's headers, with Cache-Status (RFC 9211). Only a trusted proxy gets tags."""
@@ -465,10 +472,10 @@ class CacheFill(ResponseFilter):
         if not head.fields.has_date:
             lines += b"\r\nDate: " + exchange.worker.date
         stored_head = head.status, head.text, headers_to_store(lines)
-        entry = self._entry = CacheEntry(slot, stored_head, b"", freshness, self._fetched_at, self._purge_seq)
+        entry = self._entry = CacheEntry(slot, stored_head, freshness, self._fetched_at)
         self._set_variant(entry)
         slot.vary = entry.vary
-        entry.tags, entry.tag_lines = parse_cache_tags(lines), cache_tag_lines(lines)
+        entry.tags, entry.tag_lines = "\n".join(parse_cache_tags(lines)), cache_tag_lines(lines)
         self._mark_cacheable(freshness)
         if self._fetch is not None:
             self._fetch.wake_mismatched(entry.matches_request)
@@ -564,11 +571,11 @@ class CacheFill(ResponseFilter):
         lines = merge_304_headers(stale.lines + stale.tag_lines, head.fields.forwarded)
         freshness = self._freshness_from_headers(stale.status, lines, now)
         stored_head = stale.status, stale.text, headers_to_store(lines)
-        new = CacheEntry(
-            self._slot, stored_head, stale.body, stale.freshness, self._fetched_at, self._purge_seq
-        )
+        new = CacheEntry(self._slot, stored_head, stale.freshness, self._fetched_at)
+        new.purges_checked_at = min(stale.purges_checked_at, self._fetched_at)
         self._set_variant(new)  # The 304 may have changed Vary.
-        new.tags = stale.tags | parse_cache_tags(lines)  # Many 304 responses omit the tags.
+        # Many 304 responses omit the tags.
+        new.tags = "\n".join(parse_cache_tags(lines).union(stale.tags.split("\n")))
         new.tag_lines = cache_tag_lines(lines)
         new.set_body(stale.body)
         if isinstance(freshness, str):
@@ -577,8 +584,8 @@ class CacheFill(ResponseFilter):
         else:
             new.freshness, new.stored_at = freshness, monotonic()
             self._mark_cacheable(freshness)
+            cache.shared.store.insert(new, self._lines)
             cache.shared.store.remove(stale)
-            cache.shared.store.insert(new)
             self._finish_fetch()
         return new
 
@@ -598,7 +605,7 @@ class CacheFill(ResponseFilter):
 
     def _finish_fetch(self) -> None:
         fetch, self._fetch = self._fetch, None
-        self._cache.finish_fetch(self._slot, fetch)
+        self._cache.shared.claims.finish_fetch(self._slot, fetch)
 
 
 class WriteInvalidator(ResponseFilter):

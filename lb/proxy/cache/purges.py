@@ -1,33 +1,28 @@
 """
 Tracks which cached responses have been invalidated by `lb cache purge`.
 
-A purge is a write to the cluster, and reaches a worker in a config snapshot. The worker
-acknowledges the snapshot after `apply_new_purges` returns, and the operator is then told that no
-worker serves the purged responses. To uphold that guarantee, a cache (using `server.config.purges`)
-must:
+A purge reaches a worker in a config snapshot, with the monotonic time at which the controller
+learned of it (see `lb.ipc.purge_history`). The worker acknowledges the snapshot after `replace`
+returns, and the operator is then told that no worker serves the purged responses. To uphold that
+guarantee, a cache must:
 
-- Record `sequence` before it sends a request to the backend, and store it with the response. A
-    purge
-  that arrives during the fetch then invalidates that response too.
-- Compare the stored number with `sequence` before serving the response, including to coalesced
-  requests. If they differ, call `is_purged`. If the response is still valid, store the current
-  `sequence`, so that each entry is checked only once per purge.
+- Store with each response the time before which no purge can affect it. At first, that is when its
+  fetch started, so a purge that arrives during the fetch invalidates that response too.
+- Compare that time with `newest` before serving the response, including to coalesced requests. If
+  it is earlier, call `is_purged`. If the response is still valid, store `newest`, so that each
+  response is checked only once per purge.
+- Keep that time if a 304 refreshes the response, because this worker may lack a purge that other
+  workers already have.
 - Refuse to store a response that has more tags than the cache would retain.
-
-Purge numbers are local to the worker. Registry revisions are unsuitable because they can go
-backwards, for example when an instance joins another cluster, and a purge would then invalidate
-nothing.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Iterable
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple
 
 from lb.http.paths import normalise_aggressively, percent_decode
 from lb.http.routing import host_matches, path_matches
-from lb.model import PURGES_MAX
 
 
 class PurgeScope(NamedTuple):
@@ -60,52 +55,36 @@ def _matches_decoded(pattern: str, path: str) -> bool:
     return decoded == wanted or (pattern[0] != "=" and decoded.startswith(wanted.rstrip(b"/") + b"/"))
 
 
-PurgeRow = tuple[object, ...]  # Revision, time, and then the fields of a `PurgeScope`.
-
-
 class PurgeLog:
-    """The most recent purges, up to `PURGES_MAX`, in the order of their arrival."""
+    """
+    The purges in the worker's config snapshot. All times are monotonic seconds.
 
-    __slots__ = ("_known", "_oldest_valid", "_purges", "sequence")
+    Attributes:
+        newest: The time of the newest purge, or 0.
+        unknown_before: Responses whose fetch started before this time must not be used, because the
+            log may lack purges that affect them. It is 0 once a controller has sent a snapshot.
+    """
+
+    __slots__ = ("_purges", "newest", "unknown_before")
 
     def __init__(self) -> None:
-        self.sequence = 0  # increases whenever purges are added
-        self._oldest_valid = 0  # Entries with a lower number are invalid: their purges were dropped.
-        self._known: frozenset[PurgeRow] = frozenset()
-        self._purges: deque[tuple[int, PurgeScope]] = deque(maxlen=PURGES_MAX)
+        self.newest = self.unknown_before = 0.0
+        self._purges: list[tuple[float, PurgeScope]] = []
 
-    def apply_new_purges(self, rows: Iterable[Iterable[object]]) -> None:
-        """Apply the new entries in a snapshot's purge history, which is ordered oldest first."""
-        history = [tuple(row) for row in rows]
-        new = [row for row in history if row not in self._known]
-        self._known = frozenset(history)
-        if len(new) >= PURGES_MAX:
-            # The whole history is new, so older purges may have been missed. Invalidate all.
-            self.sequence += 1
-            self._oldest_valid = self.sequence
-            self._purges.clear()
-        elif new:
-            self.add(PurgeScope(*map(str, row[2:])) for row in new)
+    def replace(self, rows: Iterable[Sequence[Any]]) -> None:
+        """Replace all purges with the rows from `decode_purges`."""
+        self._purges = [(row[0], PurgeScope(*row[2:])) for row in rows]
+        self.newest = self._purges[-1][0] if self._purges else 0.0
 
-    def add(self, scopes: Iterable[PurgeScope]) -> None:
-        """Invalidate the responses in `scopes` whose fetch has already started."""
-        self.sequence += 1
-        for scope in scopes:
-            if len(self._purges) == PURGES_MAX:
-                self._oldest_valid = self._purges[0][0]
-            self._purges.append((self.sequence, scope))
-
-    def is_purged(self, sequence: int, tags: Collection[str], host: str, path: str, route: str) -> bool:
+    def is_purged(self, since: float, tags: Collection[str], host: str, path: str, route: str) -> bool:
         """
-        Whether a cached response has been purged.
+        Whether a purge after the time `since` covers a cached response.
 
-        `sequence` is the value of `self.sequence` when its fetch started. `host` must be in lower
-        case and without a port, and `path` must be normalised, as for route matching.
+        `host` must be in lower case and without a port, and `path` must be normalised, as for route
+        matching.
         """
-        if sequence < self._oldest_valid:
-            return True
-        for since, scope in reversed(self._purges):
-            if since <= sequence:
+        for at, scope in reversed(self._purges):
+            if at <= since:
                 return False
             if scope.matches(tags, host, path, route):
                 return True

@@ -1,26 +1,34 @@
 """
-Cache storage for one worker: entries by cache key, within a fixed memory limit.
+Cache storage: responses in shared memory, and one worker's copies of those that it is using.
 
-Eviction uses the second-chance (CLOCK) algorithm: the oldest entry is evicted, unless it has been
-used since it was last examined. A client that requests ever new URLs therefore mostly evicts its
-own entries.
+The shared memory (see `ring`) decides what is cached. A worker serves a response from its own copy,
+and keeps a few copies so that a hit on a popular response only has to check that its record is
+still there. Copies are dropped by the second-chance (CLOCK) algorithm: the oldest is dropped,
+unless it has been used since it was last examined.
 
+The copies and the responses that are being recorded count towards the worker's own limit.
 Memory that cannot be freed until a client has read it is "pinned". Readers that fit into half of
-the cache are protected: they always get their whole response. Further readers are served too, but
+that limit are protected: they always get their whole response. Further readers are served too, but
 if room is needed while more than three quarters are pinned, those that have stalled are aborted.
 """
 
 from __future__ import annotations
 
+import logging
+import os
 from collections import OrderedDict
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http.cache_policy import IdentityKey, variant_key
-from lb.proxy.cache.entry import CacheEntry, EntryReader
+from lb.proxy.cache.entry import CHUNK_BYTES, CacheEntry, EntryReader, decode_entry
+from lb.proxy.cache.ring import MEMORY_BYTES_MIN, RecordRing, release_pages
+from lb.support.linux import create_growable_memfd
 
 if TYPE_CHECKING:
     from lb.proxy.cache.coalescing import PendingFetch
+
+log = logging.getLogger(__name__)
 
 VARIANTS_MAX: Final = 16  # variants per cache key
 EMPTY_SLOTS_MAX: Final = 10_000  # keys that have only metadata, such as why a response was not cached
@@ -35,7 +43,7 @@ CacheKey = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, byte
 
 
 class CacheSlot:
-    """The state of one cache key: its variants, fetches in progress and coalescing hints."""
+    """One worker's state for a cache key: its copies, fetches in progress and coalescing hints."""
 
     __slots__ = (
         "entries",
@@ -53,8 +61,10 @@ class CacheSlot:
 
     def __init__(self, key: CacheKey) -> None:
         self.key = key
-        self.size = sum(len(part) for part in (*key[2:5], key[6], *(key[5] or ())) if part)
-        self.entries: list[CacheEntry] = []  # the variants, newest last
+        self.size = len(key[2]) + len(key[3]) + len(key[4]) + len(key[6])
+        if (forwarded := key[5]) is not None:
+            self.size += len(forwarded[0]) + len(forwarded[1])
+        self.entries: list[CacheEntry] = []  # the copies of its variants, newest last
         self.fetches: dict[tuple[bytes, ...], PendingFetch] = {}  # keyed by the values of `vary`
         self.vary: tuple[bytes, ...] = ()  # the request headers that the last response varied by
         self.varies = False  # whether any entry stored here has depended on request headers
@@ -65,31 +75,217 @@ class CacheSlot:
         # Until then, stale-if-error applies without contacting the backend.
         self.failed_until = 0.0
 
-    def find_variant(self, identity: IdentityKey, lines: bytes) -> CacheEntry | None:
-        """Return the newest variant that matches a request, even if it is stale, or None."""
-        names: tuple[bytes, ...] = ()
-        values: tuple[bytes, ...] = ()
-        for entry in reversed(self.entries):
-            if entry.vary != names:  # Entries of one URL usually have the same Vary.
-                names, values = entry.vary, variant_key(entry.vary, lines)
-            if entry.variant == values and entry.allows_identity(identity):
-                return entry
-        return None
+    @property
+    def has_hints(self) -> bool:
+        """Whether a response for this key has been uncacheable or has failed."""
+        return bool(self.reason or self.pass_until or self.personal_pass_until or self.failed_until)
+
+
+def find_variant(entries: list[CacheEntry], identity: IdentityKey, lines: bytes) -> CacheEntry | None:
+    """Return the last of `entries` that matches a request, even if it is stale, or None."""
+    names: tuple[bytes, ...] = ()
+    values: tuple[bytes, ...] = ()
+    for entry in reversed(entries):
+        if entry.vary != names:  # Entries of one URL usually have the same Vary.
+            names, values = entry.vary, variant_key(entry.vary, lines)
+        if entry.variant == values and entry.allows_identity(identity):
+            return entry
+    return None
 
 
 class CacheStore:
-    """The cache index, with memory accounting and eviction."""
+    """A worker's access to the shared responses, with the accounting of its own memory."""
 
     def __init__(self) -> None:
+        self.ring: RecordRing | None = None  # None while the cache is disabled
         self.slots: dict[CacheKey, CacheSlot] = {}
         self.bytes_max = 0
-        self.bytes = 0  # stored entries, plus responses that are being recorded
+        self.bytes = 0  # copies, plus responses that are being recorded
         self.pinned = 0  # the part of `bytes` that waits for clients
-        self.evicted = 0
+        self.idle_bytes_max = 0  # the limit for copies that no client is reading, apart from the newest
+        self._fd = -1
+        self._shared_size = 0
+        self._copied_bytes = 0  # the size of the entries in `_order`
         self._unprotected: OrderedDict[CacheEntry, None] = OrderedDict()  # pinned beyond the share
-        self._order: OrderedDict[CacheEntry, None] = OrderedDict()
+        self._order: OrderedDict[CacheEntry, None] = OrderedDict()  # the copies in `slots`
         self._empty: OrderedDict[CacheKey, CacheSlot] = OrderedDict()
         self._empty_bytes = 0
+
+    # The shared memory.
+
+    def use_shared_memory(self, fd: int) -> None:
+        """
+        Use the memory from `create_growable_memfd` that other workers use. The caller keeps `fd`.
+
+        Call this before `set_shared_size`, which otherwise creates memory for this worker alone.
+        """
+        self._fd = os.dup(fd)
+
+    def set_shared_size(self, size: int) -> None:
+        """Set the size of the shared memory in bytes. A change empties the cache, and 0 disables it."""
+        if size == self._shared_size:
+            return
+        self._shared_size, self.ring = size, None
+        for entry in tuple(self._order):
+            self._drop_copy(entry)
+        if self._fd < 0:
+            self._fd = create_growable_memfd("lb-cache")
+        if size < MEMORY_BYTES_MIN:
+            release_pages(self._fd, 0)
+            if size:
+                log.error("cache.memory is too small for any response, so nothing is cached: increase it")
+            return
+        try:
+            self.ring = RecordRing(self._fd, size)
+        except (OSError, OverflowError) as error:
+            self._shared_size = -1  # The next reload tries again.
+            log.error(
+                "cannot map the cache's memory (%s), so this worker caches nothing: "
+                "reduce cache.memory or raise the process limits, and reload",
+                error,
+            )
+
+    def close(self) -> None:
+        """Stop using the shared memory, and leave its contents to the other workers."""
+        self.ring = None
+        for entry in tuple(self._order):
+            self._drop_copy(entry)
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def variants(self, key: CacheKey) -> list[CacheEntry]:
+        """Return all responses in shared memory for a key, without their bodies, newest last."""
+        ring = self.ring
+        records = ring.find(ring.digest(repr(key).encode())) if ring is not None else []
+        if not records:
+            return []
+        slot = self.slots.get(key) or CacheSlot(key)
+        entries = [decode_entry(slot, record) for record in records]
+        if len(entries) > 1:
+            entries.sort(key=_stored_at)
+        return entries
+
+    def touch_if_current(self, entry: CacheEntry) -> bool:
+        """Mark a copy and its record as used. Return False instead if the record was removed or moved."""
+        record = entry.record
+        if record is None or not record.ring.is_linked(record):
+            return False
+        entry.used = True
+        record.ring.mark_used(record)
+        return True
+
+    def find(self, key: CacheKey, identity: IdentityKey, lines: bytes) -> CacheEntry | None:
+        """
+        Return the newest response in shared memory that matches a request, even if it is stale.
+
+        If the worker has no copy of the response, the result lacks its body. See `load_body`.
+        """
+        found = find_variant(self.variants(key), identity, lines)
+        record = None if found is None else found.record
+        slot = self.slots.get(key)
+        for copy in tuple(slot.entries) if slot is not None else ():
+            if found is not None and _is_same_response(copy, found):
+                copy.record, copy.disputed, copy.used = record, found.disputed, True
+                found = copy
+            elif copy.record is None or not copy.record.ring.is_linked(copy.record):
+                self._drop_copy(copy)
+        if record is not None:
+            record.ring.mark_used(record)
+        return found
+
+    def load_body(self, entry: CacheEntry) -> bool:
+        """
+        Copy the body of an entry from `find`, and keep the copy if there is room.
+
+        Return False if the body has been overwritten, or if it is large and there is no room.
+        """
+        self.drop_idle_copies()
+        entry.size = entry.length + entry.size_without_body
+        reserved = self.reserve(entry.size)
+        # A small body is sent at once, and an uncached response would hold as much memory.
+        loaded = (reserved or entry.length <= CHUNK_BYTES) and self._read_body(entry, 0, entry.length)
+        if reserved and loaded:
+            self._add_copy(entry)
+        elif reserved:
+            self.bytes -= entry.size
+        return loaded
+
+    def load_range(self, entry: CacheEntry, start: int, end: int) -> bool:
+        """Set `body` to a part of the body, for one request. Return False as `load_body` does."""
+        entry.size = end - start + entry.size_without_body
+        if end - start > CHUNK_BYTES:
+            if not self.reserve(entry.size):
+                return False
+            self.bytes -= entry.size  # `pin` counts it again.
+        return self._read_body(entry, start, end)
+
+    def _read_body(self, entry: CacheEntry, start: int, end: int) -> bool:
+        record = entry.record
+        assert record is not None, "internal error: the cached response is not in shared memory"
+        body = record.ring.read_body(record, start, end)
+        if body is None:
+            record.ring.unlink(record)
+            return False
+        entry.body = body
+        return True
+
+    def insert(self, entry: CacheEntry, lines: bytes) -> bool:
+        """
+        Store a complete entry for all workers. Return False if it does not fit.
+
+        It replaces the same variant, and the response that its request matched. `lines` holds that
+        request's forwarded headers.
+        """
+        ring, key = self.ring, entry.slot.key
+        if ring is None:
+            return False
+        # The old responses are removed afterwards, so that other workers always find one.
+        entry.record = ring.append(ring.digest(repr(key).encode()), entry.encode_metadata(), entry.body)
+        older = [
+            each
+            for each in self.variants(key)
+            if each.stored_at <= entry.stored_at and not _is_same_response(each, entry)
+        ]
+        matched = find_variant(older, entry.identity, lines)
+        kept: list[CacheEntry] = []
+        for other in older:
+            if other is matched or _is_replaced_by(other, entry):
+                self._unlink(other)
+            else:
+                kept.append(other)
+        if entry.record is None:
+            return False
+        if len(kept) >= VARIANTS_MAX:
+            unused = [each for each in kept if each.record is not None and not ring.is_used(each.record)]
+            self._unlink((unused or kept)[0])
+        self.drop_idle_copies()
+        if self.reserve(entry.size):
+            self._add_copy(entry)
+        return True
+
+    def remove(self, entry: CacheEntry) -> None:
+        """Remove a response from the cache of all workers."""
+        for stored in self.variants(entry.slot.key):  # Its record may have moved.
+            if _is_same_response(stored, entry):
+                self._unlink(stored)
+        self._drop_copy(entry)
+
+    def dispute(self, entry: CacheEntry) -> None:
+        """Set an entry's `disputed` flag for all workers."""
+        entry.disputed = True
+        for stored in self.variants(entry.slot.key):
+            if stored.record is not None and _is_same_response(stored, entry):
+                stored.record.ring.set_flag(stored.record)
+
+    def _unlink(self, stored: CacheEntry) -> None:
+        """Remove an entry from `variants`, and this worker's copy of it."""
+        if stored.record is not None:
+            stored.record.ring.unlink(stored.record)
+        for copy in [each for each in stored.slot.entries if _is_same_response(each, stored)]:
+            self._drop_copy(copy)
+
+    # The worker's own memory.
 
     def get_or_create_slot(self, key: CacheKey) -> CacheSlot:
         """
@@ -120,48 +316,59 @@ class CacheStore:
         if self._empty.pop(slot.key, None) is not None:
             self._empty_bytes -= slot.size
 
-    def insert(self, entry: CacheEntry) -> bool:
-        """
-        Store an entry, replacing the same variant. Return False if there is not enough memory.
-        """
-        slot = entry.slot = self.get_or_create_slot(entry.slot.key)  # The original may have been evicted.
-        for other in [each for each in slot.entries if _is_replaced_by(each, entry)]:
-            self.remove(other)
-        if len(slot.entries) >= VARIANTS_MAX:
-            self.remove(next((each for each in slot.entries if not each.used), slot.entries[0]))
-        if not self.reserve(entry.size):
-            return False
+    def _add_copy(self, entry: CacheEntry) -> None:
+        """Keep a copy whose size has been reserved."""
+        slot = entry.slot = self.slots.setdefault(entry.slot.key, entry.slot)  # It may have been dropped.
         slot.entries.append(entry)
+        if len(slot.entries) > 1:
+            slot.entries.sort(key=_stored_at)
+        if not slot.fetches and slot.entries[-1] is entry:
+            slot.vary, slot.public = entry.vary, entry.freshness.public
         slot.varies = slot.varies or bool(entry.vary)
         entry.counted = True
         self._order[entry] = None
+        self._copied_bytes += entry.size
         self._remove_from_empty_slots(slot)
-        return True
 
-    def remove(self, entry: CacheEntry) -> None:
-        """Remove an entry from the cache. Its memory stays counted while it has readers."""
-        if entry in self._order:
-            del self._order[entry]
-            self._uncount_memory_if_unused(entry)
-            entry.slot.entries.remove(entry)
-            self.release_slot(entry.slot)
+    def _drop_copy(self, entry: CacheEntry, *, keep_slot: bool = True) -> None:
+        """Drop this worker's copy. Its memory stays counted while it has readers."""
+        if entry not in self._order:
+            return
+        del self._order[entry]
+        self._copied_bytes -= entry.size
+        self._uncount_memory_if_unused(entry)
+        slot = entry.slot
+        slot.entries.remove(entry)
+        if keep_slot or slot.entries or slot.fetches or slot.has_hints:
+            self.release_slot(slot)
+        else:
+            del self.slots[slot.key]
+
+    def _drop_or_skip_oldest_copy(self) -> None:
+        oldest = next(iter(self._order))
+        if oldest.used or oldest.readers or oldest.holders:
+            oldest.used = False
+            self._order.move_to_end(oldest)
+        else:
+            self._drop_copy(oldest, keep_slot=False)
+
+    def drop_idle_copies(self, keep: int = 0) -> None:
+        """Drop the copies that exceed `idle_bytes_max`, as long as more than `keep` are left."""
+        turns = 2 * len(self._order)
+        while self._copied_bytes - self.pinned > self.idle_bytes_max and turns and len(self._order) > keep:
+            turns -= 1
+            self._drop_or_skip_oldest_copy()
 
     def reserve(self, size: int) -> bool:
-        """Reserve `size` bytes, evicting entries if necessary. Return False on failure."""
+        """Reserve `size` bytes, dropping copies if necessary. Return False on failure."""
         if size > self.bytes_max:
             return False
-        if self.bytes + size > self.bytes_max and not self.evict_stalled_readers():
-            return False  # An eviction would hand the rest of the cache to slow readers too.
+        if self.bytes + size > self.bytes_max:
+            self.evict_stalled_readers()
         turns = 2 * len(self._order)
         while self.bytes + size > self.bytes_max and turns and self._order:
             turns -= 1
-            oldest = next(iter(self._order))
-            if oldest.used or oldest.readers:
-                oldest.used = False
-                self._order.move_to_end(oldest)
-            else:
-                self.evicted += 1
-                self.remove(oldest)
+            self._drop_or_skip_oldest_copy()
         if self.bytes + size > self.bytes_max:
             return False
         self.bytes += size
@@ -203,7 +410,7 @@ class CacheStore:
 
     def evict_stalled_readers(self) -> bool:
         """
-        While the cache is `overpinned`, evict unprotected entries whose readers have all stalled.
+        While the cache is `overpinned`, drop unprotected copies whose readers have all stalled.
 
         Those readers are aborted. Return False if the cache is still overpinned.
         """
@@ -217,8 +424,7 @@ class CacheStore:
                 continue
             for reader in tuple(entry.readers):
                 reader.abort()
-            self.evicted += entry in self._order
-            self.remove(entry)
+            self._drop_copy(entry)
         return not self.overpinned
 
     def _uncount_memory_if_unused(self, entry: CacheEntry) -> None:
@@ -228,10 +434,21 @@ class CacheStore:
             self.bytes -= entry.size
 
     def set_limit(self, size: int) -> None:
-        """Set the memory limit in bytes, and evict entries that exceed it."""
+        """Set the limit of the worker's own memory in bytes, and drop the copies that exceed it."""
         self.bytes_max = size
         while self.bytes > size and self._order:
-            self.remove(next(iter(self._order)))
+            self._drop_copy(next(iter(self._order)))
+
+
+def _stored_at(entry: CacheEntry) -> float:
+    return entry.stored_at
+
+
+def _is_same_response(one: CacheEntry, other: CacheEntry) -> bool:
+    """Whether two entries of one key are copies of the same stored response."""
+    return (
+        one.record is not None and other.record is not None and one.record.metadata == other.record.metadata
+    )
 
 
 def _is_replaced_by(one: CacheEntry, other: CacheEntry) -> bool:

@@ -1,0 +1,83 @@
+"""
+The `purges` part of a config snapshot: recent cache purges, and when this instance learned of each.
+
+Workers share cached responses, so they must agree on which purges are newer than a response. The
+controller therefore gives each purge a time on the machine's monotonic clock, which all processes
+of the instance share. See `lb.proxy.cache.purges` for the workers' side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from lb.model import PURGES_MAX
+
+if TYPE_CHECKING:
+    from lb.registry import Purge
+
+Scope = tuple[str, str, str, str]  # The tag, host, path and route. An empty filter matches everything.
+
+_LOCAL: Final = "local"  # the origin of a purge that is not in the registry
+_FORGOTTEN: Final = ("forgotten", ("", "", "", ""))  # purges everything, in place of all dropped purges
+
+
+def decode_purges(body: bytes) -> list[list[Any]]:
+    """
+    Decode the part into rows of a time, an origin and the fields of a `Scope`, oldest first.
+
+    Rows from versions that did not share the cache start with a revision, and are left out.
+    """
+    return [row for row in orjson.loads(body) if isinstance(row[0], float)]
+
+
+class PurgeHistory:
+    """
+    The registry's purges and up to `PURGES_MAX` local purges. Every `now` is monotonic time in seconds.
+
+    Attributes:
+        body: The encoded part, or b"" if there has been no purge.
+    """
+
+    def __init__(self, saved: bytes = b"[]") -> None:
+        """Start from the previous controller's part, if there is one."""
+        self._times: dict[tuple[str, Scope], float] = {
+            (origin, tuple(scope)): at for at, origin, *scope in decode_purges(saved)
+        }
+        self._registry_purges: Sequence[Purge] | None = None
+        self.body = b""
+
+    def update(self, purges: Sequence[Purge], now: float) -> None:
+        """Follow the registry's list of purges."""
+        if purges is self._registry_purges:
+            return
+        self._registry_purges = purges
+        current = dict.fromkeys((f"{each.revision}@{each.at}", each.scope) for each in purges)
+        new = [key for key in current if key not in self._times]
+        renewed = {scope for _, scope in new}
+        for key in tuple(self._times):
+            if key not in current and key[0] != _LOCAL and key != _FORGOTTEN:
+                at = self._times.pop(key)
+                if key[1] not in renewed:
+                    self._purge_everything(at)
+        if len(new) >= PURGES_MAX:  # The whole list is new, so older purges may have been missed.
+            self._purge_everything(now)
+        self._times.update(dict.fromkeys(new, now))
+        self._encode()
+
+    def add_local(self, scopes: Iterable[Scope], now: float) -> None:
+        """Add purges that apply only to this instance."""
+        self._times.update(((_LOCAL, scope), now) for scope in scopes)
+        local = sorted((key for key in self._times if key[0] == _LOCAL), key=self._times.__getitem__)
+        for key in local[:-PURGES_MAX]:
+            self._purge_everything(self._times.pop(key))
+        self._encode()
+
+    def _purge_everything(self, at: float) -> None:
+        self._times[_FORGOTTEN] = max(at, self._times.get(_FORGOTTEN, at))
+
+    def _encode(self) -> None:
+        rows = [(at, origin, *scope) for (origin, scope), at in self._times.items()]
+        self.body = orjson.dumps(sorted(rows, key=lambda row: row[0])) if rows else b""
