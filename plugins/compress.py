@@ -130,29 +130,29 @@ class Compress(Plugin["Compress.Config"]):
 
     def on_request(self, req: Request) -> None:
         """Choose a coding now, before Accept-Encoding can be removed."""
-        if "if-match" in req.headers:
+        headers = req.headers
+        if "if-match" in headers:
             _strengthen_if_match(req)
-        accepted = ",".join(req.headers.all("accept-encoding"))
+        accepted = ",".join(headers.all("accept-encoding"))
         if accepted:
             req.state[self._state] = self._choose_coding(accepted)
             if self.config.offload:
-                req.headers.remove("accept-encoding")
+                headers.remove("accept-encoding")
 
     def on_response(self, req: Request, res: Response) -> None:
         """Compress the response if it is eligible."""
-        headers = res.headers
-        if res.status == 304:
+        status, length = res.status, res.content_length
+        if status == 304:
             _weaken_304_etag(req, res)
-        if res.status in (204, 206, 304) or not self._is_compressible(headers.get("content-type") or ""):
+        if status in (204, 206, 304) or (length is not None and length < self.config.size_min):
             return
+        headers = res.headers
         if (
-            any(name in headers for name in ("content-encoding", "content-range", *DIGEST_HEADERS))
+            not self._is_compressible(headers.get("content-type") or "")
+            or any(name in headers for name in ("content-encoding", "content-range", *DIGEST_HEADERS))
             or _has_token(headers.all("trailer"), *DIGEST_HEADERS)
             or _has_token(headers.all("cache-control"), "no-transform")
         ):
-            return
-        length = res.content_length
-        if length is not None and length < self.config.size_min:
             return
         varies = split_list_header([value.encode("latin-1") for value in headers.all("vary")])
         if b"accept-encoding" not in varies and b"*" not in varies:

@@ -87,8 +87,9 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
         if request:
 
             def on_request(req: Request) -> None:
+                headers = req.headers
                 for step in request:
-                    step(req.headers, req, None)
+                    step(headers, req, None)
 
             self.on_request = on_request
         errors = self.config.errors
@@ -98,8 +99,9 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
                 # Skip generated errors by default: a Cache-Control meant for pages could make
                 # caches store a one-second outage for a month.
                 if res.backend or res.status < 400 or errors or "age" in res.headers:
+                    headers = res.headers
                     for step in response:
-                        step(res.headers, req, res)
+                        step(headers, req, res)
 
             self.on_response = on_response
 
@@ -166,11 +168,13 @@ def _compile_value(text: str) -> Value:
     pieces = _PLACEHOLDER.split(text)
     if len(pieces) == 1:
         return text
+    placeholders = [(_VARIABLES[name], after) for name, after in zip(pieces[1::2], pieces[2::2], strict=True)]
 
     def fill(req: Request, res: Response | None) -> str:
-        return "".join(
-            _VARIABLES[piece](req, res) if index % 2 else piece for index, piece in enumerate(pieces)
-        )
+        value = pieces[0]
+        for variable, after in placeholders:
+            value += variable(req, res) + after
+        return value
 
     return fill
 

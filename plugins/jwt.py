@@ -14,11 +14,9 @@ import importlib
 import json
 import os
 import re
-import secrets
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from hashlib import blake2b
 from typing import Any, Final, Literal
 
 from lb.http.header_lists import split_cookies
@@ -48,6 +46,7 @@ KEYS_MAX: Final = 100
 KEYS_TRIED_MAX: Final = 8  # Keys that are tried for a token without a kid.
 TOKEN_CHARS_MAX: Final = 8_192
 CACHE_SIZE: Final = 10_000  # Cached valid tokens per worker.
+CACHE_CHARS_MAX: Final = 16 * 1024 * 1024  # The total length of those tokens.
 CACHE_TTL_S: Final = 300.0  # Cache lifetime of a token without an exp claim.
 RSA_BITS_MIN: Final = 2_048
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*\.[A-Za-z0-9_-]+")
@@ -78,6 +77,9 @@ Algorithm = Literal[
     "HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512",
     "ES256", "ES384", "ES512", "ES256K", "EdDSA",
 ]  # fmt: skip
+
+
+ClaimHeaders = tuple[tuple[str, str | None], ...]  # Header names and values. None removes the header.
 
 
 class TokenError(Exception):
@@ -178,9 +180,11 @@ class Jwt(Plugin["Jwt.Config"]):
         """Load the keys, or start fetching them."""
         config = self.config
         self._jwt = library("jwt", "PyJWT")
-        self._digest_key = secrets.token_bytes(32)
-        self._cache: dict[bytes, tuple[float, tuple[str | None, ...]]] = {}
-        self._headers = self.identity_headers = tuple(config.claims.values())
+        # The expiry time and the claim headers, by token. A lookup compares two tokens only if their
+        # randomised hashes are equal, so its duration reveals nothing about a cached token.
+        self._cache: dict[str, tuple[float, ClaimHeaders]] = {}
+        self._cached_chars = 0
+        self.identity_headers = tuple(config.claims.values())
         # Some backends also split cookies at a space or a comma, and most ignore the name's case.
         name = re.escape(config.cookie.lower())  # The pattern starts with the name, for speed.
         self._cookie = re.compile(rf"{name}(?<![^\s,;=\"]{name})(?:\[\])?\s*+=")
@@ -213,25 +217,25 @@ class Jwt(Plugin["Jwt.Config"]):
         token = self._extract_token(req)
         if token is None:
             return self._missing
-        if req.query and _query_tokens(req.query) - {token}:
+        query = req.query
+        if _may_contain_token(query) and _query_tokens(query) - {token}:
             return self._reject("the query string contains a second token")  # RFC 6750 2
         return self._authenticate(req, token)
 
     def _authenticate(self, req: Request, token: str) -> Reply | Awaitable[Reply | None] | None:
-        cache_key = blake2b(token.encode("latin-1"), digest_size=16, key=self._digest_key).digest()
-        cached = self._cache.get(cache_key)
+        cached = self._cache.get(token)
         if cached is not None:
             if self.ctx.now() < cached[0]:
                 self._allow_request(req, token, cached[1])
                 return None
-            del self._cache[cache_key]
+            self._uncache_token(token)
         if self._keys is None:
-            return self._refresh_and_verify(req, token, cache_key, INITIAL_RETRY_S)
+            return self._refresh_and_verify(req, token, INITIAL_RETRY_S)
         try:
-            return self._verify_and_allow(req, token, cache_key)
+            return self._verify_and_allow(req, token)
         except UnknownKeyError as error:
             if self.config.jwks_url and self.ctx.now() >= self._fetched_at + REFETCH_INTERVAL_S:
-                return self._refresh_and_verify(req, token, cache_key, REFETCH_INTERVAL_S)
+                return self._refresh_and_verify(req, token, REFETCH_INTERVAL_S)
             return self._reject(str(error))
 
     # Tokens.
@@ -252,15 +256,16 @@ class Jwt(Plugin["Jwt.Config"]):
             return ""  # With two headers, the backend might read the unverified one.
         return req.cookie(config.cookie) if config.cookie else None
 
-    def _verify_and_allow(self, req: Request, token: str, cache_key: bytes) -> Reply | None:
+    def _verify_and_allow(self, req: Request, token: str) -> Reply | None:
         try:
             claims = self._verify_token(token)
-            values = tuple(claim_as_field(claims.get(name)) for name in self.config.claims)
+            names = self.config.claims.items()
+            values = tuple((header, claim_as_field(claims.get(claim))) for claim, header in names)
         except UnknownKeyError:
             raise
         except (TokenError, ValueError) as error:
             return self._reject(str(error))
-        self._cache_token(cache_key, claims, values)
+        self._cache_token(token, claims, values)
         self._allow_request(req, token, values)
         return None
 
@@ -322,23 +327,30 @@ class Jwt(Plugin["Jwt.Config"]):
             return claims
         raise jwt.InvalidSignatureError
 
-    def _cache_token(self, cache_key: bytes, claims: dict[str, Any], values: tuple[str | None, ...]) -> None:
+    def _cache_token(self, token: str, claims: dict[str, Any], values: ClaimHeaders) -> None:
         ttl = CACHE_TTL_S
         if "exp" in claims:
             ttl = int(claims["exp"]) + self.config.leeway - datetime.now(UTC).timestamp()
-        if len(self._cache) >= CACHE_SIZE:
-            del self._cache[next(iter(self._cache))]
-        self._cache[cache_key] = (self.ctx.now() + ttl, values)
+        if token not in self._cache:  # Requests that waited for the same keys verify it again.
+            self._cached_chars += len(token)
+        self._cache[token] = (self.ctx.now() + ttl, values)
+        while len(self._cache) > CACHE_SIZE or self._cached_chars > CACHE_CHARS_MAX:
+            self._uncache_token(next(iter(self._cache)))
 
-    def _allow_request(self, req: Request, token: str, values: tuple[str | None, ...]) -> None:
+    def _uncache_token(self, token: str) -> None:
+        del self._cache[token]
+        self._cached_chars -= len(token)
+
+    def _allow_request(self, req: Request, token: str, values: ClaimHeaders) -> None:
         """Pass the claims to the backend, replacing the client's values of those headers."""
-        for name, value in zip(self._headers, values, strict=True):
-            set_or_remove(req.headers, name, value)
-        if self.config.strip:
-            req.headers.remove(self.config.header)
-        elif "-" in self.config.header and (value := req.headers.get(self.config.header)):
-            req.headers.set(self.config.header, value)  # Drops look-alikes such as X.Token.
-        if self.config.cookie:
+        config, headers = self.config, req.headers
+        for name, value in values:
+            set_or_remove(headers, name, value)
+        if config.strip:
+            headers.remove(config.header)
+        elif "-" in config.header and (value := headers.get(config.header)):
+            headers.set(config.header, value)  # Drops look-alikes such as X.Token.
+        if config.cookie:
             self._drop_unverified_cookies(req, token)
 
     def _drop_unverified_cookies(self, req: Request, token: str) -> None:
@@ -369,15 +381,13 @@ class Jwt(Plugin["Jwt.Config"]):
 
     # Keys.
 
-    async def _refresh_and_verify(
-        self, req: Request, token: str, cache_key: bytes, min_interval: float
-    ) -> Reply | None:
+    async def _refresh_and_verify(self, req: Request, token: str, min_interval: float) -> Reply | None:
         """Refresh the keys, and then verify the token."""
         await self._refresh_keys(min_interval)
         if self._keys is None:
             return self._no_keys
         try:
-            return self._verify_and_allow(req, token, cache_key)
+            return self._verify_and_allow(req, token)
         except UnknownKeyError as error:
             return self._reject(str(error))
 
@@ -413,6 +423,7 @@ class Jwt(Plugin["Jwt.Config"]):
         """Replace the keys, and clear the cache of tokens that the old keys verified."""
         self._keys = keys
         self._cache.clear()
+        self._cached_chars = 0
 
 
 def _parse_jwks(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
@@ -503,6 +514,11 @@ def _cookie_value(pair: str) -> str:
 
 def _url_decode(text: str) -> str:
     return percent_decode(text).decode(errors="replace")
+
+
+def _may_contain_token(query: str) -> bool:
+    """Whether `_query_tokens` can find anything. This check takes a tenth of its time."""
+    return "%" in query or not query.isascii() or "access_token" in query.lower()
 
 
 def _query_tokens(query: str) -> set[str]:

@@ -11,12 +11,14 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from lb.http.header_policy import punctuation_to_dashes
-from lb.http.message import ANY_NAME, NAMES_CACHED_MAX, header_values, name_hash_bit
+from lb.http.message import ANY_NAME, NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values, name_hash_bit
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
+_SPACE: Final = 0x20
 _COLON: Final = 0x3A
+_CASE_BIT: Final = 0x20  # The bit in which the two cases of an ASCII letter differ.
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _AMBIGUOUS_NAME: Final = re.compile(rb"\r\n[0-9A-Za-z-]*+[^0-9A-Za-z:\r-]")
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
@@ -58,7 +60,16 @@ class Headers:
     them.
     """
 
-    __slots__ = ("_ambiguous", "_block", "_names", "_read_only", "changed", "claimed", "forwarded")
+    __slots__ = (
+        "_ambiguous",
+        "_block",
+        "_line_ends",
+        "_names",
+        "_read_only",
+        "changed",
+        "claimed",
+        "forwarded",
+    )
 
     def __init__(
         self,
@@ -82,6 +93,7 @@ class Headers:
         self._read_only = read_only
         self._ambiguous = False if plain else None
         self._names: i64 = names
+        self._line_ends: list[int] | None = None  # Offsets in `forwarded`, found by the first search.
         self.forwarded = forwarded
         self.changed = False
         self.claimed: tuple[str, ...] = ()  # Names that were set or removed, even if absent.
@@ -93,12 +105,10 @@ class Headers:
 
     def all(self, name: str) -> list[str]:
         """Return all values of a header, in order."""
-        lower = name.lower()
-        if lower in FRAMING_HEADERS and lower in self._read_only:
-            values = header_values(self._block, lower.encode("latin-1"))
-        else:
-            values = [_line_value(self.forwarded[at:end]) for at, end in self._find_lines(lower)]
-        return [value.decode("latin-1") for value in values]
+        field = _header_name(name)
+        if field.is_framing and field.lower in self._read_only:
+            return [value.decode("latin-1") for value in header_values(self._block, field.encoded)]
+        return [_line_value(self.forwarded, at + field.size + 3, end) for at, end in self._find_lines(field)]
 
     def __contains__(self, name: str) -> bool:
         """Return whether the header is present."""
@@ -107,13 +117,14 @@ class Headers:
     def __iter__(self) -> Iterator[tuple[str, str]]:
         """Yield the name and value of each forwarded header, in order."""
         for line in self.forwarded.split(b"\r\n")[1:]:
-            yield line.partition(b":")[0].decode("latin-1"), _line_value(line).decode("latin-1")
+            name, _, value = line.decode("latin-1").partition(":")
+            yield name, value.strip(" \t")
 
     def set(self, name: str, value: str) -> None:
         """Replace all values of a header with `value`, or add the header if it is missing."""
         field = self._prepare_name_for_write(name)
         line = field.format_line(value)
-        spans = self._find_lines(field.lower) if self._names & field.bit else None
+        spans = self._find_lines(field)
         if spans:
             self._replace_lines(spans, [line])
         else:
@@ -126,43 +137,39 @@ class Headers:
 
     def remove(self, name: str) -> None:
         """Remove all headers with this name."""
-        self._replace_lines(self._find_lines(self._prepare_name_for_write(name).lower), [])
+        self._replace_lines(self._find_lines(self._prepare_name_for_write(name)), [])
 
     def rename(self, name: str, to: str) -> None:
         """Rename all headers with this name, keeping their positions."""
         old, new = self._prepare_name_for_write(name), self._prepare_name_for_write(to)
         self._names |= new.bit
-        spans = self._find_lines(old.lower)
-        self._replace_lines(spans, [new.prefix + _line_value(self.forwarded[at:end]) for at, end in spans])
+        spans = self._find_lines(old)
+        values = [_line_value(self.forwarded, at + old.size + 3, end) for at, end in spans]
+        self._replace_lines(spans, [new.prefix + value.encode("latin-1") for value in values])
 
-    def _find_lines(self, name: str) -> list[tuple[int, int]]:
-        """
-        Return the start and end offsets in `forwarded` of the lines with this lower-case name.
-        """
+    def _find_lines(self, field: _HeaderName) -> list[tuple[int, int]]:
+        """Return the start and end offsets in `forwarded` of the lines with this name."""
         spans: list[tuple[int, int]] = []
-        if not self._names & _name_mask(name):  # The common case, and faster than a search.
+        if not self._names & field.bit:  # Most absent names need no search.
             return spans
-        forwarded, wanted = (
-            self.forwarded,
-            name.encode("latin-1", "replace"),
-        )  # No header name contains `?`.
-        if b"\r\n%b:" % wanted not in forwarded.lower():
-            return spans
-        at: i64 = 0
-        size: i64 = len(forwarded)
-        past_name: i64 = len(wanted) + 2
-        while at < size:
-            end: i64 = forwarded.find(b"\r", at + 2)
-            end = size if end < 0 else end
-            colon = at + past_name
-            if colon < end and forwarded[colon] == _COLON and forwarded[at + 2 : colon].lower() == wanted:
-                spans.append((int(at), int(end)))
+        forwarded, wanted, ends = self.forwarded, field.encoded, self._line_ends
+        if ends is None:
+            ends = self._line_ends = _find_line_ends(forwarded)
+        at = 0
+        for end in ends:
+            colon = at + 2 + field.size
+            if colon < end and forwarded[colon] == _COLON and forwarded[at + 2] | _CASE_BIT == field.initial:
+                name = forwarded[at + 2 : colon]
+                if name == wanted or name.lower() == wanted:
+                    spans.append((at, end))
             at = end
         return spans
 
     def _append_line(self, field: _HeaderName, line: bytes) -> None:
         self.forwarded += line
         self._names |= field.bit
+        if self._line_ends is not None:
+            self._line_ends.append(len(self.forwarded))
         self.changed = True
 
     def _replace_lines(self, spans: list[tuple[int, int]], lines: list[bytes]) -> None:
@@ -176,14 +183,18 @@ class Headers:
             pieces += lines[number : number + 1]
             after = end
         pieces.append(self.forwarded[after:])
-        self.forwarded = b"".join(pieces)
-        self.changed = True
+        self._set_forwarded(b"".join(pieces))
+
+    def _set_forwarded(self, forwarded: bytes) -> None:
+        self.forwarded, self._line_ends, self.changed = forwarded, None, True
 
     def _prepare_name_for_write(self, name: str) -> _HeaderName:
         """
         Reserve a name and drop its look-alikes. Raise ValueError if it is invalid or read-only.
         """
-        field = _names.get(name) or _validate_and_cache_name(name)
+        field = _header_name(name)
+        if not field.is_valid:
+            raise ValueError(f"{name!r} is not a valid header name")
         if field.lower in self._read_only:
             raise ValueError(f"{name} cannot be changed, because Accord manages this header")
         self.claimed += (field.lower,)
@@ -210,20 +221,23 @@ class Headers:
             or punctuation_to_dashes(other) != plain
         ]
         if len(forwarded) < len(lines):
-            self.forwarded = b"\r\n".join(forwarded)
-            self.changed = True
+            self._set_forwarded(b"\r\n".join(forwarded))
 
 
 class _HeaderName:
-    """A validated header name. The constructor raises ValueError if the name is invalid."""
+    """The forms of a header name that searches and changes need. An invalid name matches no line."""
 
-    __slots__ = ("bit", "lower", "prefix")
+    __slots__ = ("bit", "encoded", "initial", "is_framing", "is_valid", "lower", "prefix", "size")
 
     def __init__(self, name: str) -> None:
-        if _NAME.fullmatch(name) is None:
-            raise ValueError(f"{name!r} is not a valid header name")
+        self.is_valid = _NAME.fullmatch(name) is not None
+        name = name if self.is_valid else "?"  # No header name contains `?`.
         self.lower = name.lower()
-        self.bit: i64 = _name_mask(self.lower)
+        self.encoded = self.lower.encode()
+        self.size = len(name)
+        self.initial = self.encoded[0] | _CASE_BIT
+        self.bit: i64 = name_hash_bit(self.initial, self.size)
+        self.is_framing = self.lower in FRAMING_HEADERS
         self.prefix = f"\r\n{name}: ".encode()
 
     def format_line(self, value: str) -> bytes:
@@ -235,19 +249,18 @@ class _HeaderName:
         return self.prefix + value.strip(" \t").encode("latin-1")
 
 
-_names: Final[dict[str, _HeaderName]] = {}  # Memo of validated names.
+_names: Final[dict[str, _HeaderName]] = {}  # Memoised by the name as the plugin spelled it.
 
 
-def _validate_and_cache_name(name: str) -> _HeaderName:
-    if len(_names) >= NAMES_CACHED_MAX:
-        _names.clear()
-    field = _names[name] = _HeaderName(name)
+def _header_name(name: str) -> _HeaderName:
+    field = _names.get(name)
+    if field is None:
+        field = _HeaderName(name)
+        if len(_names) >= NAMES_CACHED_MAX:
+            _names.clear()
+        if len(name) <= NAME_CACHED_BYTES_MAX:
+            _names[name] = field
     return field
-
-
-def _name_mask(lower: str) -> i64:
-    """Return the `name_hash_bit` hash of a name, or all bits for an empty name."""
-    return name_hash_bit(ord(lower[0]), len(lower)) if lower else ANY_NAME
 
 
 def is_valid_header(name: str, value: str) -> bool:
@@ -255,5 +268,20 @@ def is_valid_header(name: str, value: str) -> bool:
     return _NAME.fullmatch(name) is not None and _VALUE.fullmatch(value) is not None
 
 
-def _line_value(line: bytes) -> bytes:
-    return line.partition(b":")[2].strip(b" \t")
+def _find_line_ends(lines: bytes) -> list[int]:
+    """Return the offset after each line. Every line is preceded by CRLF."""
+    text = lines.decode("latin-1")  # mypyc calls `str.find` directly, but not `bytes.find`.
+    ends = []
+    end = text.find("\r", 2)
+    while end >= 0:
+        ends.append(end)
+        end = text.find("\r", end + 2)
+    ends.append(len(text))
+    return ends
+
+
+def _line_value(lines: bytes, start: int, end: int) -> str:
+    """Return the value between two offsets, without surrounding spaces and tabs."""
+    if start < end and lines[start] == _SPACE:
+        start += 1  # This is usually the only one, so that `strip` need not copy the value.
+    return lines[start:end].decode("latin-1").strip(" \t")

@@ -145,15 +145,27 @@ def parse_response_head(raw: bytes, previous: ResponseHead | None) -> ResponseHe
 
 
 def copy_request_with_changes(
-    head: RequestHead, *, target: bytes, forwarded: bytes, host: bytes | None, length: int, chunked: bool
+    head: RequestHead,
+    *,
+    target: bytes,
+    forwarded: bytes,
+    host: bytes | None,
+    length: int,
+    chunked: bool,
+    same_authorization: bool = False,
 ) -> RequestHead:
-    """Return a copy of `head` with the given target, headers and framing."""
+    """
+    Return a copy of `head` with the given target, headers and framing.
+
+    Set `same_authorization` if the Authorization header is unchanged, which saves a search for it.
+    """
     fields = head.fields.copy()
     fields.forwarded, fields.host = forwarded, host
     fields.length, fields.chunked = length, chunked
-    fields.auth_scheme = b"".join(
-        map(connection_bound_auth_scheme, header_values(forwarded, b"authorization"))
-    )
+    if not same_authorization:
+        fields.auth_scheme = b"".join(
+            map(connection_bound_auth_scheme, header_values(forwarded, b"authorization"))
+        )
     return RequestHead(head.raw, head.method, target, head.minor, fields)
 
 

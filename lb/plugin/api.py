@@ -150,7 +150,7 @@ class Request(RequestState):
     @property
     def query(self) -> str:
         """The query string, without the `?`."""
-        return self.target.partition("?")[2]
+        return (self.new_target or self._head.target).decode("latin-1").partition("?")[2]
 
     @property
     def host(self) -> str:
@@ -232,7 +232,7 @@ class Request(RequestState):
     @property
     def headers(self) -> Headers:
         """The request headers, which the plugin can change."""
-        return self._get_headers()
+        return self._headers or self._get_headers()
 
     def cookie(self, name: str) -> str | None:
         """Return the value of the first cookie with this name, or None."""
@@ -385,7 +385,7 @@ class Response(ResponseState):
     @property
     def headers(self) -> Headers:
         """The response headers, which the plugin can change."""
-        return self._get_headers()
+        return self._headers or self._get_headers()
 
     def transform_body(self, transform: Transform) -> None:
         """Pass the body through `transform`. The Content-Length header is removed."""

@@ -18,6 +18,12 @@ if TYPE_CHECKING:
     from lb.plugin.api import HeadSource, RequestSource, Transform
 
 
+def request_headers(head: RequestHead) -> Headers:
+    """Return a new view of a request's headers. Changes to it do not affect `head`."""
+    fields = head.fields
+    return Headers(fields.block, fields.forwarded, REQUEST_READ_ONLY, fields.plain, fields.names)
+
+
 @mypyc_attr(allow_interpreted_subclasses=True)
 class RequestState:
     """The plugin state of one request."""
@@ -46,9 +52,7 @@ class RequestState:
     def _get_headers(self) -> Headers:
         headers = self._headers
         if headers is None:
-            fields = self._head.fields
-            headers = Headers(fields.block, fields.forwarded, REQUEST_READ_ONLY, fields.plain, fields.names)
-            self._headers = headers
+            headers = self._headers = request_headers(self._head)
         return headers
 
 

@@ -342,3 +342,22 @@ def test_different_token_in_the_query_is_refused(name: str) -> None:
     assert call(make_plugin(), f"GET /?{name}=other{bearer}").got.status == 401
     assert call(make_plugin(), f"GET /?{name}={mine}{bearer}").got.status == 200
     assert call(make_plugin(), f"GET /?token=other{bearer}").got.status == 200
+
+
+QUERY_PIECES = ["access", "ACCESS", "_", "%5f", "token", "%74oken", "to\u212aen", "=", "%3d", "&", ";", "x"]
+
+
+@given(st.lists(st.sampled_from([*QUERY_PIECES, "access_token="]), max_size=8).map("".join))
+def test_query_precheck_never_hides_a_token(query: str) -> None:
+    module = make_plugin().start.__globals__
+    assert module["_may_contain_token"](query) or not module["_query_tokens"](query)
+
+
+@pytest.mark.parametrize("limit", ["CACHE_SIZE", "CACHE_CHARS_MAX"])
+def test_cache_evicts_the_oldest_token_at_its_limits(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    plugin: Any = make_plugin()
+    tokens = [secret_token({"sub": f"user{number}"}) for number in range(5)]
+    value = 3 if limit == "CACHE_SIZE" else 3 * len(tokens[0])
+    monkeypatch.setitem(plugin.start.__globals__, limit, value)
+    assert [status(plugin, each) for each in tokens] == [200] * 5
+    assert list(plugin._cache) == tokens[2:]

@@ -572,3 +572,23 @@ def read_exactly(sock: socket.socket, count: int) -> bytes:
         assert more, data
         data += more
     return data
+
+
+@pytest.mark.parametrize(
+    ("received", "change", "is_pinned"),
+    [
+        ("NTLM a", 'set("X-A", "1")', True),
+        ("NTLM a", 'remove("Authorization")', False),
+        ("Basic a", 'set("authorization", "NTLM a")', True),
+        ("Basic a", 'set("X-A", "1")', False),
+    ],
+)
+def test_connection_is_pinned_by_the_authorization_after_plugins(
+    received: str, change: str, is_pinned: bool
+) -> None:
+    hooks = {"one": f"def on_request(self, req): req.headers.{change}"}
+    request = f"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nAuthorization: {received}\r\n\r\n"
+    with Origin(response_script(response())) as origin, proxy_with_hooks([origin], hooks) as proxy:
+        for _ in range(2):
+            assert proxy.talk(request.encode()).startswith(b"HTTP/1.1 200")
+        assert len(origin.connections) == (2 if is_pinned else 1)

@@ -6,6 +6,8 @@ This covers HTTP/1.1 and HTTP/2 on both sides, headers and trailers, and look-al
 
 from __future__ import annotations
 
+import random
+import re
 from dataclasses import replace
 from typing import Final
 
@@ -178,3 +180,30 @@ def test_clients_cannot_spoof_a_plugin_identity_header() -> None:
             assert proxy.talk(ask.format(path).encode()).startswith(b"HTTP/1.1 200")
         assert b"admin" not in b"".join(origin.requests)
         assert origin.requests[0].count(b"\r\nX-Who: eve\r\n") == 1
+
+
+@pytest.mark.parametrize("underscores", [False, True])
+def test_route_without_plugins_forwards_the_same_with_and_without_its_shortcut(underscores: bool) -> None:
+    """The route shares its upstream with a plugin, whose header and cookie it must remove."""
+    lines = ["X-Who: admin", "x-who: admin", "X_Who: admin", "X.Who: admin", "X-Why: 1", "X_Why: 1"]
+    lines += ["Cookie: door=admin", "Cookie: doors=1", "Content-Type: application/grpc", "Accept: */*"]
+    rng = random.Random(1)
+    blocks = ["".join(f"{each}\r\n" for each in rng.sample(lines, rng.randrange(4))) for _ in range(60)]
+    routes = [Route("own", path="/own", upstream="app")]
+    upstream = Upstream("app", underscores_in_headers=underscores)
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin], listener=LISTENER, routes=routes, upstream=upstream) as proxy,
+    ):
+        install(proxy, {"one": KNOWS, "two": TELLS}, route="own")
+        chain = proxy.call(lambda: proxy.server.config.route_context("web", None, "app").chain)
+        assert chain is not None
+        assert chain.only_strips
+        for shortcut in (True, False):
+            chain.only_strips = shortcut
+            for block in blocks:
+                request = f"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{block}\r\n"
+                assert proxy.talk(request.encode()).startswith(b"HTTP/1.1 200")
+    forwarded = [re.sub(rb"(?i)x-request-id: \w+", b"", each) for each in origin.requests]
+    assert forwarded[: len(blocks)] == forwarded[len(blocks) :]
+    assert b"admin" not in b"".join(forwarded)

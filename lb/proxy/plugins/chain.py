@@ -178,6 +178,7 @@ class PluginChain:
         "has_finish_hooks",
         "has_late_hooks",
         "in_flight",
+        "only_strips",
         "plugins",
         "replaced_statuses",
         "sampling",
@@ -197,6 +198,8 @@ class PluginChain:
         self.stripped_headers = tuple(stripped)  # Identity headers to strip from client requests.
         # Other plugins' private cookies.
         self.cookies = frozenset(each.encode() for each in cookies)
+        # The route has no plugins, but shares its upstream with a route whose plugins identify users.
+        self.only_strips = not (self.plugins or self.replaced_statuses)
         self.in_flight = 0  # In-flight requests that use this chain.
         self.sampling = False  # Time the next request's hooks for the metrics.
         self._request_hooks: tuple[tuple[RequestHook, LoadedPlugin, int], ...] = ()

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from lb.balance.retry import REPLAY_BYTES_MAX, Failure
 from lb.http.error_pages import render_error_page
 from lb.http.header_lists import remove_cookies
+from lb.http.headers import Headers
 from lb.http.local_reply import REASONS, Reply, has_body, reply_body
 from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_values
 from lb.http1.framing import BodyReader, BytesLike
@@ -28,7 +29,7 @@ from lb.http1.parser import copy_request_with_changes
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.plugin import Request, Response, Result, Transform, Try
 from lb.plugin.loader import PLUGIN_FAILURES, await_catching_system_exit
-from lb.plugin.message_state import RequestState, ResponseState
+from lb.plugin.message_state import RequestState, ResponseState, request_headers
 from lb.proxy.bodies.filters import ResponseFilter
 from lb.proxy.exchange import Exchange
 from lb.proxy.plugins.chain import HookResult, LoadedPlugin, PluginChain
@@ -60,9 +61,12 @@ def run_request_plugins(
         key: The hash key, for hash load balancing.
         fallback: A local reply to send, instead of proxying, if no plugin replies.
     """
+    if chain.only_strips and fallback is None and _has_nothing_to_strip(exchange, chain):
+        exchange.dispatch(key)
+        return
     req = Request(exchange)
     if chain.stripped_headers or chain.cookies:
-        _strip_plugin_only_headers(req, exchange, chain)
+        _strip_plugin_only_headers(req._get_headers(), exchange, chain)
     outcome = chain.run_request_hooks(req)
     if outcome is not None or chain.has_late_hooks or not _can_forward_unchanged(req, exchange):
         hooked = exchange.hooks = PluginHooks(exchange, chain, req)
@@ -83,7 +87,7 @@ def apply_dry_run_changes(
     are "" if they are unchanged.
     """
     req = Request(exchange)
-    _strip_plugin_only_headers(req, exchange, chain)
+    _strip_plugin_only_headers(req.headers, exchange, chain)
     for name, values in headers.items():
         req.headers.remove(name)
         for value in values:
@@ -98,35 +102,47 @@ def apply_dry_run_changes(
     return req.headers.claimed
 
 
-def _strip_plugin_only_headers(req: Request, exchange: Exchange, chain: PluginChain) -> None:
+def _has_nothing_to_strip(exchange: Exchange, chain: PluginChain) -> bool:
+    """Whether a request has none of the headers and cookies that only plugins may pass on."""
+    headers = request_headers(exchange.head)
+    _strip_plugin_only_headers(headers, exchange, chain)
+    return _can_forward_headers_unchanged(headers, exchange)
+
+
+def _strip_plugin_only_headers(headers: Headers, exchange: Exchange, chain: PluginChain) -> None:
     """Strip the headers and cookies that only plugins may pass to backends."""
     for name in chain.stripped_headers:  # Even from a trusted proxy, which forwards its clients' headers.
-        req.headers.remove(name)
+        headers.remove(name)
     if chain.cookies and any(cookie in exchange.head.fields.block for cookie in chain.cookies):
-        _strip_private_cookies(req, chain.cookies)
+        _strip_private_cookies(headers, chain.cookies)
 
 
-def _strip_private_cookies(req: Request, names: Collection[bytes]) -> None:
+def _strip_private_cookies(headers: Headers, names: Collection[bytes]) -> None:
     """Strip the private cookies of other plugins, which a backend could replay elsewhere."""
-    remaining = remove_cookies(req.headers.all("cookie"), [name.decode() for name in names])
+    remaining = remove_cookies(headers.all("cookie"), [name.decode() for name in names])
     if remaining is not None:
-        req.headers.set("Cookie", remaining)
+        headers.set("Cookie", remaining)
     else:
-        req.headers.remove("cookie")
+        headers.remove("cookie")
 
 
 def _can_forward_unchanged(req: RequestState, exchange: Exchange) -> bool:
     headers = req._headers
-    if req.touched or headers is None:
-        return not req.touched
-    if headers.changed:
-        return False
+    return not req.touched and (headers is None or _can_forward_headers_unchanged(headers, exchange))
+
+
+def _can_forward_headers_unchanged(headers: Headers, exchange: Exchange) -> bool:
+    if headers.changed or not headers.claimed:
+        return not headers.changed
     # The names of headers that plugins claimed are still needed if a client could smuggle them in
     # by another spelling or in trailers. See `forwardable_underscore_headers` and `filter_request_trailers`.
-    upstream = exchange.upstream
-    passes = upstream is not None and upstream.policy.underscores_in_headers
-    passes = passes or bool(exchange.head.fields.trailer)
-    return not (headers.claimed and (passes or may_be_streaming_rpc(headers.forwarded)))
+    fields, upstream = exchange.head.fields, exchange.upstream
+    if fields.trailer:
+        return False
+    if fields.plain:  # No name has an underscore.
+        return True
+    passes_underscores = upstream is not None and upstream.policy.underscores_in_headers
+    return not (passes_underscores or may_be_streaming_rpc(headers.forwarded))
 
 
 class PluginHooks(ResponseFilter):
@@ -169,7 +185,7 @@ class PluginHooks(ResponseFilter):
     def begin(self, outcome: HookResult, key: bytes, fallback: Reply | None) -> None:
         """Continue from `outcome`, the result of the first pass over the `on_request` hooks."""
         self._dispatch_args = key, fallback
-        if outcome is None and fallback is None and _can_forward_unchanged(self._req, self._exchange):
+        if outcome is None and fallback is None and _can_forward_unchanged(self._state, self._exchange):
             self._exchange.request_filter = None
             self._exchange.dispatch(key)
         else:
@@ -193,7 +209,7 @@ class PluginHooks(ResponseFilter):
     def _forward_request(self) -> None:
         """Apply the plugins' changes to the request, and forward it."""
         key, fallback = self._dispatch_args
-        exchange, req = self._exchange, self._req
+        exchange, req = self._exchange, self._state
         upstream = exchange.upstream
         if fallback is not None:
             exchange.respond(fallback)
@@ -241,7 +257,7 @@ class PluginHooks(ResponseFilter):
 
     def on_request_data(self, payload: bytes, *, end_stream: bool) -> None:
         """Pass request body data through the plugins' transforms, and forward it."""
-        exchange, req = self._exchange, self._req
+        exchange, req = self._exchange, self._state
         if self._early_body is not None:
             self._early_body.append((payload, end_stream))
             exchange.worker.buffer_budget -= len(payload)
@@ -561,6 +577,7 @@ def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:
         host=req.new_host or fields.host,
         length=length,
         chunked=chunked,
+        same_authorization=headers is None or "authorization" not in headers.claimed,
     )
 
 

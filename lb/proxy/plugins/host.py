@@ -77,9 +77,7 @@ class WorkerContext:
         """The number of running Accord instances."""
         return self._host.instances
 
-    def now(self) -> float:
-        """Return monotonic time in seconds. All processes on a machine share this clock."""
-        return monotonic()
+    now = staticmethod(monotonic)  # All processes on a machine share this clock.
 
     def count(self, event: str) -> Count:
         """Return a function that increments a counter. Raise ValueError beyond `EVENTS_MAX`."""
