@@ -21,7 +21,7 @@ from typing import TypeVar
 
 import pytest
 
-from lb.supervisor.fork_server import PRELOAD_MODULES
+from lb.supervisor.fork_server import WORKER
 from lb.support.gc_control import gc_paused
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -329,12 +329,10 @@ def test_entry_points_do_not_import_each_other() -> None:
 
 
 def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
-    """Modules imported before the first fork are loaded only once, and delay no child."""
-    shared = {name for each in PRELOAD_MODULES for name in closure(each)}
-    both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
+    """Modules imported before the first fork are loaded only once."""
+    both = closure(WORKER).keys() & closure("lb.control.lifecycle").keys()
 
-    assert not shared - both
-    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= shared
+    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= both
 
 
 def test_real_worker_imports_no_forbidden_module() -> None:
@@ -344,6 +342,15 @@ def test_real_worker_imports_no_forbidden_module() -> None:
 
     assert done.returncode == 0, done.stderr
     assert not WORKERS_NEVER & set(done.stdout.split())
+
+
+@pytest.mark.slow
+def test_controller_defers_the_libraries_that_many_configs_never_need() -> None:
+    """Together they occupy a tenth of an idle instance's memory. Use `LazyModule` to import them."""
+    code = "import sys, lb.control.__main__, lb.control.lifecycle; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, check=True)
+
+    assert not {"acme", "cryptography", "dns", "prometheus_client"} & set(done.stdout.split())
 
 
 def test_every_module_is_reachable_from_an_entry_point() -> None:

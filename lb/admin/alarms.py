@@ -6,7 +6,6 @@ Alarms: instance problems other than backend health, each with a suggested fix.
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -18,6 +17,7 @@ from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thre
 from lb.admin.recent_stats import RecentStats
 from lb.admin.traffic_rates import COLUMNS, STATUS_CLASSES, TrafficHistory
 from lb.cluster.status import ClusterStatus
+from lb.support.aligned_timers import sleep_aligned
 from lb.telemetry import daemon_log
 from lb.telemetry.line_writer import INHERITED, diagnose_log_path
 from lb.telemetry.metrics import MetricsSnapshot
@@ -56,11 +56,12 @@ class AlarmMonitor:
         Refresh `for_peers` periodically until cancelled, so that other members can show our alarms.
         """
         while True:
-            cluster = self._instance.cluster.status()
-            self.for_peers = await compute_from_counters_in_thread(
-                partial(self._alarms_for_peers, cluster), self._instance
-            )
-            await asyncio.sleep(REFRESH_S)
+            if self._instance.config.cluster is not None:
+                cluster = self._instance.cluster.status()
+                self.for_peers = await compute_from_counters_in_thread(
+                    partial(self._alarms_for_peers, cluster), self._instance
+                )
+            await sleep_aligned(REFRESH_S)
 
     def _alarms_for_peers(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> dict[str, str]:
         """Return the problems that other members cannot detect themselves."""

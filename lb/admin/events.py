@@ -47,6 +47,7 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.renames import public_name
+from lb.support.aligned_timers import aligned_delay
 
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_AGE_MAX_S: Final = 600.0
@@ -60,6 +61,7 @@ WRITE_BYTES: Final = 64 << 10  # Maximum size of one write, unless a single even
 CLOSE_TIMEOUT_S: Final = 1.0  # For sending a stream's final event.
 BOOKMARK_S: Final = 10.0
 TICK_S: Final = 0.5
+IDLE_TICK_S: Final = 10.0  # Replaces TICK_S on a standalone instance without open streams.
 LEADER_LOST_S: Final = 3.0  # Three election timeouts.
 RETRY_MS: Final = 1_000  # The browser's reconnection delay.
 REVISION_DIGITS_MAX: Final = 18
@@ -259,6 +261,8 @@ class EventHandlers:
         self._require_revision_available(start)
         watcher = EventStream(log, start - 1, partial(self._is_authorized, request))
         self.watchers.add(watcher)
+        if len(self.watchers) == 1:
+            self._schedule_tick()
         try:
             return await self._stream(request, watcher)
         finally:
@@ -351,9 +355,18 @@ class EventHandlers:
 
     # Periodic checks and leader loss
 
+    def _schedule_tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._timer is not None:
+            self._timer.cancel()
+        is_idle = not self.watchers and self._instance.config.cluster is None
+        self._timer = loop.call_later(
+            aligned_delay(loop.time(), IDLE_TICK_S) if is_idle else TICK_S, self._tick
+        )
+
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(TICK_S, self._tick)
+        self._schedule_tick()
         self._log.trim()
         loop.call_soon(self._reset_event_log_if_behind, self._instance.store.registry)
         if self._is_leader_lost():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import islice
@@ -16,6 +15,7 @@ from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thre
 from lb.admin.middleware import wall_time
 from lb.health.ejections import CAUSES
 from lb.registry import BackendEntry
+from lb.support.aligned_timers import sleep_aligned
 from lb.telemetry.metrics import NO_OBSERVATIONS, Histogram, Labels, MetricsSnapshot
 
 SAMPLE_S: Final = 10.0
@@ -83,7 +83,7 @@ class RecentStats:
         """Take samples until cancelled."""
         while True:
             await compute_from_counters_in_thread(self.take_sample, self._instance)
-            await asyncio.sleep(SAMPLE_S)
+            await sleep_aligned(SAMPLE_S)
 
     def take_sample(self, reading: MetricsSnapshot) -> None:
         """Take the next sample, and update the slow and unusual backends."""

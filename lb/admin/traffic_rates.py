@@ -4,7 +4,6 @@ This instance's traffic rates, computed from pairs of counter samples, and one h
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter, deque
 from time import monotonic
 from typing import Any, Final, NamedTuple, cast
@@ -13,6 +12,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import wall_time
 from lb.admin.recent_stats import REQUEST, to_millis
+from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -103,7 +103,7 @@ class TrafficHistory:
         """Record points until cancelled."""
         while True:
             await compute_from_counters_in_thread(self.take_sample, self._instance)
-            await asyncio.sleep(POINT_INTERVAL_S)
+            await sleep_aligned(POINT_INTERVAL_S)
 
     def take_sample(self, reading: MetricsSnapshot) -> None:
         """Record the next point. The first reading only sets the baseline."""

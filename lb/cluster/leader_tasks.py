@@ -33,12 +33,15 @@ from lb.registry import (
     find_member,
 )
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
+from lb.support.aligned_timers import aligned_delay
 from lb.support.tasks import RestartingTasks
 
 log = logging.getLogger(__name__)
 
 BUSY_INTERVAL_S = 0.1  # Seconds between checks while work is pending.
 IDLE_INTERVAL_S = 1.0  # Seconds between checks while idle, unless woken earlier.
+# Seconds between the checks of a sole member whose registry has not changed for that long.
+QUIET_INTERVAL_S = 10.0
 STALL_S = 0.5  # A wake-up this late means that the process stalled and missed lease renewals.
 ROLLOUT_VOTE_TIMEOUT_S = 5.0  # A member that is unresponsive for this long votes against a rollout.
 NAME_REUSE_ELECTIONS = 10  # Election timeouts without contact before a member's name can be reused.
@@ -73,7 +76,7 @@ class LeaderTasks:
         self._poll_members = poll_members  # Refreshes those reports.
         self._wall = wall
         self._loop = asyncio.get_running_loop()
-        self._started_at = self._loop.time()
+        self._started_at = self._changed_at = self._loop.time()
         self._timers = LeaderTimers()
         self._intents = OverrideTimers()
         self._is_current = False  # The replica has caught up, so applied entries are recent ones.
@@ -103,7 +106,10 @@ class LeaderTasks:
                 assert reply is not None
                 assert reply.backend is not None
                 self._intents.start_timer(command, reply.backend, self._loop.time())
-        if (self._replica.is_leader and not self._timers.term) or registry.members is not self._members:
+        now = self._loop.time()
+        was_quiet, self._changed_at = now - self._changed_at >= QUIET_INTERVAL_S, now
+        is_new_leader = self._replica.is_leader and not self._timers.term
+        if was_quiet or is_new_leader or registry.members is not self._members:
             self._members = registry.members
             self._wake_tasks()
 
@@ -114,8 +120,22 @@ class LeaderTasks:
     async def _wait_for_next_check(self, *, busy: bool) -> float:
         """Wait until the next check. Return the intended maximum wait, in seconds."""
         pause = BUSY_INTERVAL_S if busy else IDLE_INTERVAL_S
+        if not busy and self._is_alone_and_quiet():
+            pause = aligned_delay(self._loop.time(), QUIET_INTERVAL_S)
         await asyncio.wait({self._wakeup}, timeout=pause)
         return pause
+
+    def _is_alone_and_quiet(self) -> bool:
+        """Whether only a registry change, which wakes the tasks, can create urgent work."""
+        replica = self._replica
+        return (
+            self._loop.time() - self._changed_at >= QUIET_INTERVAL_S
+            and replica.has_embedded_log
+            and len(replica.registry.members) <= 1
+            and bool(self._timers.term)
+            and self._is_current
+            and not self._active_intents
+        )
 
     # --- Expiry -------------------------------------------------------------------------------
 

@@ -27,11 +27,13 @@ from lb.registry import (
     Reply,
     SetElection,
 )
+from lb.support.aligned_timers import aligned_delay
 from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 2.0  # Seconds between polls.
+STANDALONE_POLL_INTERVAL_S = 10.0  # Seconds between the checks of an instance that has no cluster.
 FAST_POLL_INTERVAL_S = 0.2  # Seconds between polls just after a member has joined.
 # Smallest clock skew reported, in seconds. A response may be up to `POLL_INTERVAL_S` old.
 CLOCK_SKEW_MIN_S = 10.0
@@ -101,9 +103,7 @@ class MemberMonitor:
         while True:
             self.members_changed.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    FAST_POLL_INTERVAL_S if self._has_learner_without_report() else POLL_INTERVAL_S
-                ):
+                async with asyncio.timeout(self._poll_delay(is_first=polled_at < 0)):
                     await self.members_changed.wait()
             if self._loop.time() < polled_at + FAST_POLL_INTERVAL_S:
                 await asyncio.sleep(FAST_POLL_INTERVAL_S)  # Coalesce joins that happen in quick succession.
@@ -118,6 +118,11 @@ class MemberMonitor:
             await self._update_own_address()
             await self.diagnose_absent_members()
             await self._probe_configured_non_members()
+
+    def _poll_delay(self, *, is_first: bool) -> float:
+        if self._cluster.config() is None and not is_first:
+            return aligned_delay(self._loop.time(), STANDALONE_POLL_INTERVAL_S)
+        return FAST_POLL_INTERVAL_S if self._has_learner_without_report() else POLL_INTERVAL_S
 
     async def poll_members(self) -> None:
         """Refresh `reports` from all other members."""

@@ -143,6 +143,7 @@ class RaftReplica:
         self._running = False
         self._ticker: asyncio.TimerHandle | None = None
         self._tick_scheduler = TickScheduler(TICK_S, self._loop.time())
+        self._is_clock_stopped = False  # No tick is scheduled until the core has work again.
         self._since_heartbeat = 0  # Ticks since the last heartbeat, while leading.
         self._pending = PendingProposals()
         self._leader_changed: asyncio.Future[None] = self._loop.create_future()
@@ -479,6 +480,9 @@ class RaftReplica:
 
     def _schedule_tick(self) -> None:
         """Set the timer for the next tick on which the core may have work."""
+        self._is_clock_stopped = self._is_alone_and_idle()
+        if self._is_clock_stopped:
+            return
         ticks = 1
         if can_sleep_through_ticks(
             self.node, self.last_contact, self._loop.time() - RECENT_CONTACT_TICKS * TICK_S
@@ -491,6 +495,23 @@ class RaftReplica:
             self._ticker.cancel()
         self._ticker = self._loop.call_at(self._tick_scheduler.deadline, self._on_tick_timer)
 
+    def _is_alone_and_idle(self) -> bool:
+        """Whether no tick can have an effect: there is no peer, no request and no disk write to time."""
+        return (
+            self.is_ready_leader
+            and self.is_sole_voter
+            and not self.node.conf.learners
+            and not len(self._pending)
+            and self._snapshots.task is None
+            and self._disk.is_idle
+        )
+
+    def _restart_clock(self) -> None:
+        self._is_clock_stopped = False
+        self._tick_scheduler = TickScheduler(TICK_S, self._loop.time())
+        self._tick_scheduler.start_sleep(HEARTBEAT_TICKS)
+        self._ticker = self._loop.call_at(self._tick_scheduler.deadline, self._on_tick_timer)
+
     def _run_on_core(self, work: Callable[[], None], *, immediately: bool = True) -> None:
         """
         Run `work` on the core and process its output, in the next turn if not `immediately`.
@@ -499,6 +520,8 @@ class RaftReplica:
         """
         if not self._running:
             raise NotLeader(NO_MEMBER)
+        if self._is_clock_stopped:
+            self._restart_clock()
         try:
             for _ in range(self._tick_scheduler.take_elapsed_ticks(self._loop.time())):
                 self._tick_node()

@@ -16,13 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache
 from hashlib import blake2b
-from typing import Any, Final
-
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
-from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsageOID, NameOID
+from typing import TYPE_CHECKING, Any, Final
 
 from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
@@ -30,7 +24,19 @@ from lb.config.schema import ClusterTls, Config
 from lb.config.toml_positions import Path
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key
+from lb.support.lazy_import import LazyModule
 from lb.support.safe_open import describe_read_error, read_regular_file
+
+if TYPE_CHECKING:
+    from cryptography import exceptions, x509
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import ec, rsa
+else:  # The library occupies 5 MiB, and a config without TLS never needs it.
+    exceptions = LazyModule("cryptography.exceptions")
+    ec = LazyModule("cryptography.hazmat.primitives.asymmetric.ec")
+    rsa = LazyModule("cryptography.hazmat.primitives.asymmetric.rsa")
+    x509 = LazyModule("cryptography.x509")
+    serialization = LazyModule("cryptography.hazmat.primitives.serialization")
 
 BYTES_MAX: Final = 1024 * 1024  # Per file. A system CA bundle is about a quarter of this.
 REREAD_INTERVAL_S: Final = 0.25  # seconds between rereads of a mismatched certificate and key
@@ -127,7 +133,9 @@ def read_ca_bundle(name: str) -> CaBundle:
     try:
         found = x509.load_pem_x509_certificates(content)
         # Re-encode, because system bundles contain comments in arbitrary encodings.
-        pem = "".join(ssl.DER_cert_to_PEM_cert(each.public_bytes(Encoding.DER)) for each in found)
+        pem = "".join(
+            ssl.DER_cert_to_PEM_cert(each.public_bytes(serialization.Encoding.DER)) for each in found
+        )
         context.load_verify_locations(cadata=pem)
     except (ValueError, ssl.SSLError):
         raise BadCertificateError(f"{name} contains no PEM certificates") from None
@@ -313,10 +321,10 @@ def _pair_profile(pem: bytes, leaf: x509.Certificate, chain: list[x509.Certifica
     try:
         public = leaf.public_key()
         # The skipped validation tests the primes, which OpenSSL does not do here either.
-        private = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
+        private = serialization.load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
         signature = leaf.signature_algorithm_oid, type(leaf.signature_hash_algorithm)
         self_issued = leaf.issuer == leaf.subject  # OpenSSL ignores the strength of its signature.
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except (ValueError, TypeError, exceptions.UnsupportedAlgorithm):
         return None
     if not isinstance(public, rsa.RSAPublicKey | ec.EllipticCurvePublicKey) or public != private.public_key():
         return None
@@ -346,7 +354,7 @@ def _dns_names(leaf: x509.Certificate) -> tuple[str, ...]:
     try:
         extension = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
-        common = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        common = leaf.subject.get_attributes_for_oid(x509.oid.NameOID.COMMON_NAME)
         return tuple(str(each.value).lower() for each in common[:1])
     return tuple(name.lower() for name in extension.value.get_values_for_type(x509.DNSName))
 
@@ -357,7 +365,7 @@ def _allows_client_auth(leaf: x509.Certificate) -> bool:
         usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
         return True
-    return ExtendedKeyUsageOID.CLIENT_AUTH in usages
+    return x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH in usages
 
 
 def _issuer_name_if_public_ca(leaf: x509.Certificate) -> str:
@@ -371,7 +379,7 @@ def _issuer_name_if_public_ca(leaf: x509.Certificate) -> str:
     except x509.ExtensionNotFound:
         return ""
     has_http_url = any(
-        each.access_method == AuthorityInformationAccessOID.CA_ISSUERS
+        each.access_method == x509.oid.AuthorityInformationAccessOID.CA_ISSUERS
         and str(each.access_location.value).startswith("http")
         for each in access
     )

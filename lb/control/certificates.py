@@ -41,6 +41,7 @@ from lb.ipc.config_snapshot import TLS
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, acme_cert_paths
 from lb.model import CertificateRef
 from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
+from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.log_throttle import LogThrottle
 from lb.support.path_watcher import PathWatcher
@@ -192,8 +193,9 @@ class CertificateStore:
         """Poll the files until cancelled."""
         try:
             while True:
-                await asyncio.sleep(POLL_S)
-                await self.poll_due_files()
+                await sleep_aligned(POLL_S)
+                if self._entries:
+                    await self.poll_due_files()
         finally:
             self._watching = False
             self._watcher.close()

@@ -43,6 +43,7 @@ from lb.registry import (
 )
 from lb.renames import public_name
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
+from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
@@ -196,7 +197,7 @@ class ChangeHistory:
         """Record changes in `InstanceStateSample` and flush the history to disk, until cancelled."""
         before = sample_instance_state(instance)
         while True:
-            await asyncio.sleep(POLL_S)
+            await sleep_aligned(POLL_S)
             now = sample_instance_state(instance)
             for kind, text in describe_state_changes(before, now):
                 self.record(kind, text)

@@ -70,6 +70,7 @@ from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
 from lb.support.json_types import JsonDict
+from lb.support.linux import malloc_trim
 from lb.support.tasks import RestartingTasks
 from lb.telemetry import daemon_log
 
@@ -204,6 +205,7 @@ class Controller:
         # These objects are long-lived and include almost no garbage. Scanning them would block the
         # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
+        malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
         self._restarting.start(self.rollouts.run)
         self._restarting.start(self._acme.run)
         self._restarting.start(self._acme.poll_renewal_info)

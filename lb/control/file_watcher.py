@@ -23,6 +23,7 @@ from lb.config.load import LoadedConfig, digests_match
 from lb.config.rollout import AppliedRollout
 from lb.config.secret_files import secret_file_paths
 from lb.errors import AccordError
+from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps
 
 log = logging.getLogger(__name__)
@@ -102,7 +103,7 @@ class FileWatcher:
     async def run(self) -> None:
         """Poll until cancelled."""
         while True:
-            await asyncio.sleep(self._interval)
+            await sleep_aligned(self._interval)
             await self.poll()
 
     async def wait_until_stable(self) -> None:

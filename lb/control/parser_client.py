@@ -2,7 +2,8 @@
 Client for the config parser process, which keeps the controller free for leases and probes.
 
 The process (`lb.control.parser_process`) is reused between parses, because its imports cost a few
-hundred milliseconds of CPU that each reload would otherwise take from the workers.
+hundred milliseconds of CPU that each reload would otherwise take from the workers. It is
+stopped when the reloads stop, because it holds a seventh of an idle instance's memory.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ from lb.support.gc_control import gc_paused
 # ms with 5 and 1.2 ms with 10. Differences in p99 were lost in the noise. On a saturated machine
 # the reload took 3.6 s, 4.4 s and 6.7 s respectively.
 NICE_INCREMENT = 5
+# Seconds without a parse after which the process is stopped. This is longer than the interval at
+# which `FileWatcher` parses invalid files again.
+IDLE_S = 45.0
 
 ParserProcess = subprocess.Popen[bytes] | ForkedParser
 
@@ -52,9 +56,11 @@ class ParserClient:
         self._pipe: asyncio.BaseTransport | None = None
         self._last_digest = ""  # The `content` of the last parsed config.
         self._config: Config | None = None  # Cached, because the next parse usually matches it.
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._unread = 0 if first is None else 1  # Responses that have not been read yet.
         if first is not None:
             _lower_priority(first.pid)
+            self._set_idle_timer(IDLE_S)  # A restarted controller does not need the first response.
 
     async def parse(self, offered: str = "", *, at_start: bool = False) -> LoadedConfig:
         """
@@ -65,6 +71,7 @@ class ParserClient:
             at_start: Accept the result of the parse that was requested when this process started.
         """
         async with self._lock:
+            self._set_idle_timer(None)
             complete = False
             try:
                 async with asyncio.timeout(PARSE_TIMEOUT_S):
@@ -79,9 +86,18 @@ class ParserClient:
                     "try again when this machine is less busy, or simplify the config",
                 ) from None
             finally:
-                if not complete:  # The process may be partway through an abandoned response.
+                if complete:
+                    self._set_idle_timer(IDLE_S)
+                else:  # The process may be partway through an abandoned response.
                     self.close()
         return loaded
+
+    def _set_idle_timer(self, seconds: float | None) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = (
+            None if seconds is None else asyncio.get_running_loop().call_later(seconds, self.close)
+        )
 
     async def _request_parse(self, offered: str, *, at_start: bool) -> LoadedConfig:
         process = self._process
@@ -139,6 +155,7 @@ class ParserClient:
 
     def close(self) -> None:
         """Kill the parser process. The next parse starts a new one."""
+        self._set_idle_timer(None)
         process, self._process = self._process, None
         pipe, self._pipe = self._pipe, None
         self._reader, self._unread = None, 0

@@ -21,6 +21,7 @@ import sys
 import traceback
 from contextlib import suppress
 from dataclasses import asdict, replace
+from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
@@ -61,8 +62,7 @@ def fork_parser() -> ForkedParser:
         status = 1
         try:
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # The supervisor handles Ctrl-C.
-            with open("/proc/self/comm", "w") as name:
-                name.write("lb-parser")
+            _set_process_name()
             null = os.open(os.devnull, os.O_RDWR)
             for fd in {STDIN, STDOUT} - {request_read, response}:  # The pipes may have been given fd 0 or 1.
                 os.dup2(null, fd)
@@ -100,12 +100,19 @@ def send_parse_request(
 
 def main() -> int:
     """Serve parse requests from stdin."""
+    _set_process_name()
     serve(sys.stdin.buffer, sys.stdout.buffer)
     return 0
 
 
+def _set_process_name() -> None:
+    with open("/proc/self/comm", "w") as name:
+        name.write("lb-parser")
+
+
 def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     """Serve parse requests until end of file."""
+    import_module("cryptography.x509")  # Otherwise every fork that checks a certificate would import it.
     gc.freeze()  # Forks share these pages only until a collection writes to them.
     while line := requests.readline():
         response = parse_in_fork(json.loads(line))

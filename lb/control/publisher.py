@@ -27,6 +27,7 @@ from lb.ipc.config_snapshot import (
     pack,
 )
 from lb.registry import Registry
+from lb.support.aligned_timers import sleep_aligned
 
 UNACKED_MAX = 2  # Maximum unacknowledged config snapshots per worker.
 WAITERS_MAX = 1024  # Maximum concurrent requests waiting for workers.
@@ -309,7 +310,7 @@ async def poll_for_stable_change(poll: Callable[[], object], on_change: Callable
     """Poll `poll`, and call `on_change` once a new value is stable for `STABLE_POLLS` polls."""
     reported, seen, stable_polls = poll(), None, 0
     while True:
-        await asyncio.sleep(POLL_S)
+        await sleep_aligned(POLL_S)
         now = poll()
         stable_polls = stable_polls + 1 if now == seen else 1
         seen = now

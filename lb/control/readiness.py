@@ -8,7 +8,6 @@ ready. Otherwise one failing upstream could shift the whole load to the last mem
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from itertools import islice
@@ -18,6 +17,7 @@ from typing import Any, Final
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi
 from lb.admin.read_endpoints import upstream_entry
+from lb.support.aligned_timers import sleep_aligned
 
 log = logging.getLogger(__name__)
 
@@ -49,8 +49,10 @@ class IsolationDetector:
     async def run(self) -> None:
         """Check periodically, until cancelled."""
         while True:
-            self.check(monotonic())
-            await asyncio.sleep(POLL_S)
+            config = self._instance.config
+            if config.cluster is not None or config.node.needs_backends or self._since is not None:
+                self.check(monotonic())
+            await sleep_aligned(POLL_S)
 
     def status_for_peers(self) -> dict[str, Any]:
         """Return the status fields to share with other members."""

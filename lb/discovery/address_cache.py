@@ -17,6 +17,7 @@ from lb.storage.atomic_file import (
     decode_checksummed,
     encode_checksummed,
 )
+from lb.support.aligned_timers import sleep_aligned
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +49,9 @@ class AddressCache:
     async def persist_loop(self, resolver: Resolver) -> None:
         """Periodically persist the resolver's addresses if they have changed, until cancelled."""
         while True:
-            await asyncio.sleep(WRITE_INTERVAL_S)
-            await asyncio.to_thread(self.write, resolver.to_dict())
+            await sleep_aligned(WRITE_INTERVAL_S)
+            if (names := resolver.to_dict()) != self._written:
+                await asyncio.to_thread(self.write, names)
 
     def write(self, names: Mapping[str, list[str]]) -> None:
         """Write the addresses in the calling thread. Disk failures are reported elsewhere."""

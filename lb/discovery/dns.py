@@ -17,19 +17,23 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
-
-import dns.asyncresolver
-import dns.exception
-import dns.message
-import dns.name
-import dns.nameserver
-import dns.resolver
+from typing import TYPE_CHECKING, Any, Final
 
 from lb.ipc.backend_endpoints import SRV
 from lb.net.ip import unmap_ipv4
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.host_port import join_host_port, split_host_port
+from lb.support.lazy_import import LazyModule
+
+if TYPE_CHECKING:
+    import dns.asyncresolver
+    import dns.exception
+    import dns.message
+    import dns.name
+    import dns.nameserver
+    import dns.resolver
+else:  # The library occupies 2 MiB, and a config with only IP addresses never needs it.
+    dns = LazyModule("dns")
 
 log = logging.getLogger(__name__)
 

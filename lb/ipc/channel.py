@@ -88,7 +88,7 @@ MESSAGE_FDS_MAX = 64  # The kernel's limit is 253.
 CHANNEL_QUEUE_MAX = 1024  # Messages queued for a peer that is not reading.
 SPARE_FDS = 8  # Reserved so that a child with no free descriptors can still receive a new link.
 FRAME_BYTES_MAX = 64 * 1024 * 1024
-HEARTBEAT_INTERVAL_S = 1.0  # Seconds between two `beat`s.
+HEARTBEAT_INTERVAL_S = 2.0  # Seconds between two `beat`s.
 
 _FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its fields.
 

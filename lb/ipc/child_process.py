@@ -22,6 +22,7 @@ from lb.errors import OperatorError, UsageError, format_cli_error
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import HEARTBEAT_INTERVAL_S, SPARE_FDS, Channel, Message
 from lb.ipc.event_loop import EventLoop
+from lb.support.aligned_timers import aligned_delay
 
 SUPERVISOR_SIGNALS = (
     signal.SIGHUP,
@@ -38,7 +39,7 @@ EXIT_DISK_FAILED = 74  # The controller could not make its log durable. EX_IOERR
 
 class SupervisorLink:
     """
-    A child's end of the supervisor channel. It sends `hello`, and then a heartbeat every second.
+    A child's end of the supervisor channel. It sends `hello`, and then periodic heartbeats.
 
     `take_probed` returns whether a readiness probe has arrived since its previous call.
     `on_heartbeat` is called at each heartbeat with its delay in seconds.
@@ -58,8 +59,7 @@ class SupervisorLink:
         sock = socket.socket(fileno=fd)
         self._channel = Channel(sock, self._loop, on_message, on_end, SPARE_FDS)
         self._channel.send("hello", build=BUILD_ID)
-        self._due = self._loop.time() + HEARTBEAT_INTERVAL_S
-        self._timer = self._loop.call_at(self._due, self._on_heartbeat_timer)
+        self._schedule_heartbeat()
 
     def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
         self._channel.send(kind, fds, **fields)
@@ -75,7 +75,13 @@ class SupervisorLink:
     def _on_heartbeat_timer(self) -> None:
         self._on_heartbeat(self._loop.time() - self._due)
         self.send_heartbeat()
-        self._due = self._loop.time() + HEARTBEAT_INTERVAL_S
+        self._schedule_heartbeat()
+
+    def _schedule_heartbeat(self) -> None:
+        # All children use the same instants, so that the supervisor wakes up once. The small
+        # minimum keeps a late heartbeat from delaying the next one.
+        now = self._loop.time()
+        self._due = now + aligned_delay(now, HEARTBEAT_INTERVAL_S, fraction_min=0.1)
         self._timer = self._loop.call_at(self._due, self._on_heartbeat_timer)
 
 

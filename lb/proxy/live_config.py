@@ -204,6 +204,7 @@ class LiveConfig:
             ejections: Outlier ejections, by upstream and endpoint ID.
             sources: Plugin source code and error pages, by digest.
         """
+        self._worker.deadlines.wake()
         changed: set[str] = set()
         if pem_data is not None:
             self._pem_data = pem_data

@@ -143,9 +143,15 @@ class LoadShedder:
         self._ticked_at: float | None = None
         self._late_ticks = 0
 
-    def update(self, now: float) -> None:
-        """Update `lag` and `shed_ratio` for a tick at monotonic time `now`."""
-        if self._ticked_at is not None:
+    def update(self, now: float, *, has_slept: bool = False) -> None:
+        """
+        Update `lag` and `shed_ratio` for a tick at monotonic time `now`.
+
+        `has_slept` means that the worker was idle, and skipped the preceding ticks on purpose.
+        """
+        if has_slept:
+            self.lag = 0.0
+        elif self._ticked_at is not None:
             self.lag = max(0.0, now - self._ticked_at - TICK_S)
         self._ticked_at = now
         if OVERLOAD_LAG_S <= self.lag < SUSPENDED_LAG_S:

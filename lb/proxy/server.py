@@ -69,7 +69,7 @@ class ProxyServer(TcpServer):
         self.ready = True
         self._peak_clients = 0  # peak since memory was last returned to the kernel
         self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
-        self.ready_probed = False  # Set by a readiness probe; the worker clears it every second.
+        self.ready_probed = False  # Set by a readiness probe; the worker clears it at each heartbeat.
         self.clients: set[ClientConnection | Http2Connection | TcpConnection] = set()
         self.config = LiveConfig(self.worker, workers, self.clients, table)
         self.tcp_routes = self.config.tcp_routes
@@ -98,12 +98,14 @@ class ProxyServer(TcpServer):
 
     def _on_tick(self, now: float) -> None:
         """Update load shedding, descriptor accounting and connection metrics."""
-        view = self.worker.view
-        self.shedder.update(now)
+        view, deadlines = self.worker.view, self.worker.deadlines
+        self.shedder.update(now, has_slept=deadlines.has_slept)
         self._malloc_trim_after_disconnects()
         view[self._shed_gauge] = int(self.shedder.shed_ratio * 1e6)
         upstreams = self.config.upstreams.values()
         self.fd_budget.update(now, len(self.clients) + sum(each.connection_count for each in upstreams))
+        if self.fd_budget.capacity <= 0 or self.shedder.shed_ratio:
+            deadlines.wake()  # Only ticks can end these states.
         if self.fd_budget.capacity <= 0:
             for upstream in upstreams:
                 upstream.close_unused_connections()
@@ -124,6 +126,7 @@ class ProxyServer(TcpServer):
 
     def accept(self, address: str) -> NewClient | TlsTransport | ProxyHeaderReader:
         """Create the asyncio protocol for a new connection to `address`."""
+        self.worker.deadlines.wake()  # This refreshes the date and the blocklist before the first request.
         listener = self._listener_of(address)
         client: NewClient
         if listener.name in self.tcp_routes.routers:

@@ -31,7 +31,7 @@ from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
 from lb.proxy.sockets.tls_contexts import suppress_sni_decode_tracebacks
 from lb.support.gc_control import gc_paused
-from lb.support.linux import set_trim_threshold
+from lb.support.linux import malloc_trim, set_trim_threshold
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import MetricsWriter
 
@@ -212,6 +212,7 @@ class Worker:
             self._install_snapshot(self._assembly.load(unpack(channel.read_memfd(snapshot))))
             gc.freeze()
         gc.set_threshold(GC_AFTER_OBJECTS)
+        malloc_trim()
         channel.close_fds(fds)
 
     # Accept queues.

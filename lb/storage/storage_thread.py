@@ -102,6 +102,11 @@ class StorageThread:
         return self._storage.full
 
     @property
+    def is_idle(self) -> bool:
+        """Whether no write is queued or in progress, and the disk has no known problem."""
+        return self._write_started_at == math.inf and not (self.queued or self.full or self._logged_problem)
+
+    @property
     def is_hung(self) -> bool:
         """Whether a write is hung, which can last for hours on a network file system."""
         return time.monotonic() > self._write_started_at + HUNG_AFTER_S

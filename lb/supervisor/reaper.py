@@ -13,6 +13,8 @@ from collections.abc import Container
 from contextlib import suppress
 from typing import Final
 
+from lb.support.aligned_timers import aligned_delay
+
 REAP_INTERVAL_S: Final = 2.0
 
 
@@ -27,4 +29,4 @@ def reap_orphans(loop: asyncio.AbstractEventLoop, managed_pids: Container[int]) 
             break
         with suppress(ChildProcessError):  # One of our threads has already reaped it.
             os.waitpid(exited.si_pid, os.WNOHANG)
-    loop.call_later(REAP_INTERVAL_S, reap_orphans, loop, managed_pids)
+    loop.call_later(aligned_delay(loop.time(), REAP_INTERVAL_S), reap_orphans, loop, managed_pids)

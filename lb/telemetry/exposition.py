@@ -15,9 +15,6 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from prometheus_client import ProcessCollector
-from prometheus_client.registry import CollectorRegistry
-
 from lb.telemetry.metric_names import FAMILIES, MetricType
 from lb.telemetry.metrics import BOUNDS, SUM, Labels, MetricsSnapshot, Values
 
@@ -110,6 +107,9 @@ def worker_process_metrics(pids: Mapping[str, int]) -> Iterator[RenderedFamily]:
 
 
 def _process_metrics(pid: int | str) -> dict[str, tuple[str, str, float]]:
+    # An instance that is never scraped saves the 1 MiB that this library occupies.
+    from prometheus_client import CollectorRegistry, ProcessCollector  # noqa: PLC0415
+
     collector = ProcessCollector(pid=lambda: pid, registry=CollectorRegistry())
     return {
         sample.name: (metric.type, metric.documentation, sample.value)

@@ -355,3 +355,25 @@ async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None
         assert not stage.proposed
         stage.registry = replace(stage.registry, moved="")
         await async_until(lambda: bool(stage.proposed))
+
+
+def test_quiet_sole_member_checks_rarely_but_expires_a_new_lease_on_time() -> None:
+    async def wait_and_lifetime(quiet_s: float) -> tuple[float, float]:
+        stage = Stage(replace(leased(), upstreams={}, granted=0))
+        async with leader_tasks(stage) as (tasks, clock):
+            await pass_time(quiet_s)
+            wait = await tasks._wait_for_next_check(busy=False)
+            await pass_time(0.5)
+            stage.registry, began = replace(leased(ttl=3.0), revision=2), clock.time()
+            tasks.on_registry_change()
+            while not stage.proposed and clock.time() < began + 60:
+                await pass_time(0.1)
+            assert isinstance(stage.proposed[0], ExpireLeases)
+            return wait, clock.time() - began
+
+    async def work() -> None:
+        active, quiet = await wait_and_lifetime(3.0), await wait_and_lifetime(30.0)
+        assert quiet[0] > 5 * active[0]
+        assert 3.0 <= quiet[1] <= active[1] + 0.2
+
+    run_virtually(work())

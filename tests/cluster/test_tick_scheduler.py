@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.test_raft_replica import group_of
+from cluster.test_raft_replica import file, group_of
 from lb.cluster.raft_driver import BATCH_DELAY_MAX_S, TickScheduler, batching_delay
 from lb.cluster.raft_replica import ELECTION_TICKS, HEARTBEAT_TICKS, TICK_S, RaftReplica
+from lb.raft.membership import MemberChange
 from lb.raft.messages import MessageType, Role
 from lb.raft.node import Node
+from lb.registry import Actor, encode_member_context
 from waiting import async_until
 
 
@@ -117,3 +119,19 @@ async def test_member_without_a_leader_wakes_at_every_tick(tmp_path: Path) -> No
         began = loop.time()
         await async_until(lambda: any(each.is_leader for each in others))
         assert loop.time() - began <= 3 * ELECTION_TICKS * TICK_S
+
+
+async def test_sole_member_stops_its_clock_until_it_has_work(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 1) as [box]:
+        replica = box.replica
+        await async_until(lambda: replica._is_clock_stopped)
+        ticks = replica.node.state.ticks
+        await passed(3 * HEARTBEAT_TICKS * TICK_S)
+        assert replica.node.state.ticks == ticks
+        await replica.propose(file("10.0.0.1:80"))
+        await async_until(lambda: replica.node.state.ticks > ticks and replica._is_clock_stopped)
+        # A learner needs heartbeats.
+        context = encode_member_context("2", "", Actor(), 1.0)
+        await replica.change_membership(MemberChange.ADD_LEARNER, 2, context)
+        ticks = replica.node.state.ticks
+        await async_until(lambda: replica.node.state.ticks > ticks + 4 * HEARTBEAT_TICKS)

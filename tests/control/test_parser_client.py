@@ -22,6 +22,7 @@ from lb.control import parser_client as module
 from lb.control.parser_client import ParserClient, ParserProcess
 from lb.control.parser_process import ForkedParser, fork_parser, send_parse_request
 from lb.errors import InternalError, OperatorError
+from waiting import async_until
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -276,3 +277,17 @@ def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: ConfigDi
         first.kill()
         first.stdout.close()
         ours.close()
+
+
+async def test_idle_parser_is_stopped_and_replaced_on_demand(
+    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder.write(SMALLEST)
+    monkeypatch.setattr(module, "IDLE_S", 0.001)  # A parse takes longer, and must not be interrupted.
+    async with parsing() as parser:
+        first = await parser.parse()
+        pid = pid_of(parser)
+        assert Path(f"/proc/{pid}/comm").read_text() == "lb-parser\n"  # noqa: ASYNC240  # Not a disk.
+        assert (await parser.parse()).config is first.config
+        await async_until(lambda: not is_alive(pid))
+        assert (await parser.parse()).config is first.config

@@ -30,3 +30,10 @@ def test_shedding_follows_loop_lag(lags: list[float], shed: float) -> None:
         now += TICK_S + lag
         load.update(now)
     assert load.shed_ratio == pytest.approx(shed)
+
+
+def test_sleep_of_an_idle_worker_is_not_lag() -> None:
+    load = LoadShedder()
+    for now in range(100, 120, 2):
+        load.update(now, has_slept=True)
+    assert (load.lag, load.shed_ratio) == (0.0, 0.0)

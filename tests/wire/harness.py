@@ -136,7 +136,7 @@ class Proxy:
         if self._shared is not None:
             self.server.config.cache.store.use_shared_memory(self._shared[1])
         self.listeners = Listeners(loop, self.server)
-        self._ticks = 0
+        self._ticks = self._awake_until = 0
         self.server.worker.deadlines.every_tick(self._count_tick)
         self.server.config.install(self._plans, {"app": self._endpoints}, {}, self._material)
         await self.listeners.open(self.listener.addresses[0], 0, self._sock)
@@ -176,11 +176,14 @@ class Proxy:
 
     def await_ticks(self, count: int) -> None:
         """Wait for `count` ticks of the proxy's timeout clock."""
-        last = self._ticks + count
+        last = self._awake_until = self._ticks + count
+        self.call(self.server.worker.deadlines.wake)
         until(lambda: self._ticks >= last, "the proxy's clock")
 
     def _count_tick(self, now: float) -> None:
         self._ticks += 1
+        if self._ticks < self._awake_until:
+            self.server.worker.deadlines.wake()
 
     @property
     def clients(self) -> int:

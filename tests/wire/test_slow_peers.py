@@ -421,7 +421,7 @@ def test_deadline_extended_during_the_same_tick_does_not_fire() -> None:
         proxy.call(watch_both)
         until(lambda: ended, "a deadline")
         proxy.await_ticks(1)
-        proxy.call(lambda: (clock.unwatch(one), clock.unwatch(two)))
+        proxy.call(lambda: list(map(clock.unwatch, (one, two))))
     assert {id(each) for each in ended} in ({id(one)}, {id(two)})
 
 
@@ -444,9 +444,9 @@ def test_failing_deadline_callback_does_not_block_the_others() -> None:
     with Proxy([]) as proxy:
         clock: DeadlineTimer = proxy.server.worker.deadlines
         all_of_them = [Waiting(number) for number in range(10)]
-        proxy.call(lambda: [clock.watch(each) for each in all_of_them])
+        proxy.call(lambda: list(map(clock.watch, all_of_them)))
         until(lambda: len(ended) == 9, "all others")
-        proxy.call(lambda: [clock.unwatch(each) for each in all_of_them])
+        proxy.call(lambda: list(map(clock.unwatch, all_of_them)))
         assert isinstance(proxy.errors[0]["exception"], ValueError)
         proxy.errors.clear()
 

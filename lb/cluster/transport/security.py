@@ -11,13 +11,7 @@ import ssl
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any, Final
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from cryptography.x509.oid import NameOID
+from typing import TYPE_CHECKING, Any, Final
 
 from lb.cluster.transport.handshake import AuthMode
 from lb.config.certificates import (
@@ -30,6 +24,17 @@ from lb.config.certificates import (
 from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key, new_context
+from lb.support.lazy_import import LazyModule
+
+if TYPE_CHECKING:
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+else:  # A standalone instance never needs these.
+    x509 = LazyModule("cryptography.x509")
+    hashes = LazyModule("cryptography.hazmat.primitives.hashes")
+    serialization = LazyModule("cryptography.hazmat.primitives.serialization")
+    ec = LazyModule("cryptography.hazmat.primitives.asymmetric.ec")
 
 SECRETS_MAX: Final = 2
 _SELF_SIGNED_CODES: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
@@ -157,7 +162,7 @@ def _self_signed_contexts() -> TlsContexts:
     and its validity period is not checked.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "accord member")])
+    subject = x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, "accord member")])
     cert = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -168,10 +173,12 @@ def _self_signed_contexts() -> TlsContexts:
         .not_valid_after(datetime(9999, 12, 31, tzinfo=UTC))
         .sign(key, hashes.SHA256())
     )
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    secret = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     server, client = (_new_tls_context(ssl.PROTOCOL_TLS_SERVER), _new_tls_context(ssl.PROTOCOL_TLS_CLIENT))
-    load_cert_and_key(server, cert.public_bytes(Encoding.PEM) + secret)
-    return TlsContexts(server, client, cert_fingerprint(cert.public_bytes(Encoding.DER)))
+    load_cert_and_key(server, cert.public_bytes(serialization.Encoding.PEM) + secret)
+    return TlsContexts(server, client, cert_fingerprint(cert.public_bytes(serialization.Encoding.DER)))
 
 
 def _mutual_tls_contexts(pair: CertKeyPair, ca: CaBundle) -> TlsContexts:
@@ -185,7 +192,7 @@ def _mutual_tls_contexts(pair: CertKeyPair, ca: CaBundle) -> TlsContexts:
             context.verify_mode = ssl.CERT_REQUIRED
     except ssl.SSLError as error:
         raise BadCertificateError(f"cluster TLS error: {error.reason or error}") from None
-    der = x509.load_pem_x509_certificate(pair.pem).public_bytes(Encoding.DER)
+    der = x509.load_pem_x509_certificate(pair.pem).public_bytes(serialization.Encoding.DER)
     return TlsContexts(server, client, cert_fingerprint(der))
 
 

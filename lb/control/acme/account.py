@@ -16,20 +16,28 @@ import os
 import secrets
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
-
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from typing import TYPE_CHECKING, Final
 
 from lb.config.schema import Config
 from lb.errors import error_reason
 from lb.ipc.worker_config import acme_cert_paths
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
+from lb.support.lazy_import import LazyModule
+
+if TYPE_CHECKING:
+    from cryptography import exceptions
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.hazmat.primitives.ciphers import aead
+    from cryptography.hazmat.primitives.kdf import hkdf
+else:  # A config without ACME never needs these.
+    exceptions = LazyModule("cryptography.exceptions")
+    hashes = LazyModule("cryptography.hazmat.primitives.hashes")
+    serialization = LazyModule("cryptography.hazmat.primitives.serialization")
+    ec = LazyModule("cryptography.hazmat.primitives.asymmetric.ec")
+    aead = LazyModule("cryptography.hazmat.primitives.ciphers.aead")
+    hkdf = LazyModule("cryptography.hazmat.primitives.kdf.hkdf")
 
 log = logging.getLogger(__name__)
 
@@ -60,8 +68,10 @@ class AcmeAccount:
         }
         text = json.dumps(jwk, separators=(",", ":"), sort_keys=True)  # RFC 7638
         self.thumbprint = _base64url(hashlib.sha256(text.encode()).digest())
-        self.pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
-        self._cipher = AESGCM(_hkdf_expand(root, b"certificates", 32))
+        self.pem = key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        ).decode()
+        self._cipher = aead.AESGCM(_hkdf_expand(root, b"certificates", 32))
 
     def encrypt(self, content: bytes, name: str) -> str:
         """Encrypt `content` for other members, with the hostname `name` as associated data."""
@@ -73,7 +83,7 @@ class AcmeAccount:
         try:
             data = base64.urlsafe_b64decode(text + "==")
             return self._cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], name.encode())
-        except (ValueError, InvalidTag):
+        except (ValueError, exceptions.InvalidTag):
             return None
 
 
@@ -114,7 +124,7 @@ def _load_or_create_seed(directory: str) -> bytes:
 
 
 def _hkdf_expand(root: bytes, purpose: bytes, length: int) -> bytes:
-    return HKDFExpand(hashes.SHA256(), length, purpose).derive(root)
+    return hkdf.HKDFExpand(hashes.SHA256(), length, purpose).derive(root)
 
 
 def _encode_coordinate(value: int) -> str:

@@ -41,6 +41,7 @@ from lb.registry import AcquireLock, Actor, Lock, ReleaseLock
 from lb.registry.locks import acme_lock_name
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
+from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
@@ -243,7 +244,7 @@ class AcmeManager:
     async def run(self) -> None:
         """Process due certificates one at a time, until cancelled."""
         while True:
-            await asyncio.sleep(POLL_S)
+            await sleep_aligned(POLL_S)
             now = self._clock()
             self._next_check = {name: until for name, until in self._next_check.items() if until > now}
             pairs = {
@@ -263,7 +264,7 @@ class AcmeManager:
     async def poll_renewal_info(self) -> None:
         """Ask the CA when to renew each certificate (ARI, RFC 9773), until cancelled."""
         while True:
-            await asyncio.sleep(ARI_POLL_S)
+            await sleep_aligned(ARI_POLL_S)
             await self._refresh_renewal_info()
 
     async def _refresh_renewal_info(self) -> None:

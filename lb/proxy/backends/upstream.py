@@ -455,6 +455,8 @@ class LiveUpstream:
         """Allocate metrics for one batch of endpoints. Others wait for a tick or a request."""
         for _ in range(min(METRICS_INIT_BATCH, len(self._awaiting_metrics))):
             self._awaiting_metrics.popleft().init_metrics(self.name, self._meters)
+        if self._awaiting_metrics:
+            self._deadlines.wake()
 
     def _rebuild_balancer(self, now: float) -> None:
         """Rebuild the balancer from the currently eligible endpoints and their weights."""

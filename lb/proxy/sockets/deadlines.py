@@ -4,6 +4,9 @@ One coarse timer for all timeouts on the data path.
 A timer object per request would cost more than parsing the request. Instead, each waiting object
 has a `deadline` attribute (monotonic time in seconds, or `NEVER`), so resetting a timeout is an
 assignment. All deadlines are scanned every `TICK_S`, so a timeout fires at most that much late.
+
+A worker without any connection has no deadlines. Its timer then sleeps, which means that it ticks
+only every `SLEEP_TICKS` intervals, until something is watched or `wake` is called.
 """
 
 from __future__ import annotations
@@ -14,7 +17,10 @@ from math import inf
 from time import monotonic
 from typing import Final, Protocol
 
+from lb.support.aligned_timers import aligned_delay
+
 TICK_S = 0.25
+SLEEP_TICKS: Final = 8  # The timer sleeps after this many idle ticks, and for this many at a time.
 NEVER: Final = inf
 
 
@@ -36,9 +42,25 @@ class DeadlineTimer:
         self._watched: set[HasDeadline] = set()
         self._tasks: list[Callable[[float], None]] = []
         self._timer: asyncio.TimerHandle | None = None
-        # These are called on the hot path, so look up the bound methods once.
-        self.watch = self._watched.add
-        self.unwatch = self._watched.discard
+        self._idle_ticks = 0  # Consecutive ticks with nothing watched and no call of `wake`.
+        self._is_asleep = False
+        self.has_slept = False  # The current tick follows a sleep, so it is not late.
+
+    def watch(self, target: HasDeadline) -> None:
+        """Call `target.on_deadline` whenever its deadline has passed, until it is unwatched."""
+        self._watched.add(target)
+        self.wake()
+
+    def unwatch(self, target: HasDeadline) -> None:
+        """Stop watching `target`, if it is watched."""
+        self._watched.discard(target)
+
+    def wake(self) -> None:
+        """Tick at the full rate for a while, because the tasks have work. A sleeping timer ticks now."""
+        self._idle_ticks = 0
+        if self._is_asleep and self._timer is not None:
+            self._timer.cancel()
+            self._tick()
 
     @property
     def watched(self) -> Collection[HasDeadline]:
@@ -56,9 +78,13 @@ class DeadlineTimer:
         """Stop ticking. No deadline fires afterwards."""
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self._idle_ticks = 0 if self._watched else self._idle_ticks + 1
+        self.has_slept, self._is_asleep = self._is_asleep, self._idle_ticks > SLEEP_TICKS
+        delay = aligned_delay(self._loop.time(), SLEEP_TICKS * TICK_S, 0.1) if self._is_asleep else TICK_S
+        self._timer = self._loop.call_later(delay, self._tick)
         now = monotonic()
         for task in self._tasks:
             self._loop.call_soon(task, now)
