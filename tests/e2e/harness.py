@@ -316,7 +316,7 @@ def child_pids(parent: int) -> list[int]:
     found = []
     for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
         with contextlib.suppress(OSError):
-            stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            stat = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
             if int(stat[1]) == parent and stat[0] != "Z":
                 found.append(pid)
     return found
