@@ -10,11 +10,11 @@ import os
 import re
 import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
@@ -92,12 +92,30 @@ class CaBundle:
     pem: bytes = field(repr=False)
 
 
+_PairFields = tuple[Sequence[str], float, float, str, bool]  # A `CertKeyPair` without digest and PEM data.
+CheckedPairs = dict[str, _PairFields]  # Valid pairs by digest, in a form that can be sent as JSON.
 PairReader = Callable[[str, str], CertKeyPair]
 
 
-def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
-    """Read a certificate chain and its private key. Raises BadCertificateError."""
-    chain, secret = _read_pem_file(cert, key), _read_pem_file(key, key=True)
+def read_cert_and_key(cert: str, key: str, checked: CheckedPairs | None = None) -> CertKeyPair:
+    """
+    Read a certificate chain and its private key. Raises BadCertificateError.
+
+    If `checked` is given, a pair that it contains is not checked again, and a new one is added to it.
+    """
+    chain = _read_pem_file(cert, key)
+    secret = chain if key == cert else _read_pem_file(key, key=True)
+    # If one file holds both, a second copy would become part of the chain that clients receive.
+    pem = chain.rstrip() + b"\n" + (b"" if secret == chain else secret)
+    digest, checked = _digest(pem), {} if checked is None else checked
+    if digest not in checked:
+        checked[digest] = _check_pair(cert, key, chain, secret, pem)
+    names, not_before, not_after, missing_issuer, allows_client_auth = checked[digest]
+    return CertKeyPair(digest, tuple(names), not_before, not_after, pem, missing_issuer, allows_client_auth)
+
+
+def _check_pair(cert: str, key: str, chain: bytes, secret: bytes, pem: bytes) -> _PairFields:
+    """Validate the contents of the files `cert` and `key`, which `pem` combines."""
     if b"ENCRYPTED" in secret:
         raise BadCertificateError(
             f"{key} is encrypted with a passphrase, which is not supported",
@@ -116,14 +134,12 @@ def read_cert_and_key(cert: str, key: str) -> CertKeyPair:
         raise BadCertificateError(f"{cert} cannot be used: {error}") from None
     if b"PRIVATE KEY-----" not in secret:
         raise BadCertificateError(f"{key} contains no PEM private key", key=True)
-    # If one file holds both, a second copy would become part of the chain that clients receive.
-    pem = chain.rstrip() + b"\n" + (b"" if secret == chain else secret)
     profile = _pair_profile(pem, leaf, others)
     if profile not in _accepted_profiles:
         _check_key_matches(pem, cert, key)
         if profile is not None and len(_accepted_profiles) < PROFILES_MAX:
             _accepted_profiles.add(profile)
-    return CertKeyPair(_digest(pem), names, not_before, not_after, pem, missing, client_auth)
+    return names, not_before, not_after, missing, client_auth
 
 
 def read_ca_bundle(name: str) -> CaBundle:
@@ -155,7 +171,7 @@ def cluster_tls(config: Config) -> ClusterTls | None:
 
 
 def check_certificates(
-    config: Config, tree: Mapping[str, Any], retry_s: float, *, at_start: bool = False
+    config: Config, tree: Mapping[str, Any], retry_s: float, checked: CheckedPairs, *, at_start: bool = False
 ) -> tuple[list[ConfigErrorAtKey], list[str]]:
     """
     Validate the config's certificate files and return (errors, warnings).
@@ -164,10 +180,13 @@ def check_certificates(
         config: The validated config.
         tree: The config as written, used to locate errors.
         retry_s: Seconds to keep rereading a mismatched certificate and key. This blocks.
+        checked: Receives the valid pairs; see `read_cert_and_key`.
         at_start: Downgrade errors to warnings, except for `cluster.tls`, so that one bad file does
             not keep unrelated traffic from being served.
     """
-    read = cache(read_cert_and_key)  # The errors and the warnings are about the same files.
+    read = cache(
+        partial(read_cert_and_key, checked=checked)
+    )  # The errors and the warnings are about the same files.
     if at_start:
         errors = list(_find_errors(config, tree, read))
         return (

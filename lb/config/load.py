@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import chain
 from operator import eq
 from typing import Any
 
-from lb.config.certificates import check_certificates
+from lb.config.certificates import CheckedPairs, check_certificates
 from lb.config.cross_checks import collect_warnings
 from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.error_pages import read_error_pages
@@ -37,7 +38,8 @@ class LoadedConfig:
 
     `files` lists the absolute paths that were read, and `digest` covers their contents. `warnings`
     describe settings that are valid but probably unintended. `rollout` is set if a rollout replaces
-    the shared sections of the files.
+    the shared sections of the files. `checked_pairs` spares the controller from checking the
+    certificates again.
     """
 
     config: Config
@@ -45,6 +47,7 @@ class LoadedConfig:
     digest: str
     warnings: tuple[str, ...] = ()
     rollout: AppliedRollout | None = None
+    checked_pairs: CheckedPairs = field(default_factory=dict, compare=False, repr=False)
 
 
 def load(
@@ -83,7 +86,10 @@ def load(
     rollout = _apply_rollout(files, stored)
     config = _with_data_dir(validate_config(files, directory), data_dir)
     secrets = read_secrets(config, files.tree)
-    findings, cert_warnings = check_certificates(secrets.config, files.tree, retry_s, at_start=at_start)
+    checked: CheckedPairs = {}
+    findings, cert_warnings = check_certificates(
+        secrets.config, files.tree, retry_s, checked, at_start=at_start
+    )
     pages = read_error_pages(secrets.config, rolled_out=rollout is not None)
     substituted = files.rollout_variables if rollout else None
     plugins = validate_plugins(pages.config, substituted)
@@ -111,17 +117,15 @@ def load(
     if not at_start:  # At startup, the log writer reports this itself.
         all_warnings += tuple(_missing_log_dir_warnings(config))
     keys = (os.path.join(state_directory(environ), each) for each in ("acme/", "self-signed/"))
-    referenced = (
-        *files.names,
-        *files.patterns,
-        *plugins.files,
-        *find_referenced_files(files.tree, directory),
+    # Lazy, because the list is needed only if a route serves files.
+    referenced = chain(
+        files.names, files.patterns, plugins.files, find_referenced_files(files.tree, directory)
     )
     served = with_never_served_paths(
-        plugins.config, (*referenced, *replaced, *keys), rolled_out=bool(rollout)
+        plugins.config, chain(referenced, replaced, keys), rolled_out=bool(rollout)
     )
     names = (*files.names, *pages.files, *plugins.files)
-    return LoadedConfig(served, names, digest, all_warnings, rollout)
+    return LoadedConfig(served, names, digest, all_warnings, rollout, checked)
 
 
 def digests_match(digest: str, other: str) -> bool:

@@ -30,6 +30,7 @@ from lb.config.certificates import (
     BadCertificateError,
     CaBundle,
     CertKeyPair,
+    CheckedPairs,
     cluster_tls,
     format_utc_minute,
     read_ca_bundle,
@@ -135,26 +136,29 @@ class CertificateStore:
             elif pem is not None:
                 self._entries[tuple(files)] = _CertEntry(CaBundle(data["digest"], pem))
 
-    async def preload(self, config: Config, *, lenient: bool = False) -> None:
+    async def preload(
+        self, config: Config, checked: CheckedPairs | None = None, *, lenient: bool = False
+    ) -> None:
         """
         Read every certificate that `config` references, before the config is activated.
 
         ACME certificates may be missing, since they are obtained later. With `lenient`, any other
-        unreadable file is logged, and its restored version is used if there is one.
+        unreadable file is logged, and its restored version is used if there is one. `checked` holds
+        the pairs that the parser has already validated.
 
         Raises:
             BadCertificateError: A file is unusable and `lenient` is False.
         """
         self._prepared = {}
         known = dict(self._entries)
-        loaded = await asyncio.to_thread(self._load_all, config, known, lenient=lenient)
+        loaded = await asyncio.to_thread(self._load_all, config, known, checked, lenient=lenient)
         # A poll may have loaded a newer version in the meantime.
         self._prepared = {
             key: each for key, each in loaded.items() if self._entries.get(key) is known.get(key)
         }
 
     def _load_all(
-        self, config: Config, known: dict[Key, _CertEntry], *, lenient: bool
+        self, config: Config, known: dict[Key, _CertEntry], checked: CheckedPairs | None, *, lenient: bool
     ) -> dict[Key, _CertEntry]:
         """Return the entries for `config`, reading only the files that differ from `known`."""
         acme_account_for(config)
@@ -166,7 +170,7 @@ class CertificateStore:
                 entries[key] = entry
                 continue
             try:
-                entries[key] = self._load_entry(key, entry)
+                entries[key] = self._load_entry(key, entry, checked)
             except CertValidityError:
                 entries[key] = entry  # The next `poll_files` detects and reports this.
             except BadCertificateError as error:
@@ -299,11 +303,11 @@ class CertificateStore:
             entry.error = error.message
             self._steady = (inf, -inf)  # The status has changed, and the retry must be scheduled.
 
-    def _load_entry(self, key: Key, before: _CertEntry) -> _CertEntry:
+    def _load_entry(self, key: Key, before: _CertEntry, checked: CheckedPairs | None = None) -> _CertEntry:
         stamp = file_stamps(key)  # Stat before reading, so that a later change is detected.
         if len(key) == 1:
             return _CertEntry(read_ca_bundle(key[0]), stamp)
-        found, now = read_cert_and_key(*key), self._wall_clock()
+        found, now = read_cert_and_key(key[0], key[1], checked), self._wall_clock()
         if isinstance(before.value, CertKeyPair) and _is_in_validity_period(before.value, now):
             if found.not_after <= now:
                 raise CertValidityError(

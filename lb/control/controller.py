@@ -180,7 +180,8 @@ class Controller:
             self._certificates.restore(saved.parts)
             self._tickets.restore(saved.parts)
             self._acme.restore(saved.parts.get(renewal.PART, b"{}"))
-        await self._certificates.preload(config, lenient=True)
+        await self._certificates.preload(config, active.loaded.checked_pairs, lenient=True)
+        active.loaded.checked_pairs.clear()  # Later reloads skip unchanged files instead.
         self._build_components(config, saved)
         await self._resolver.wait_first_lookups(FIRST_LOOKUPS_S)
         if self._cluster.has_leader:

@@ -5,8 +5,8 @@ Each file is polled with stat once a second, which detects every way of replacin
 write, an editor's rename, or a ConfigMap's symlink swap. Once the files stop changing, the parser
 process validates them. Rewriting a file with the same contents is not a change.
 
-`include` patterns are not expanded here. The directory of each file is polled too, so a new
-included file is detected only if its directory already holds a loaded file.
+`include` patterns are not expanded here. The names in each file's directory are polled too, so a
+new included file is detected only if its directory already holds a loaded file.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import lru_cache
 
 from lb.config.diagnostics import ConfigErrors
 from lb.config.load import LoadedConfig, digests_match
 from lb.config.rollout import AppliedRollout
 from lb.config.secret_files import secret_file_paths
+from lb.config.sources import FILES_MAX
 from lb.errors import AccordError
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps
@@ -174,4 +176,18 @@ def _latest_ctime(files: tuple[str, ...]) -> float:
 
 def _config_file_stamps(files: tuple[str, ...], secrets: tuple[str, ...]) -> FileStamps:
     directories = sorted({os.path.dirname(path) for path in files})
-    return file_stamps((*files, *directories, *secrets))
+    listings = map(_hash_names_in, directories, file_stamps(directories))
+    return (*file_stamps((*files, *secrets)), *listings)
+
+
+@lru_cache(maxsize=FILES_MAX)
+def _hash_names_in(directory: str, stamp: object) -> int:
+    """
+    Hash a directory's listing, which is read again only when its `stamp` changes.
+
+    The stamp alone also changes when another file is replaced, such as a renewed certificate.
+    """
+    try:
+        return hash(frozenset(os.listdir(directory)))
+    except OSError:
+        return hash(stamp)

@@ -151,9 +151,10 @@ def parse_to_dict(path: str, offered: str = "", *, at_start: bool = False, known
     """
     build = {"build": build_id_on_disk()}
     try:
-        data = build | loaded_config_to_dict(_load_config_with_rollout(path, offered, at_start=at_start))
+        loaded = _load_config_with_rollout(path, offered, at_start=at_start)
     except ConfigErrors as errors:
         return build | errors.to_dict()
+    data = build | loaded_config_to_dict(loaded) | {"checked_pairs": loaded.checked_pairs if at_start else {}}
     content = hashlib.sha256(json.dumps(data["config"]).encode()).hexdigest()
     return data | {"content": content} | ({"config": None} if content == known else {})
 
@@ -222,6 +223,7 @@ def loaded_config_from_dict(data: dict[str, Any], known: Config | None = None) -
         digest=data["digest"],
         warnings=tuple(data["warnings"]),
         rollout=rollout.AppliedRollout(**stored) if (stored := data.get("rollout")) else None,
+        checked_pairs=data.get("checked_pairs", {}),
     )
 
 

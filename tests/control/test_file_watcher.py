@@ -82,6 +82,20 @@ async def test_unchanged_files_are_validated_once(scene: Scene) -> None:
     assert scene.told == []
 
 
+async def test_only_a_new_name_in_the_directory_causes_a_parse(scene: Scene) -> None:
+    certificate, draft = scene.path.with_name("site.pem"), scene.path.with_name("draft")
+    await scene.rest()
+    certificate.write_text("first")
+    os.utime(scene.path.parent, (1, 1))  # The clock of file timestamps may not have advanced.
+    await scene.rest()
+    assert scene.validations == 2
+
+    draft.write_text("renewed")
+    draft.replace(certificate)
+    await scene.rest()
+    assert scene.validations == 2
+
+
 async def test_applied_config_is_not_validated_again(scene: Scene) -> None:
     scene.path.write_text("two!")
     read = await scene.watcher.read_config()

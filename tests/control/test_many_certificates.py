@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import random
 import ssl
@@ -26,6 +27,7 @@ from lb.config.certificates import BadCertificateError, check_certificates, read
 from lb.config.schema import Config
 from lb.control import certificates
 from lb.control.certificates import POLLED_MAX, CertificateStore
+from lb.control.parser_process import loaded_config_from_dict, parse_to_dict
 from lb.net.tls import load_cert_and_key
 from lb.support.path_watcher import PathWatcher
 
@@ -35,9 +37,9 @@ SITES = 3 * POLLED_MAX
 def count_calls(monkeypatch: pytest.MonkeyPatch, module: object, name: str) -> list[Any]:
     calls, original = [], getattr(module, name)
 
-    def counted(*arguments: Any) -> Any:
+    def counted(*arguments: Any, **options: Any) -> Any:
         calls.append(arguments)
-        return original(*arguments)
+        return original(*arguments, **options)
 
     monkeypatch.setattr(module, name, counted)
     return calls
@@ -147,8 +149,27 @@ def test_config_check_reads_each_pair_once(sites: Sites, monkeypatch: pytest.Mon
     monkeypatch.setattr(validation, "_accepted_profiles", set())
     reads = count_calls(monkeypatch, validation, "read_cert_and_key")
     loads = count_calls(monkeypatch, validation, "load_cert_and_key")
-    assert check_certificates(sites.config, {}, 0.0) == ([], [])
+    assert check_certificates(sites.config, {}, 0.0, {}) == ([], [])
     assert (len(reads), len(loads)) == (SITES, 1)
+
+
+async def test_start_does_not_check_again_what_the_parser_has_checked(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = sites.directory / "lb.toml"
+    path.write_text(sites_config(sites.directory, 1, SITES, 1))
+    loaded = loaded_config_from_dict(json.loads(json.dumps(parse_to_dict(str(path), at_start=True))))
+    issue(sites.directory, 7)
+    checks, store = (
+        count_calls(monkeypatch, validation, "_check_pair"),
+        CertificateStore(time.time, lambda: None),
+    )
+
+    await store.preload(loaded.config, loaded.checked_pairs)
+    store.activate(loaded.config)
+
+    assert len(checks) == 1
+    assert len(store.current.pairs.items() & sites.store.current.pairs.items()) == SITES - 1
 
 
 def test_file_with_certificate_and_key_is_loaded_once(tmp_path: Path) -> None:
