@@ -5,12 +5,14 @@ How long a certificate renewal or a reload blocks a worker, and the idle CPU, wi
 
 Each site has a certificate and 2.5 routes. A client sends one request after another to the only
 worker while the config changes. The stall is the most CPU time that the worker spent during one
-request, which other load on the machine hardly affects. The wait is the longest response time.
+request or handshake, which is an upper limit for one blocking step. The wait is the longest such
+time on the clock, which also depends on other load.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import shlex
 import signal
@@ -20,8 +22,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
@@ -30,9 +33,11 @@ from many_certificates import issue, site_name, sites_config
 
 TIMEOUT_S = 180.0
 IDLE_S = 10.0
-CHECK_INTERVAL_S = 0.2  # Between the handshakes that check whether a change has been applied.
+SETTLED_PERCENT = 4.0
+SETTLE_CHECKS_MAX = 20
+START_POLL_S = 0.2
+REQUESTS_PER_CONNECTION = 200  # Each new connection checks whether the change has been applied.
 AFTER_CHANGE_S = 1.0  # The measurement continues for this long, to include deferred work.
-HANDSHAKE_S_MAX = 0.015  # A check in which the worker used less CPU time is not counted.
 REQUEST = f"GET /p0/ HTTP/1.1\r\nHost: {site_name(0)}\r\n\r\n".encode()
 CLIENT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 CLIENT.check_hostname, CLIENT.verify_mode = False, ssl.CERT_NONE
@@ -52,7 +57,21 @@ def descendants(pid: int) -> list[int]:
 def ask(sock: ssl.SSLSocket) -> int:
     """Send a request, and return the status of its response, which has no body."""
     sock.sendall(REQUEST)
-    return int(sock.recv(4096).split()[1])
+    response = sock.recv(4096)
+    if not response.startswith(b"HTTP/1.1 "):
+        raise ConnectionError(f"expected a response, but received {response!r}")
+    return int(response.split()[1])
+
+
+@contextmanager
+def realtime_priority() -> Iterator[None]:
+    """If permitted, run before other processes. While the client waits for a core, stalls add up."""
+    with suppress(PermissionError):
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
 class Instance:
@@ -85,44 +104,52 @@ class Instance:
             with suppress(OSError), self.connect() as sock:
                 ask(sock)
                 return
-            time.sleep(CHECK_INTERVAL_S)
+            time.sleep(START_POLL_S)
         sys.exit(f"Accord did not start:\n{(self.directory / 'log').read_text()}")
 
+    @realtime_priority()
     def longest_stall(self, worker: int, is_applied: Callable[[ssl.SSLSocket], bool]) -> str:
         """Send requests until a new connection `is_applied`. Return the longest stall and wait in ms."""
-        stall = wait = check_at = 0.0
+        samples: list[tuple[float, float]] = []  # The worker's CPU time and the clock after each step.
         end, applied = time.monotonic() + TIMEOUT_S, False
-        with self.connect() as sock:
-            cpu, now = cpu_seconds(worker), time.monotonic()
-            while now < end:
-                if not applied and now >= check_at:
-                    with self.connect() as fresh:
-                        applied, check_at = is_applied(fresh), now + CHECK_INTERVAL_S
-                    end = time.monotonic() + AFTER_CHANGE_S if applied else end
-                    continue_from = cpu_seconds(worker), time.monotonic()
-                    # A handshake takes several loop iterations, but a long stall must not hide in it.
-                    if continue_from[0] - cpu < HANDSHAKE_S_MAX:
-                        cpu, now = continue_from
-                time.sleep(0.001)
-                ask(sock)
-                before = cpu, now
-                cpu, now = cpu_seconds(worker), time.monotonic()
-                stall, wait = max(stall, cpu - before[0]), max(wait, now - before[1])
+
+        def sample() -> None:
+            samples.append((cpu_seconds(worker), time.monotonic()))
+
+        sample()
+        while time.monotonic() < end:
+            with self.connect() as sock:
+                sample()
+                if not applied and is_applied(sock):
+                    applied, end = True, time.monotonic() + AFTER_CHANGE_S
+                for _ in range(REQUESTS_PER_CONNECTION):
+                    sample()
+                    time.sleep(0.001)
+                    ask(sock)
+            sample()
+        stall, wait = (max(b - a for a, b in pairwise(column)) for column in zip(*samples, strict=True))
         if not applied:
             sys.exit(f"the change was not applied:\n{(self.directory / 'log').read_text()}")
         return f"{stall * 1000:.1f} ({wait * 1000:.0f})"
 
 
+def cpu_percent(supervisor: int, seconds: float) -> float:
+    """Return the instance's CPU use in percent of a core, or infinity if one of its processes exits."""
+    try:
+        pids = descendants(supervisor)
+        before = sum(map(cpu_seconds, pids))
+        time.sleep(seconds)
+        return (sum(map(cpu_seconds, pids)) - before) / seconds * 100
+    except OSError:
+        return math.inf
+
+
 def idle_percent(supervisor: int) -> float:
-    """Return the instance's CPU use in percent of a core, once the work after its start has ended."""
-    samples = []
-    for _ in range(round(IDLE_S / 2)):
-        with suppress(OSError):  # A config parser has exited.
-            pids = descendants(supervisor)
-            before = sum(map(cpu_seconds, pids))
-            time.sleep(2.0)
-            samples.append((sum(map(cpu_seconds, pids)) - before) * 50)
-    return sorted(samples)[len(samples) // 2]
+    """Return the CPU use once the instance has settled. After a start, it parses its config once more."""
+    for _ in range(SETTLE_CHECKS_MAX):
+        if cpu_percent(supervisor, 3.0) < SETTLED_PERCENT:
+            break
+    return cpu_percent(supervisor, IDLE_S)
 
 
 def measure(command: list[str], directory: Path, sites: int) -> str:
@@ -140,12 +167,14 @@ def measure(command: list[str], directory: Path, sites: int) -> str:
             for pid in descendants(process.pid)
             if b"lb.proxy.worker" in Path(f"/proc/{pid}/cmdline").read_bytes()
         )
+        idle = idle_percent(process.pid)
         renewed = issue(directory, 0)
         renewal = instance.longest_stall(worker, lambda sock: sock.getpeercert(binary_form=True) == renewed)
         instance.write_config(201)
         process.send_signal(signal.SIGHUP)
         reload = instance.longest_stall(worker, lambda sock: ask(sock) == 201)
-        idle = idle_percent(process.pid)
+    except OSError as error:
+        sys.exit(f"{error}\n{(directory / 'log').read_text()[-3000:]}")
     finally:
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()

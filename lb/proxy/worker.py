@@ -30,7 +30,7 @@ from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
 from lb.proxy.sockets.tls_contexts import suppress_sni_decode_tracebacks
-from lb.support.gc_control import gc_paused
+from lb.support.gc_control import YOUNG_OBJECTS, gc_paused
 from lb.support.linux import malloc_trim, set_trim_threshold
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import MetricsWriter
@@ -313,6 +313,8 @@ class Worker:
         try:
             for _ in steps:
                 if monotonic() >= until:
+                    if gc.get_count()[0] > YOUNG_OBJECTS:
+                        gc.collect(0)  # Collecting a large config in one piece would take 15 ms.
                     self._loop.call_soon(self._run_steps, steps)
                     return
         except BaseException:

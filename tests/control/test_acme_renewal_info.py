@@ -201,6 +201,20 @@ class Standalone:
         return pair is not None and not self.manager._is_due_early(NAME, pair)
 
 
+async def test_idle_pause_grows_with_the_hostnames_but_ends_at_a_change(
+    ca: ModernCa, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = Standalone(ca, tmp_path, monkeypatch)
+    await one.load()
+    monkeypatch.setattr(one.manager, "_cert_paths", lambda: range(renewal.NAMES_PER_POLL * 10**9))
+    pause = asyncio.create_task(one.manager._pause_while_idle(0.001))
+    done, _ = await asyncio.wait([pause], timeout=0.05)
+    assert not done
+
+    await one.load()
+    await asyncio.wait_for(pause, 30)
+
+
 async def test_past_window_causes_one_renewal_rather_than_a_series(
     ca: ModernCa, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

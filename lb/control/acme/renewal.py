@@ -49,6 +49,7 @@ log = logging.getLogger(__name__)
 PART: Final = "control/acme/renewal"
 SOURCE: Final = "acme"  # The `source` of registry writes made by this module.
 POLL_S: Final = 1.0
+NAMES_PER_POLL: Final = 256  # With more hostnames, an idle instance checks them less often.
 RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
 BACKOFF_RECHECK_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
 PEER_TIMEOUT_S: Final = 3.0
@@ -243,8 +244,9 @@ class AcmeManager:
 
     async def run(self) -> None:
         """Process due certificates one at a time, until cancelled."""
+        idle = False
         while True:
-            await sleep_aligned(POLL_S)
+            await (self._pause_while_idle(POLL_S) if idle else sleep_aligned(POLL_S))
             now = self._clock()
             self._next_check = {name: until for name, until in self._next_check.items() if until > now}
             pairs = {
@@ -253,6 +255,7 @@ class AcmeManager:
             failures = {name: known for name in pairs if (known := self._last_failure(name))}
             early = {name for name, pair in pairs.items() if pair and self._is_due_early(name, pair)}
             name = most_urgent_hostname(pairs, failures, self._wall_clock(), early)
+            idle = name is None
             if name is not None and self._certificates.account is not None:
                 self._next_check[name] = now + self._next_check_delay(name)
                 ca = self._config().acme.directory
@@ -263,12 +266,21 @@ class AcmeManager:
 
     async def poll_renewal_info(self) -> None:
         """Ask the CA when to renew each certificate (ARI, RFC 9773), until cancelled."""
+        busy = True
         while True:
-            await sleep_aligned(ARI_POLL_S)
-            await self._refresh_renewal_info()
+            await (sleep_aligned(ARI_POLL_S) if busy else self._pause_while_idle(ARI_POLL_S))
+            busy = await self._refresh_renewal_info()
 
-    async def _refresh_renewal_info(self) -> None:
-        """If any advice is missing or stale, fetch it in one process, with all that is nearly stale."""
+    async def _pause_while_idle(self, interval_s: float) -> None:
+        """Wait one interval per `NAMES_PER_POLL` hostnames, or until a certificate or the config changes."""
+        seen = self._certificates.current
+        for _ in range(1 + len(self._cert_paths()) // NAMES_PER_POLL):
+            await sleep_aligned(interval_s)
+            if self._certificates.current is not seen:
+                return
+
+    async def _refresh_renewal_info(self) -> bool:
+        """If any advice is missing or stale, fetch it with all that is nearly stale, and return True."""
         now = self._wall_clock()
         pairs = {
             name: pair
@@ -279,7 +291,7 @@ class AcmeManager:
             name: info for name, pair in pairs.items() if (info := self._advice_for(name, pair))
         }
         if all(name in known and not known[name].is_stale(now) for name in pairs):
-            return
+            return False
         names = [name for name in pairs if name not in known or known[name].is_stale(now, ARI_BATCH_FRACTION)]
         chains = {name: _chain_text(pairs[name]) for name in names[:ARI_BATCH_MAX]}
         acme = self._config().acme
@@ -301,6 +313,7 @@ class AcmeManager:
                 acme.directory,
                 results[failed[0]]["error"],
             )
+        return True
 
     def _advice_for(self, name: str, pair: CertKeyPair) -> RenewalInfo | None:
         """Return the CA's advice for this certificate, but not for its predecessor."""
