@@ -260,8 +260,10 @@ class PluginHost:
             return {}
         by_upstream: dict[str, frozenset[str]] = {}
         names = [each.name for each in config.upstreams]
+        # Thousands of routes often differ only in their host and path.
+        distinct = {(each.listeners, each.upstream, each.split, each.plugins): each for each in config.routes}
         for listener in config.listeners:
-            for route in (None, *config.routes):
+            for route in (None, *distinct.values()):
                 if route is None:
                     upstreams = [listener.upstream] if listener.upstream else names[:1]
                 elif route.listeners and listener.name not in route.listeners:
