@@ -27,7 +27,8 @@ COMPILED_TESTS := --ignore tests/http2/test_budget.py \
   tests/wire/test_retries.py tests/wire/test_plugin_hooks.py tests/wire/test_plugin_failures.py \
   tests/wire/test_tunnel.py tests/wire/test_access_log.py tests/wire/test_connection_reuse.py \
   tests/wire/test_both_protocols.py tests/wire/test_response_filters.py tests/wire/test_static_files.py \
-  tests/wire/test_cache.py tests/wire/test_cache_concurrency.py tests/wire/test_cache_privacy.py
+  tests/wire/test_cache.py tests/wire/test_cache_concurrency.py tests/wire/test_cache_privacy.py \
+  tests/net/test_client_hello.py tests/wire/test_tcp.py tests/wire/test_tls_passthrough.py
 PYTEST_COMPILED := PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
 # Output of `make bench`. To keep a table, save it as bench/results/DATE.md.
 RESULT ?= out/bench.md

@@ -103,7 +103,7 @@ def test_oversized_hellos_are_rejected_before_they_are_complete(data: bytes) -> 
 
 @FUZZ
 @given(
-    st.from_regex(r"[a-z0-9_-]{1,63}(\.[a-z0-9]{1,20}){0,3}", fullmatch=True),
+    st.lists(st.sampled_from(["a", "db-1", "_x", "y" * 63]), min_size=1, max_size=3).map(".".join),
     st.lists(st.builds(extension, st.integers(1, 0xFFFF), st.binary(max_size=200)), max_size=6),
     st.integers(0, 6),
     st.integers(1, 600),

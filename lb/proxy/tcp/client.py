@@ -261,10 +261,11 @@ class TcpConnection:
     def _read_hello(self, hello: ClientHelloReader, data: bytes) -> None:
         try:
             name = hello.feed(data)
-        except ClientHelloTooLargeError as error:
-            self._refuse("hello_too_large", Reply(400, "too_large", str(error)))
         except ClientHelloError as error:
-            self._refuse("hello_invalid", Reply(400, "client_error", str(error)))
+            if isinstance(error, ClientHelloTooLargeError):
+                self._refuse("hello_too_large", Reply(400, "too_large", str(error)))
+            else:
+                self._refuse("hello_invalid", Reply(400, "client_error", str(error)))
         else:
             if name is not None:
                 self._name = name

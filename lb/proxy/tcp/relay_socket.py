@@ -56,7 +56,10 @@ class RelaySocket:
         paused: Reading is paused because the receiver is slow.
     """
 
-    __slots__ = ("_counter", "active_at", "eof", "forward", "owner", "paused", "received", "transport")
+    __slots__ = (
+        "_count_after_read", "_counter", "active_at", "eof", "forward", "owner", "paused", "received",
+        "transport",
+    )  # fmt: skip
 
     def __init__(self, owner: SocketOwner, counter: ByteCounter, now: float) -> None:
         self.owner: SocketOwner | None = owner
@@ -67,6 +70,7 @@ class RelaySocket:
         self.eof = False
         self.paused = False
         self._counter = counter
+        self._count_after_read = -1  # The shared counter's value after this socket's last read.
 
     # Called by the event loop.
 
@@ -80,7 +84,7 @@ class RelaySocket:
     def data_received(self, data: bytes) -> None:
         size = len(data)
         self.received += size
-        self._counter.count += size
+        self._count_after_read = self._counter.count = self._counter.count + size
         self.active_at = monotonic()
         self.forward(data)
 
@@ -89,7 +93,10 @@ class RelaySocket:
         if owner is None:
             return False
         # If data and a RST arrive together, libuv delivers the data and then reports a normal EOF.
-        if self.has_error():
+        # Checking for that costs a tenth of a short connection, so it is skipped if another socket has
+        # been read in between. With TLS, the data may have had no plaintext, and so was not counted.
+        follows_data = self._count_after_read == self._counter.count or self.is_tls
+        if follows_data and self.has_error():
             owner.on_reset(self)
         else:
             self.eof = True
