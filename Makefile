@@ -32,19 +32,19 @@ COMPILED_TESTS := --ignore tests/http2/test_budget.py \
 PYTEST_COMPILED := PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
 # Output of `make bench`. To keep a table, save it as bench/results/DATE.md.
 RESULT ?= out/bench.md
+# More arguments for the script behind a benchmark target, such as OPTIONS='--rounds 1'.
+OPTIONS :=
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
 .PHONY: sign publish-image publish
-.PHONY: help run demo demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
 
 run: $(VENV)/.installed ## Start the demo with three sample backends and the dashboard; stop it with Ctrl-C
 	@exec $(BIN)/lb demo
-
-demo: run ## Same as `make run`
 
 demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 	@exec $(BIN)/lb demo --cluster
@@ -89,11 +89,11 @@ soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load an
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --clients 1000 --times 6
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --how upgrade --clients 1000 --times 3
 
-soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a long time (SECONDS=600 each)
+soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a long time (options: SECONDS=600 each, EXAMPLES=10000)
 	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
 	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_fast_parser.py
-	HELLO_EXAMPLES=100000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
-	PLUGIN_EXAMPLES=10000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
+	HELLO_EXAMPLES=$(or $(EXAMPLES),100000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
+	PLUGIN_EXAMPLES=$(or $(EXAMPLES),10000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
 
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
 	@packaging/debian/build.sh $(VENV) $(or $(DEB),out)
@@ -128,7 +128,7 @@ fmt: $(VENV)/.installed-dev ## Fix style and formatting automatically
 	$(BIN)/ruff format
 
 transcripts: $(VENV)/.installed-dev ## Regenerate the consensus test transcripts in tests/raft/
-	cd tests && ../$(BIN)/python -m raft.transcripts
+	PYTHONPATH=tests $(BIN)/python -m raft.transcripts
 
 site: $(TOOLS)/.installed ## Build the documentation site into out/site; any warning is an error
 	$(BIN)/python packaging/build_site.py $(TOOLS)/bin/zensical
@@ -162,17 +162,17 @@ bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
 	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
-	    --rounds 3 --seconds 3 --out out/part.md && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
+	    --rounds 3 --seconds 3 --out out/part.md $(OPTIONS) && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
 
 bench-cluster: $(VENV)/.installed bench-cluster-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
-	$(BIN)/python bench/cluster_vs_etcd.py --out out/cluster.md
+	$(BIN)/python bench/cluster_vs_etcd.py --out out/cluster.md $(OPTIONS)
 
 instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
-	$(BIN)/python bench/worker_instructions.py
+	$(BIN)/python bench/worker_instructions.py --python $(COMPILED)/venv/bin/python $(OPTIONS)
 
 instructions-python: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
-	$(BIN)/python bench/instructions.py
+	$(BIN)/python bench/instructions.py $(OPTIONS)
 
 load: $(VENV)/.installed $(TOOLS)/.installed ## Load-test the demo with locust; writes out/load.html
 	LOCUST=$(TOOLS)/bin/locust $(BIN)/python bench/load.py

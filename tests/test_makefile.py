@@ -1,8 +1,12 @@
-"""What `make` does before it installs anything."""
+"""Every make target has a smoke test, and a broken virtual environment is recreated."""
 
 from __future__ import annotations
 
+import os
+import re
+import shutil
 import subprocess
+import sys
 import venv
 from pathlib import Path
 
@@ -10,6 +14,31 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 STAMP = ".installed"
+TARGETS = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+SMOKE_SECONDS_MAX = 3600
+# Target -> its variables for a short run, and text that the run prints.
+SHORT_RUNS = {
+    "bench": ("OPTIONS='--rounds 1 --seconds 1 --size 1k --only nginx,accord'", "| accord |"),
+    "bench-cluster": ("OPTIONS='--only writes --seconds 1'", "etcd"),
+    "instructions": ("OPTIONS='--only nginx,accord --visits rails'", "| rails"),
+    "instructions-python": ("OPTIONS='--only kept'", "kept, no two alike"),
+    "pictures": ("", " passed"),
+    "simulate": ("SECONDS=1", " runs, "),
+    "soak-deep": ("SECONDS=1 EXAMPLES=5", " passed"),
+    "test-unit": ("PYTEST_ADDOPTS=tests/support/test_host_port.py", " passed"),
+}
+GENERATORS = ("compat-list", "docs", "fmt", "transcripts")
+DEMOS = ("run", "demo-cluster")
+# Target -> the file that runs it. The release checklist in CONTRIBUTING.md has the longest runs.
+RUN_BY = {
+    **dict.fromkeys(("lint", "types", "site", "test", "load-short", "test-compiled"), ".ci/run"),
+    **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
+    **dict.fromkeys(("sign", "publish", "publish-image"), "tests/test_publishing.py"),
+    **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/test_makefile.py"),
+    "deb": "tests/e2e/test_debian.py",
+}
+# The tests use their own environment as it is, and install nothing into it.
+MAKE = f"make VENV={sys.prefix} -o {sys.prefix}/{STAMP} -o {sys.prefix}/{STAMP}-dev"
 
 
 @pytest.fixture
@@ -50,3 +79,111 @@ def test_venv_whose_python_is_missing_is_recreated(environment: Path) -> None:
         name.unlink()
 
     assert f"-m venv {environment}" in would_do(environment)
+
+
+def shell(command: str, directory: Path = ROOT) -> str:
+    """Run a command that must succeed, and return its output."""
+    result = subprocess.run(
+        ["sh", "-ec", command],
+        cwd=directory,
+        env={**os.environ, "MAKEFLAGS": "", "PYTHONPATH": str(directory)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=SMOKE_SECONDS_MAX,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout
+    return result.stdout
+
+
+def test_every_target_has_a_smoke_test() -> None:
+    assert sorted(TARGETS) == sorted([*SHORT_RUNS, *GENERATORS, *DEMOS, *RUN_BY])
+    for target, file in RUN_BY.items():
+        command = rf'(make|MAKE}}|"make",) "?{target}(?![\w-])'
+        assert re.search(command, (ROOT / file).read_text()), f"{file} does not run {target}"
+
+
+def test_help_lists_every_target() -> None:
+    assert re.findall(r"^  make (\S+)", shell("make help"), re.MULTILINE) == TARGETS
+
+
+def test_targets_refer_only_to_files_and_modules_that_exist() -> None:
+    commands = shell(f"{MAKE} --dry-run MAKE=true {' '.join(TARGETS)}")
+    paths = re.findall(r"(?<= )((?:tests|bench|packaging)/[\w/.]+)(?:::(\w+))?", commands)
+    modules = re.findall(r"PYTHONPATH=tests \S+ -m ([\w.]*\w)(?![\w.])", commands)
+
+    assert {"soak.drills", "raft.transcripts"} <= set(modules)
+    assert ("packaging/release.py", "") in paths
+    for path, test in paths:
+        assert (ROOT / path).exists()
+        assert not test or f"def {test}(" in (ROOT / path).read_text()
+    for module in modules:
+        stem = ROOT / "tests" / module.replace(".", "/")
+        assert stem.with_suffix(".py").exists() or (stem / "__main__.py").exists(), module
+
+
+def test_clean_removes_only_generated_files(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    for name in (".venv", "out", ".mypy_cache", "lb"):
+        (tmp_path / name).mkdir()
+
+    shell("make clean", tmp_path)
+
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["Makefile", "lb"]
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """Return a copy of the checkout that a target may change, with all files in git's index."""
+    shell(f"git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents -t {tmp_path}")
+    shell("git init --quiet; git add --all", tmp_path)
+    return tmp_path
+
+
+@pytest.fixture(scope="module")
+def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the output directory of `make compiled`, which uses the wheel in $WHEEL if that is set."""
+    directory = tmp_path_factory.mktemp("compiled")
+    shell(f"{MAKE} compiled COMPILED={directory}")
+    return directory
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("target", SHORT_RUNS)
+def test_short_run_succeeds(target: str, checkout: Path, request: pytest.FixtureRequest) -> None:
+    variables, expected = SHORT_RUNS[target]
+    if target in {"bench", "instructions"}:
+        variables += f" -o compiled COMPILED={request.getfixturevalue('compiled')}"
+
+    assert expected in shell(f"{MAKE} {target} {variables}", checkout)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("target", GENERATORS)
+def test_generator_reproduces_the_committed_files(target: str, checkout: Path) -> None:
+    shell(f"{MAKE} {target}", checkout)
+
+    assert shell("git diff --stat", checkout) == ""
+
+
+@pytest.mark.long
+def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
+    shell("rm requirements/*; make lock", checkout)
+
+    for name, package in {"run": "uvloop", "dev": "pytest", "tools": "locust"}.items():
+        assert re.search(
+            rf"^{package}==.*\n +--hash", (checkout / f"requirements/{name}.txt").read_text(), re.M
+        )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("target", DEMOS)
+def test_demo_serves_on_the_documented_port(target: str) -> None:
+    """The namespaces keep port 8080 private, and end all processes when curl has finished."""
+    curl = "curl --silent --fail --retry 120 --retry-delay 1 --retry-all-errors http://127.0.0.1:8080"
+    script = f"ip link set lo up; {MAKE} {target} >/dev/null 2>&1 & {curl}"
+
+    output = shell(f"unshare --map-root-user --net --pid --fork --mount-proc sh -ec '{script}'")
+
+    assert output.strip() in {"a", "b", "c"}
