@@ -90,7 +90,8 @@ async def many_writes(trio: Trio, table: Table, seconds: float) -> None:
     ports = [trio.ports[member] for member in trio.members]
     connections = [await Connection.open(ports[n % 3]) for n in range(CONNECTIONS)]
     took: list[float] = []
-    began, cpu = time.monotonic(), trio.cpu_seconds()
+    cpu = trio.cpu_seconds()
+    began = time.monotonic()  # On a busy machine, reading the CPU time can take a second.
 
     async def work(connection: Connection) -> None:
         while time.monotonic() < began + seconds:
