@@ -35,7 +35,7 @@ RUN_BY = {
     **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
     **dict.fromkeys(("sign", "publish", "publish-image"), "tests/test_publishing.py"),
     **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/test_makefile.py"),
-    "deb": "tests/e2e/test_debian.py",
+    "deb": "tests/e2e/systemd_machine.py",
 }
 # The tests use their own environment as it is, and install nothing into it.
 MAKE = f"make VENV={sys.prefix} -o {sys.prefix}/{STAMP} -o {sys.prefix}/{STAMP}-dev"
