@@ -176,7 +176,7 @@ class Compress(Plugin["Compress.Config"]):
 
     def on_finish(self, req: Request, result: Result) -> None:
         """Release the request's compression slot."""
-        if req.state.get(self._state) is self:
+        if self._running and req.state.get(self._state) is self:
             self._running -= 1
 
     def _choose_coding(self, accepted: str) -> str:

@@ -168,6 +168,8 @@ def _compile_value(text: str) -> Value:
     pieces = _PLACEHOLDER.split(text)
     if len(pieces) == 1:
         return text
+    if len(pieces) == 3 and not pieces[0] and not pieces[2]:  # The whole value is one placeholder.
+        return _VARIABLES[pieces[1]]
     placeholders = [(_VARIABLES[name], after) for name, after in zip(pieces[1::2], pieces[2::2], strict=True)]
 
     def fill(req: Request, res: Response | None) -> str:

@@ -220,15 +220,15 @@ class Jwt(Plugin["Jwt.Config"]):
         query = req.query
         if _may_contain_token(query) and _query_tokens(query) - {token}:
             return self._reject("the query string contains a second token")  # RFC 6750 2
-        return self._authenticate(req, token)
-
-    def _authenticate(self, req: Request, token: str) -> Reply | Awaitable[Reply | None] | None:
         cached = self._cache.get(token)
         if cached is not None:
             if self.ctx.now() < cached[0]:
                 self._allow_request(req, token, cached[1])
                 return None
             self._uncache_token(token)
+        return self._authenticate(req, token)
+
+    def _authenticate(self, req: Request, token: str) -> Reply | Awaitable[Reply | None] | None:
         if self._keys is None:
             return self._refresh_and_verify(req, token, INITIAL_RETRY_S)
         try:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from lb.http.header_policy import punctuation_to_dashes
-from lb.http.message import ANY_NAME, NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values, name_hash_bit
+from lb.http.message import ANY_NAME, NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values, name_hash_bits
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -87,7 +87,7 @@ class Headers:
             forwarded: The lines to forward, in the same format.
             read_only: The lower-case names that cannot be changed.
             plain: No name can be mistaken for another, as X_Name for X-Name.
-            names: The `name_hash_bit` mask of the names that may be in `forwarded`.
+            names: The `name_hash_bits` mask of the names that may be in `forwarded`.
         """
         self._block = block
         self._read_only = read_only
@@ -150,7 +150,7 @@ class Headers:
     def _find_lines(self, field: _HeaderName) -> list[tuple[int, int]]:
         """Return the start and end offsets in `forwarded` of the lines with this name."""
         spans: list[tuple[int, int]] = []
-        if not self._names & field.bit:  # Most absent names need no search.
+        if self._names & field.bit != field.bit:  # Most absent names need no search.
             return spans
         forwarded, wanted, ends = self.forwarded, field.encoded, self._line_ends
         if ends is None:
@@ -236,7 +236,7 @@ class _HeaderName:
         self.encoded = self.lower.encode()
         self.size = len(name)
         self.initial = self.encoded[0] | _CASE_BIT
-        self.bit: i64 = name_hash_bit(self.initial, self.size)
+        self.bit: i64 = name_hash_bits(self.initial, self.encoded[-1], self.size)
         self.is_framing = self.lower in FRAMING_HEADERS
         self.prefix = f"\r\n{name}: ".encode()
 
@@ -246,7 +246,9 @@ class _HeaderName:
             name = self.prefix[2:-2].decode()
             raise ValueError(f"the value of {name} contains a character that is not allowed in a header")
         # Strip only spaces and tabs. Other Latin-1 whitespace bytes occur inside UTF-8 characters.
-        return self.prefix + value.strip(" \t").encode("latin-1")
+        if value and (ord(value[0]) <= _SPACE or ord(value[-1]) <= _SPACE):
+            value = value.strip(" \t")
+        return self.prefix + value.encode("latin-1")
 
 
 _names: Final[dict[str, _HeaderName]] = {}  # Memoised by the name as the plugin spelled it.

@@ -22,9 +22,14 @@ _CLIENT_CERT_LINE: Final = re.compile(rb"\r\nclient-cert(?:-chain)?:[^\r]*", re.
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 
-def name_hash_bit(first: i64, length: i64) -> i64:
-    """Hash a header name to one of 64 bits, from its first byte (in either case) and its length."""
-    return 1 << ((first & 31) + 7 * length & 63)
+def name_hash_bits(first: i64, last: i64, length: i64) -> i64:
+    """
+    Return a header name's bits in a 64-bit Bloom filter, from its length and outer bytes in either case.
+
+    With two bits per name, about one in ten absent names seems present in a request. The factors
+    keep the names that plugins commonly use apart from those that browsers and applications send.
+    """
+    return 1 << ((first & 31) + 7 * length & 63) | 1 << ((first & 31) + 2 * (last & 31) + length & 63)
 
 
 REQUEST_FIELDS: Final = (
@@ -66,7 +71,7 @@ class RequestFields:
         self.memo = b""
         self.memo_key: object = None
         self.plain = False  # no name can be mistaken for another, as X_Name for X-Name
-        self.names: i64 = ANY_NAME  # `name_hash_bit` mask of `forwarded`; a clear bit means absent
+        self.names: i64 = ANY_NAME  # `name_hash_bits` mask of `forwarded`; a clear bit means absent
 
     def trust_identity_headers(self, *, drop_client_cert: bool = False) -> None:
         """

@@ -26,7 +26,7 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
-    name_hash_bit,
+    name_hash_bits,
 )
 from lb.http1.parser import (
     CONDITIONAL_HEADERS,
@@ -258,7 +258,7 @@ def _parse_header_lines(
     Parse at most `lines_max` header lines into `fields`, starting at the CRLF at offset `start`.
 
     Returns:
-        The lines to forward, the `name_hash_bit` mask of their names, and the offset after the last
+        The lines to forward, the `name_hash_bits` mask of their names, and the offset after the last
         line's
             CRLF. The offset is 0 if a line is not plain.
     """
@@ -287,7 +287,7 @@ def _parse_header_lines(
             elif category != _OTHER and not _store_header_value(fields, category, octets, colon + 2, end):
                 return forwarded, 0, 0
         if category <= _FORWARDED_MAX:
-            names |= name_hash_bit(octets[line + 2], colon - line - 2)
+            names |= name_hash_bits(octets[line + 2], octets[colon - 1], colon - line - 2)
         else:
             if run < line:
                 forwarded += octets[run:line]

@@ -12,7 +12,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from lb.http.header_policy import is_identity_header
-from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, name_hash_bit
+from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, name_hash_bits
 from lb.http1.parser import CONDITIONAL_HEADERS, SPECIAL_REQUEST_HEADERS, SPECIAL_RESPONSE_HEADERS
 from lb.support.charset import charset, consists_of
 
@@ -81,7 +81,7 @@ class FieldName:
         is_forbidden: The name is invalid or connection-specific.
         request_role: One of this module's roles, for a request.
         response_role: The same for a response.
-        bit: The name's `name_hash_bit`.
+        bit: The name's `name_hash_bits`.
         memory: The bytes of memory that the name takes in addition to `text`.
     """
 
@@ -105,7 +105,7 @@ class FieldName:
         default = ORDINARY if not self.is_forbidden and consists_of(text, _PLAIN_NAME) else UNUSUAL
         self.request_role: i64 = _REQUEST_ROLES.get(text, UNUSUAL if is_identity_header(text) else default)
         self.response_role: i64 = _RESPONSE_ROLES.get(text, default)
-        self.bit: i64 = name_hash_bit(text[0], len(text)) if text else 0
+        self.bit: i64 = name_hash_bits(text[0], text[-1], len(text)) if text else 0
         self.memory = 0 if is_static else _NAME_MEMORY + len(text)
 
 

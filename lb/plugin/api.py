@@ -29,12 +29,12 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from logging import Logger
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from lb.errors import ClientError
-from lb.http.headers import RESPONSE_READ_ONLY, Headers, is_valid_header
+from lb.http.headers import RESPONSE_READ_ONLY, is_valid_header
 from lb.http.local_reply import BODILESS, Reply
 from lb.http.message import cookie_value, header_values
 from lb.http.paths import normalise_aggressively, normalise_path
@@ -148,11 +148,6 @@ class Request(RequestState):
         return normalise_path(path) if path[:1] == "/" else "/"
 
     @property
-    def query(self) -> str:
-        """The query string, without the `?`."""
-        return (self.new_target or self._head.target).decode("latin-1").partition("?")[2]
-
-    @property
     def host(self) -> str:
         """The requested host in lower case, with its port unless that is the default port."""
         host = (self.new_host or self._head.fields.host or b"").decode("latin-1").lower()
@@ -164,11 +159,6 @@ class Request(RequestState):
     def scheme(self) -> str:
         """The scheme that the client used: "http" or "https"."""
         return self._origin.client_info.proto.decode()
-
-    @property
-    def client(self) -> str:
-        """The client IP address, taking trusted proxies into account, or "unix:"."""
-        return self._origin.client_info.address
 
     @property
     def client_cert_subject(self) -> str:
@@ -229,11 +219,6 @@ class Request(RequestState):
         """
         return self._origin.endpoint_names()
 
-    @property
-    def headers(self) -> Headers:
-        """The request headers, which the plugin can change."""
-        return self._headers or self._get_headers()
-
     def cookie(self, name: str) -> str | None:
         """Return the value of the first cookie with this name, or None."""
         headers = self._headers
@@ -265,13 +250,6 @@ class Request(RequestState):
     def wants_upgrade(self) -> bool:
         """Whether the request asks for a protocol upgrade, such as WebSocket."""
         return bool(self._head.fields.upgrade)
-
-    @property
-    def state(self) -> dict[str, Any]:
-        """Per-request storage until `on_finish`. Prefix keys with the name of your plugin."""
-        if self._state is None:
-            self._state = {}
-        return self._state
 
     # Changing the request.
 
@@ -359,12 +337,6 @@ class Response(ResponseState):
     """
 
     @property
-    def content_length(self) -> int | None:
-        """The body length in bytes, or None if the response has no Content-Length."""
-        length = self._source.fields.length
-        return None if length < 0 else length
-
-    @property
     def status(self) -> int:
         """The status code. You can set it to a value from 200 to 599."""
         return self.new_status or self._source.status
@@ -381,11 +353,6 @@ class Response(ResponseState):
                 f"status {before} cannot be changed to {value}, because only one of them allows a body"
             )
         self.new_status = value
-
-    @property
-    def headers(self) -> Headers:
-        """The response headers, which the plugin can change."""
-        return self._headers or self._get_headers()
 
     def transform_body(self, transform: Transform) -> None:
         """Pass the body through `transform`. The Content-Length header is removed."""
@@ -427,6 +394,18 @@ class Result:
     backend: str
     upstream: str
     tries: tuple[Try, ...] = ()
+
+
+# The constructor of a frozen dataclass makes one call for each field, which takes five times as long
+# as ordinary assignments. This class has the same slots, so its instances can become a `Result`.
+_MutableResult: Final = make_dataclass("_MutableResult", Result.__match_args__, slots=True)
+
+
+def make_result(*values: object) -> Result:
+    """Return `Result(*values)`, but faster. All fields must be given."""
+    result: Result = _MutableResult(*values)
+    result.__class__ = Result
+    return result
 
 
 def reply(

@@ -2,7 +2,8 @@
 The changes that plugins have made to a message, as the data path reads them.
 
 `Request` and `Response` in `api` extend these classes. This part is read several times per request,
-so it is compiled with mypyc. The public classes cannot be compiled, because plugins may set
+so it is compiled with mypyc. It also has the properties that plugins use most, which cost a third as
+much here. The public classes cannot be compiled, because plugins may set
 arbitrary attributes on them.
 """
 
@@ -49,7 +50,26 @@ class RequestState:
         self._origin = origin
         self._head: RequestHead = origin.head  # Saved here, because `origin` drops it at the end.
 
-    def _get_headers(self) -> Headers:
+    @property
+    def query(self) -> str:
+        """The query string, without the `?`."""
+        return (self.new_target or self._head.target).decode("latin-1").partition("?")[2]
+
+    @property
+    def client(self) -> str:
+        """The client IP address, taking trusted proxies into account, or "unix:"."""
+        return self._origin.client_info.address
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """Per-request storage until `on_finish`. Prefix keys with the name of your plugin."""
+        if self._state is None:
+            self._state = {}
+        return self._state
+
+    @property
+    def headers(self) -> Headers:
+        """The request headers, which the plugin can change."""
         headers = self._headers
         if headers is None:
             headers = self._headers = request_headers(self._head)
@@ -71,7 +91,15 @@ class ResponseState:
         self.endpoint = backend and (endpoint or backend)  # As in `Request.endpoints`.
         self.has_body = has_body  # False if the method or the status forbids a body.
 
-    def _get_headers(self) -> Headers:
+    @property
+    def content_length(self) -> int | None:
+        """The body length in bytes, or None if the response has no Content-Length."""
+        length = self._source.fields.length
+        return None if length < 0 else length
+
+    @property
+    def headers(self) -> Headers:
+        """The response headers, which the plugin can change."""
         headers = self._headers
         if headers is None:
             fields = self._source.fields

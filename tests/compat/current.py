@@ -151,7 +151,8 @@ def _plugins() -> Iterator[tuple[str, str]]:
             yield f"plugin {name}", str(inspect.signature(value)) if callable(value) else str(value)
             continue
         yield f"plugin {name}", "a class"
-        for attribute, member in vars(value).items():
+        inherited = vars(value.__base__) if value in (lb.plugin.Request, lb.plugin.Response) else {}
+        for attribute, member in {**inherited, **vars(value)}.items():
             shown = callable(member) or isinstance(member, property)
             if attribute.startswith("_") or (value in OURS_WITHIN and not shown):
                 continue

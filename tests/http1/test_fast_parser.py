@@ -20,7 +20,7 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
-    name_hash_bit,
+    name_hash_bits,
 )
 from lb.http1.fast_parser import parse_request_fast, parse_response_fast
 from lb.http1.parser import (
@@ -68,9 +68,8 @@ def facts(head: RequestHead) -> dict[str, object]:
 def knows_names(fields: RequestFields | ResponseFields) -> bool:
     """Return whether every forwarded header has its name bit set, regardless of case."""
     names = [line.partition(b":")[0] for line in fields.forwarded.split(b"\r\n")[1:]]
-    return all(
-        fields.names & name_hash_bit(name[0], len(name)) for each in names for name in (each, each.lower())
-    )
+    masks = [name_hash_bits(name[0], name[-1], len(name)) for each in names for name in (each, each.lower())]
+    return all(fields.names & mask == mask for mask in masks)
 
 
 def compare(data: bytes) -> bool:

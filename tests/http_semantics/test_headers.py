@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from lb.http.header_policy import punctuation_to_dashes
 from lb.http.headers import REQUEST_READ_ONLY, Headers
-from lb.http.message import ANY_NAME, name_hash_bit
+from lb.http.message import ANY_NAME, name_hash_bits
 
 # Several names have the same length and first letter, or differ only in case or punctuation.
-NAMES = st.sampled_from(["a", "A", "b", "x-ab", "X-Ab", "x-ac", "x_ab", "x.ab", "x-abc", "^ab", "~ab", "1"])
+NAMES = st.sampled_from(["a", "A", "b", "x-ab", "X-Ab", "x-bb", "x_ab", "x.ab", "x-abc", "^ab", "~ab", "1"])
 VALUES = st.text("a: \t\xa0\x85\xe9", max_size=5)
 OPERATIONS = st.tuples(st.sampled_from(["all", "set", "append", "remove", "rename"]), NAMES, NAMES, VALUES)
 
@@ -45,7 +45,7 @@ def test_operations_match_a_list_of_pairs(
     lines = "".join(f"\r\n{name}:{value}" for name, value in received).encode("latin-1")
     mask = 0 if has_mask else ANY_NAME
     for name, _ in received:
-        mask |= name_hash_bit(ord(name[0]), len(name))
+        mask |= name_hash_bits(ord(name[0]), ord(name[-1]), len(name))
     headers = Headers(lines + b"\r\n", lines, REQUEST_READ_ONLY, False, mask)
     pairs = [(name, value.strip(" \t")) for name, value in received]
     has_lookalikes = any(not name.replace("-", "a").isalnum() for name, _ in received)

@@ -48,7 +48,8 @@ def _members(cls: type) -> Iterator[str]:
     assert isinstance(definition, ast.ClassDef)
     attributes = list(_attributes(definition.body))
     methods: list[str] = []
-    for name, member in vars(cls).items():
+    inherited = vars(cls.__base__) if cls in (lb.plugin.Request, lb.plugin.Response) else {}
+    for name, member in {**inherited, **vars(cls)}.items():
         if name.startswith("_") or not member.__doc__:
             continue
         if isinstance(member, property):

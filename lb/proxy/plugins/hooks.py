@@ -27,7 +27,8 @@ from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_v
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import copy_request_with_changes
 from lb.http2.grpc import may_be_streaming_rpc
-from lb.plugin import Request, Response, Result, Transform, Try
+from lb.plugin import Request, Response, Transform, Try
+from lb.plugin.api import make_result
 from lb.plugin.loader import PLUGIN_FAILURES, await_catching_system_exit
 from lb.plugin.message_state import RequestState, ResponseState, request_headers
 from lb.proxy.bodies.filters import ResponseFilter
@@ -42,6 +43,9 @@ HOOK_TIMEOUT_S = 30.0  # Timeout for an async hook. Not Final: tests patch it.
 REPLACED_BYTES_MAX: Final = 64 * 1024
 # Copied to custom error pages.
 _ERROR_PAGE_HEADERS: Final = ("Allow", "Retry-After", "WWW-Authenticate")
+
+# Creates a named tuple without calling its interpreted constructor.
+_new_tuple: Final[Callable[..., Any]] = tuple.__new__
 
 ReplyCallback = Callable[[Reply | None], None]
 
@@ -66,7 +70,7 @@ def run_request_plugins(
         return
     req = Request(exchange)
     if chain.stripped_headers or chain.cookies:
-        _strip_plugin_only_headers(req._get_headers(), exchange, chain)
+        _strip_plugin_only_headers(req.headers, exchange, chain)
     outcome = chain.run_request_hooks(req)
     if outcome is not None or chain.has_late_hooks or not _can_forward_unchanged(req, exchange):
         hooked = exchange.hooks = PluginHooks(exchange, chain, req)
@@ -395,7 +399,7 @@ class PluginHooks(ResponseFilter):
         """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
         if self._chain.has_finish_hooks:
             since = began - self._exchange.started
-            self._tries += (Try(backend, cause, since, now - began),)
+            self._tries += (_new_tuple(Try, (backend, cause, since, now - began)),)
 
     def cancel_pending_hook(self) -> None:
         """Cancel any pending hook, just before the request is counted and logged."""
@@ -416,7 +420,7 @@ class PluginHooks(ResponseFilter):
         if chain.has_finish_hooks and self._state.request_index >= 0:
             chain.run_finish_hooks(
                 self._req,
-                Result(
+                make_result(
                     exchange.status,
                     outcome,
                     now - exchange.started,
