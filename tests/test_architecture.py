@@ -328,6 +328,13 @@ def test_entry_points_do_not_import_each_other() -> None:
     assert not [name for name in closure("lb.control.controller") if name.startswith("lb.proxy")]
 
 
+def test_only_the_order_process_imports_the_acme_and_dns_provider_libraries() -> None:
+    heavy = {"acme", "josepy", "requests", "lb.control.acme.dns_challenge"}
+
+    assert heavy <= closure("lb.control.acme.order").keys()
+    assert not heavy & closure("lb.control.controller").keys()
+
+
 def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
     """Modules imported before the first fork are loaded only once."""
     both = closure(WORKER).keys() & closure("lb.control.lifecycle").keys()

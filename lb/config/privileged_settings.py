@@ -26,7 +26,7 @@ _PRIVILEGED: Final[dict[Path, str]] = {
     ("plugins", "enable"): "loads installed code",
     # The ACME account key is derived from the cluster secret, so a CA could test guesses at it.
     ("acme", "directory"): "chooses the CA that sees the ACME account key",
-    # Whoever knows the account key can obtain certificates for the names that Accord has validated.
+    # A sender who knows the account key can obtain certificates for the names that Accord has validated.
     ("acme", "secret"): "chooses the ACME account key",
 }
 # The keys that can enable TCP proxying, without the table's name, and the values that leave it off.

@@ -170,7 +170,7 @@ def _query_servers(addresses: Iterable[str], name: Name, record_type: str) -> di
 
 
 def _servers_that_resolve(servers: Iterable[str], host: Name) -> dict[str, list[str]]:
-    """Return the addresses of the servers that have an answer for `host`, by record type."""
+    """Return the addresses of the servers that resolve `host`, by record type."""
     resolving = {}
     for record_type in ADDRESS_TYPES:
         servers = responses = _query_servers(servers, host, record_type)

@@ -575,8 +575,9 @@ def _ca_url_comment_line(ca: str) -> bytes:
 
 def _stored_profile(pem: bytes) -> str | None:
     """Return the profile that a certificate was ordered with, if any."""
-    _, found, rest = pem.partition(PROFILE_COMMENT)
-    return rest.partition(b"\n")[0].decode(errors="replace") if found else None
+    comments = pem[: pem.find(b"-----BEGIN")]  # This runs every second for each certificate.
+    _, found, profile = comments.partition(PROFILE_COMMENT)
+    return profile.removesuffix(b"\n").decode(errors="replace") if found else None
 
 
 def _chain_text(pair: CertKeyPair) -> str:
