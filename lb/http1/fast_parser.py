@@ -89,6 +89,7 @@ _ZERO: Final = 0x30
 _NINE: Final = 0x39
 _COLON: Final = 0x3A
 _QUERY: Final = 0x3F
+_DELETE: Final = 0x7F
 
 
 def _build_char_classes() -> bytes:
@@ -274,7 +275,7 @@ def _parse_header_lines(
     while octets[line + 2] != _CR:
         left -= 1
         colon = _skip_chars(octets, line + 2, _TOKEN)
-        end = _skip_chars(octets, colon, _VALUE)
+        end = _skip_value(octets, colon)
         if octets[colon] != _COLON or octets[end] != _CR or octets[end + 1] != _LF:
             return forwarded, 0, 0
         if left < 0 or colon == line + 2:
@@ -361,6 +362,16 @@ def _skip_chars(octets: bytes, start: i64, char_class: i64) -> i64:
         octet = octets[at]
         kind = _CHAR_CLASSES[octet]
     return at
+
+
+def _skip_value(octets: bytes, start: i64) -> i64:
+    """Like `_skip_chars` for `_VALUE`, but without a table lookup for each byte of printable ASCII."""
+    at = start
+    octet: i64 = octets[at]
+    while _SPACE <= octet < _DELETE:
+        at += 1
+        octet = octets[at]
+    return at if octet == _CR else _skip_chars(octets, at, _VALUE)
 
 
 def _is_normalised_path(octets: bytes, start: i64) -> bool:
