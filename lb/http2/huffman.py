@@ -1,9 +1,17 @@
-"""A decoder for HPACK's Huffman code (RFC 7541 5.2, appendix B) that reads four bits per step."""
+"""
+Decoders for HPACK's Huffman code (RFC 7541 5.2, appendix B).
+
+A client chooses how much there is to decode, so each build needs the decoder that is faster in it.
+`decode_with_tables` is 2.5 times as fast as `decode_with_objects` if it is compiled, and 4 times as
+slow otherwise.
+"""
 
 from __future__ import annotations
 
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final
+
+from lb.http1.fast_parser import COMPILED
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -87,6 +95,11 @@ _FINAL_NODES: Final = bytes(accumulate(range(7), lambda node, _: _TREE[node][1],
 
 def decode(data: bytes) -> bytes | None:
     """Return the decoded string, or None if the encoding is invalid."""
+    return decode_with_tables(data) if COMPILED else decode_with_objects(data)
+
+
+def decode_with_tables(data: bytes) -> bytes | None:
+    """Decode four bits per step, using only integers."""
     nodes, counts, symbols = _STEPS
     text = bytearray(data + data)  # This is only a buffer with room for two symbols per byte.
     size: i64 = 0
@@ -108,3 +121,36 @@ def decode(data: bytes) -> bytes | None:
             text[size] = symbols[low]
             size += 1
     return None if seen & _INVALID or node not in _FINAL_NODES else bytes(text)[:size]
+
+
+class _State(dict[int, tuple["_State", bytes]]):
+    """A node of the tree. Maps an input byte to the next state and the decoded bytes."""
+
+    def __init__(self, node: int) -> None:
+        self.node = node
+
+    def __missing__(self, octet: int) -> tuple[_State, bytes]:
+        """Compute a transition on first use. All states together have about 65,536 at most."""
+        nodes, counts, symbols = _STEPS
+        node, text = self.node, b""
+        for bits in (octet >> 4, octet & 15):
+            index = node << 4 | bits
+            if node == _FAILED or counts[index] == _INVALID:
+                node = _FAILED
+            else:
+                node, text = nodes[index], text + symbols[index : index + counts[index]]
+        step = self[octet] = _states[node], text
+        return step
+
+
+_FAILED: Final = 256  # the node after an invalid code
+_states: Final = [_State(node) for node in range(_FAILED + 1)]
+
+
+def decode_with_objects(data: bytes) -> bytes | None:
+    """Decode a byte per step, with as few bytecode instructions as possible."""
+    state, text = _states[0], bytearray()  # Joining a list would take 90 bytes per input byte.
+    for octet in data:
+        state, piece = state[octet]
+        text += piece
+    return bytes(text) if state.node != _FAILED and state.node in _FINAL_NODES else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 import hpack
 import pytest
@@ -110,17 +111,18 @@ def test_huffman_decoding_agrees_with_the_hpack_package(data: bytes) -> None:
         expected = decode_huffman(data)
     except hpack.HPACKDecodingError:
         expected = None
-    assert huffman.decode(data) == expected
+    assert huffman.decode_with_tables(data) == huffman.decode_with_objects(data) == expected
 
 
-def test_huffman_decoding() -> None:
+@pytest.mark.parametrize("decode", [huffman.decode_with_tables, huffman.decode_with_objects])
+def test_huffman_decoding(decode: Callable[[bytes], bytes | None]) -> None:
     rng = random.Random(7)
     for size in range(200):
         text = rng.randbytes(size)
-        assert huffman.decode(CODE.encode(text)) == text
-    assert huffman.decode(CODE.encode(b"a") + b"\xff") is None  # a whole byte of padding
-    assert huffman.decode(b"\xff\xff\xff\xff") is None  # EOS within the string
-    assert huffman.decode(b"\x00") is None  # padding that is not all ones
+        assert decode(CODE.encode(text)) == text
+    assert decode(CODE.encode(b"a") + b"\xff") is None  # a whole byte of padding
+    assert decode(b"\xff\xff\xff\xff" + CODE.encode(b"abc")) is None  # EOS within the string
+    assert decode(b"\x00") is None  # padding that is not all ones
 
 
 @pytest.mark.parametrize(
