@@ -58,7 +58,9 @@ def test_sessions_resume_on_every_worker_across_restarts(daemon: Make, tmp_path:
     assert always_resumes()
 
 
-@pytest.mark.parametrize("sites", [40, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "sites", [40, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
+)
 def test_start_reload_and_renew(daemon: Make, tmp_path: Path, sites: int) -> None:
     issued = [issue(tmp_path, number) for number in range(sites)]
     one = daemon(sites_config(tmp_path, "{port}", sites, sites), workers=1).start()
