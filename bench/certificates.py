@@ -176,7 +176,8 @@ def measure(command: list[str], directory: Path, sites: int) -> str:
     except OSError as error:
         sys.exit(f"{error}\n{(directory / 'log').read_text()[-3000:]}")
     finally:
-        os.killpg(process.pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
         process.wait()
     return f"| {sites:,} | {sites * 5 // 2:,} | {start_s:.1f} | {renewal} | {reload} | {idle:.2f} |"
 

@@ -35,7 +35,7 @@ from lb.ipc.forked_process import ForkedProcess
 from lb.renames import is_rename_message
 from lb.support.linux import close_fds_except, create_memfd
 
-PARSE_TIMEOUT_S = 30.0
+PARSE_TIMEOUT_S = 120.0  # The largest config needs about 10 s of CPU time, at a low priority.
 CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
 OUTPUT_BYTES_MAX = 128 * 1024 * 1024  # 4 MiB of plain addresses expand to about 80 MiB.
 STDERR_BYTES_MAX = 64 * 1024
