@@ -18,6 +18,24 @@ from proxy_configs import nginx_temp_paths
 from edge_traffic.browser import JWT_SECRET
 
 BODY_FILES = ("32k", "300k", "1m")
+_ACCORD_PLUGINS = f"""[[listener.api.plugins]]
+use = "headers"
+request.set = {{ X-Client = "{{client}}" }}
+response.remove = ["X-Powered-By"]
+response.set.Strict-Transport-Security = "max-age=31536000"
+response.set.Content-Security-Policy = "default-src 'self'"
+[[listener.api.plugins]]
+use = "rate_limit"
+rate = "1000000/s"
+[[listener.api.plugins]]
+use = "jwt"
+algorithms = ["HS256"]
+secret = "{JWT_SECRET}"
+claims = {{ sub = "x-user" }}
+[[listener.api.plugins]]
+use = "compress"
+encodings = ["gzip"]
+"""
 
 
 def low_port() -> int:
@@ -175,24 +193,7 @@ def accord(setup: Setup, ports: Ports, workers: int, name: str, *, plugins: bool
 address = "127.0.0.1:{ports.api}"
 upstream = "app"
 {tls}
-[[listener.api.plugins]]
-use = "headers"
-request.set = {{ X-Client = "{{client}}" }}
-response.remove = ["X-Powered-By"]
-response.set.Strict-Transport-Security = "max-age=31536000"
-response.set.Content-Security-Policy = "default-src 'self'"
-[[listener.api.plugins]]
-use = "rate_limit"
-rate = "1000000/s"
-[[listener.api.plugins]]
-use = "jwt"
-algorithms = ["HS256"]
-secret = "{JWT_SECRET}"
-claims = {{ sub = "x-user" }}
-[[listener.api.plugins]]
-use = "compress"
-encodings = ["gzip"]
-"""
+{_ACCORD_PLUGINS}"""
     return f"""
 [node]
 name = "edge"
