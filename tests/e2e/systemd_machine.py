@@ -61,7 +61,7 @@ class Machine:
             self.command("bash", "-euo", "pipefail", "-c", f"exec 2>&1\n{script}"),
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=300,  # Installing a package takes minutes on a busy host.
             check=False,
         )
         assert not good or done.returncode == 0, f"{script}\n{done.stdout}"
