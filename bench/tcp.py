@@ -41,7 +41,7 @@ ROWS = {
     "round-trip": Row("1 KiB round trip on an open connection", "/1k", 64, 1.2),
     "bulk": Row("1 MiB download", "/1m", 8, 1.0),
     "connection": Row("New connection with one round trip", "/1k", 32, 1.7, reconnects=True),
-    "sni": Row("New TLS connection, passed through by SNI", "/1k", 32, 1.7, reconnects=True, by_name=True),
+    "sni": Row("New TLS connection, passed through by SNI", "/1k", 16, 1.7, reconnects=True, by_name=True),
 }
 
 BACKEND = """{head}
@@ -179,9 +179,11 @@ def main() -> int:
             print("| TCP proxying, CPU time | HAProxy, µs | Accord, µs | x HAProxy | Target |")
             print("|---|--:|--:|--:|--:|")
             for row in map(ROWS.__getitem__, arguments.rows):
-                durations = [1, *[arguments.seconds] * arguments.rounds]  # The first round is a warm-up.
-                rounds = [[measure(proxy, row, seconds) for proxy in proxies] for seconds in durations]
-                print(format_row(row, rounds[1:]), flush=True)
+                rounds = [
+                    [measure(proxy, row, arguments.seconds) for proxy in proxies]
+                    for _ in range(1 + arguments.rounds)
+                ]
+                print(format_row(row, rounds[1:]), flush=True)  # The first round is a warm-up.
     except BenchError as error:
         print(error, file=sys.stderr)
         return 1

@@ -55,7 +55,7 @@ def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], option
 
 @pytest.mark.long
 def test_tcp_table_has_a_row_for_each_workload(tmp_path: Path) -> None:
-    command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "1"]
+    command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
 
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=150, check=False)
 
