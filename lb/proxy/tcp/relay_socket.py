@@ -100,7 +100,7 @@ class RelaySocket:
             owner.on_reset(self)
         else:
             self.eof = True
-            self.transport.pause_reading()  # A TLS peer could go on sending after its close_notify.
+            self.transport.pause_reading()  # A TLS peer could keep sending after its close_notify.
             owner.on_eof(self)
         return True
 
