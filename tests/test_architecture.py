@@ -21,7 +21,7 @@ from typing import TypeVar
 
 import pytest
 
-from lb.supervisor.fork_server import WORKER
+from lb.supervisor.fork_server import PRELOAD_MODULES
 from lb.support.gc_control import gc_paused
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -336,10 +336,12 @@ def test_only_the_order_process_imports_the_acme_and_dns_provider_libraries() ->
 
 
 def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
-    """Modules imported before the first fork are loaded only once."""
-    both = closure(WORKER).keys() & closure("lb.control.lifecycle").keys()
+    """Modules imported before the first fork are loaded only once, and delay no child."""
+    shared = {name for each in PRELOAD_MODULES for name in closure(each)}
+    both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
 
-    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= both
+    assert not shared - both
+    assert {"lb.model", "lb.http.message", "lb.http.routing", "lb.plugin.api"} <= shared
 
 
 def test_real_worker_imports_no_forbidden_module() -> None:

@@ -2,7 +2,7 @@
 The fork server: a fork of `lb run` that forks the first controller and the first workers.
 
 A child started with exec spends time and memory on all its imports. Forked children instead share,
-copy-on-write, what the supervisor imported before it had an event loop or threads. The fork server
+copy-on-write, what the fork server imported before it had an event loop or threads. The fork server
 exits once all children are ready, because it would retain the old copy of every page that they
 modify. Later replacements are started with exec, from the code that is then on disk.
 """
@@ -28,12 +28,13 @@ from typing import NoReturn
 from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor import bytecode
 from lb.supervisor.children import RUNNING_PIDS, Process, block_signals, child_environment, spawn_module
-from lb.support.gc_control import gc_paused
 from lb.support.linux import close_fds_except, limit_malloc_arenas, set_process_title, set_subreaper
 
-# The supervisor imports this before it forks the fork server. An import writes to existing pages, so
-# importing it after that fork would leave a second copy of them. The controller needs half of it too.
-WORKER = "lb.proxy.worker"
+WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
+PRELOAD_MODULES = (
+    "lb.ipc.config_snapshot",
+    "lb.plugin.loader",
+)  # These import most of the controller's needs too.
 FORK_TIMEOUT_S = 30.0  # seconds for one fork, including a preceding import
 REQUEST_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
@@ -46,8 +47,6 @@ class ForkServer:
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._sock.settimeout(FORK_TIMEOUT_S)
         self._pid = 0
-        with gc_paused():  # Imports create no garbage.
-            import_module(WORKER)
         with block_signals(), theirs, suppress(OSError):  # If fork fails, children use exec.
             set_subreaper(True)
             gc.freeze()  # A garbage collection in either process would dirty the shared pages.
@@ -104,12 +103,17 @@ def _serve_fork_requests(sock: socket.socket) -> int:
     os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
     _apply_environment()
     set_process_title([Path(sys.executable).name, "-m", __name__])
-    gc.disable()  # A child enables it again after its imports.
+    gc.disable()  # Imports create no garbage.
+    for name in PRELOAD_MODULES:
+        import_module(name)
     while data := (received := socket.recv_fds(sock, REQUEST_BYTES_MAX, 1))[0]:
         args, target_fd = json.loads(data)
+        if args[0] == WORKER:
+            import_module(WORKER)
         (fd,) = received[1]
         sock.send(_double_fork(partial(_run_module, args, fd, target_fd)))
         os.close(fd)
+        import_module(WORKER)  # Import it while idle, because a worker will be requested soon.
         if args[0] != WORKER:
             bytecode.write_missing_pyc()
     return 0
