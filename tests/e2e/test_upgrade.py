@@ -346,7 +346,7 @@ def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
 @pytest.mark.parametrize(
     ("module", "old", "new"),
     [
-        ("proxy/worker.py", "        metrics, snapshot, tables = fds\n", "        sys.exit(3)\n"),
+        ("proxy/worker.py", "        metrics, snapshot, tables, cache = fds\n", "        sys.exit(3)\n"),
         ("control/__main__.py", '    daemon_log.start("controller")\n', "    sys.exit(3)\n"),
         ("cli/run.py", "    validate_run_options(", "    ctx.exit(3)\n    validate_run_options("),
     ],
