@@ -33,8 +33,8 @@ from many_certificates import issue, site_name, sites_config
 
 TIMEOUT_S = 180.0
 IDLE_S = 10.0
-SETTLED_PERCENT = 4.0
-SETTLE_CHECKS_MAX = 20
+SETTLED_PERCENT = 2.0
+SETTLE_CHECKS_MAX = 9
 START_POLL_S = 0.2
 REQUESTS_PER_CONNECTION = 200  # Each new connection checks whether the change has been applied.
 AFTER_CHANGE_S = 1.0  # The measurement continues for this long, to include deferred work.
@@ -134,12 +134,13 @@ class Instance:
 
 
 def cpu_percent(supervisor: int, seconds: float) -> float:
-    """Return the instance's CPU use in percent of a core, or infinity if one of its processes exits."""
+    """Return the instance's CPU use in percent of a core, or infinity if a process starts or exits."""
     try:
         pids = descendants(supervisor)
         before = sum(map(cpu_seconds, pids))
         time.sleep(seconds)
-        return (sum(map(cpu_seconds, pids)) - before) / seconds * 100
+        used = sum(map(cpu_seconds, pids)) - before
+        return used / seconds * 100 if descendants(supervisor) == pids else math.inf
     except OSError:
         return math.inf
 
@@ -147,8 +148,8 @@ def cpu_percent(supervisor: int, seconds: float) -> float:
 def idle_percent(supervisor: int) -> float:
     """Return the CPU use once the instance has settled. After a start, it parses its config once more."""
     for _ in range(SETTLE_CHECKS_MAX):
-        if cpu_percent(supervisor, 3.0) < SETTLED_PERCENT:
-            break
+        if (percent := cpu_percent(supervisor, IDLE_S)) < SETTLED_PERCENT:
+            return percent
     return cpu_percent(supervisor, IDLE_S)
 
 
