@@ -53,6 +53,7 @@ PART: Final = "control/certificates"
 CONTROLLER_ONLY: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
 POLL_S: Final = 1.0  # Polling interval, in seconds.
 POLLED_MAX: Final = 32  # Certificates per poll while inotify reports no change.
+WATCH_RETRY_POLLS = 300  # Polls until inotify is tried again after a failure. Not Final: tests patch it.
 STATUS_CACHE_S: Final = 600.0  # The status gives the time until an expiry in tenths of a day.
 GRACE_S: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
 EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warnings start at most this many seconds before a certificate expires.
@@ -113,6 +114,7 @@ class CertificateStore:
         self._watcher = PathWatcher()
         self._watching = False  # Whether the watcher covers the files of the active config.
         self._watch_error = ""  # The last reason why it could not.
+        self._polls_until_watch = 0  # Positive after such a failure.
         self._turns: Iterator[Key] = iter(())  # The order in which files are polled.
         self._unsettled: set[Key] = set()  # Files that are invalid, but still within their grace period.
         # A period in Unix time during which no certificate starts, gets its first warning or expires.
@@ -190,7 +192,7 @@ class CertificateStore:
         known = {**self._previous, **self._entries, **self._prepared}
         self._previous, self._prepared = self._entries, {}
         self._entries = {key: known[key] for key in wanted}
-        self._watching, self._turns = False, cycle(wanted)
+        self._watching, self._polls_until_watch, self._turns = False, 0, cycle(wanted)
         self._rebuild_worker_certificates()
 
     async def run(self) -> None:
@@ -206,7 +208,8 @@ class CertificateStore:
 
     async def poll_due_files(self) -> None:
         """Check all files if one may have changed, and otherwise only those whose turn it is."""
-        if len(self._entries) <= POLLED_MAX:
+        if len(self._entries) <= POLLED_MAX or self._polls_until_watch:
+            self._polls_until_watch = max(0, self._polls_until_watch - 1)
             await self.poll_files()
         elif self._watcher.take_changes() or not self._watching or not self._is_steady():
             await self._watch_files()  # First, so that no change can fall between the two calls.
@@ -219,7 +222,7 @@ class CertificateStore:
         try:
             await asyncio.to_thread(self._watcher.watch, set(chain.from_iterable(self._entries)))
         except OSError as error:
-            self._watching = False
+            self._watching, self._polls_until_watch = False, WATCH_RETRY_POLLS
             if self._watch_error != str(error):
                 log.warning(
                     "cannot watch the certificate files with inotify (%s), so all %d are checked every"

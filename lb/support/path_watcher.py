@@ -33,7 +33,7 @@ class PathWatcher:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._fd: int | None = None
         self._names: dict[int, set[str]] = {}  # The entries that matter, by the watch of their directory.
 
@@ -42,7 +42,8 @@ class PathWatcher:
         Replace the watched paths, which need not exist. Call this again after every change.
 
         Raises:
-            OSError: A directory cannot be listed, or an inotify limit has been reached.
+            OSError: A directory cannot be listed, or an inotify limit has been reached. Nothing is
+                watched afterwards, because other programs of this user share the limits.
         """
         with self._lock:
             if self._fd is None:
@@ -51,11 +52,13 @@ class PathWatcher:
             try:
                 for path in paths:
                     walk.resolve("/" if os.path.isabs(path) else os.getcwd(), path)
-            finally:
-                for unused in self._names.keys() - walk.names.keys():
-                    with suppress(OSError):  # The kernel removes the watch of a deleted directory.
-                        call_libc("inotify_rm_watch", self._fd, unused)
-                self._names = walk.names
+            except OSError:
+                self.close()
+                raise
+            for unused in self._names.keys() - walk.names.keys():
+                with suppress(OSError):  # The kernel removes the watch of a deleted directory.
+                    call_libc("inotify_rm_watch", self._fd, unused)
+            self._names = walk.names
 
     def take_changes(self) -> bool:
         """Return whether a path may have changed since the last call."""

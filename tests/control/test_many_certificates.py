@@ -29,6 +29,8 @@ from lb.control import certificates
 from lb.control.certificates import POLLED_MAX, CertificateStore
 from lb.control.parser_process import loaded_config_from_dict, parse_to_dict
 from lb.net.tls import load_cert_and_key
+from lb.support import path_watcher
+from lb.support.linux import call_libc
 from lb.support.path_watcher import PathWatcher
 
 SITES = 3 * POLLED_MAX
@@ -111,6 +113,34 @@ async def test_all_files_are_polled_without_inotify(
         issue(sites.directory, number)
         assert await sites.poll_changes_anything()
     assert caplog.text.count("cannot watch the certificate files") == 1
+
+
+async def test_exhausted_watches_are_released_and_not_requested_every_second(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The limit applies to all programs of the user, and resolving every path is expensive."""
+    attempts: list[str] = []
+
+    def refuse_last_directory(name: str, *arguments: Any) -> int:
+        if os.fsencode(sites.directory) in arguments:
+            attempts.append(name)
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return call_libc(name, *arguments)
+
+    monkeypatch.setattr(path_watcher, "call_libc", refuse_last_directory)
+    monkeypatch.setattr(certificates, "WATCH_RETRY_POLLS", 3)
+    sites.store.activate(sites.config)
+    await sites.poll_changes_anything(3)
+    issue(sites.directory, SITES - 1)
+    assert await sites.poll_changes_anything()
+    assert len(attempts) == 1
+    assert sites.store._watcher._fd is None
+
+    monkeypatch.setattr(path_watcher, "call_libc", call_libc)
+    await sites.poll_changes_anything()
+    stats = count_calls(monkeypatch, certificates, "file_stamps")
+    await sites.poll_changes_anything()
+    assert len(stats) == POLLED_MAX
 
 
 async def test_broken_file_is_reported_and_then_cleared(sites: Sites) -> None:
