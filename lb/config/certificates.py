@@ -43,9 +43,11 @@ REREAD_INTERVAL_S: Final = 0.25  # seconds between rereads of a mismatched certi
 # OpenSSL reasons for a key mismatch. The second occurs if only one of the two is RSA.
 KEY_MISMATCH_REASONS: Final = frozenset({"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
 PROFILES_MAX: Final = 256  # See `_pair_profile`.
-# PEM blocks as certificate tools write them. `cryptography` accepts more variations than OpenSSL.
+# PEM blocks as certificate tools write them. `cryptography` accepts more variations than OpenSSL,
+# and skips some kinds of block that OpenSSL reads, such as TRUSTED CERTIFICATE.
 _REGULAR_PEM: Final = re.compile(
-    rb"(?:-----BEGIN ([A-Z ]+)-----\r?\n(?:[A-Za-z0-9+/=]{1,64}\r?\n)++-----END \1-----\r?\n"
+    rb"(?:-----BEGIN (CERTIFICATE|(?:RSA |EC )?PRIVATE KEY|(?:EC|DH) PARAMETERS)-----\r?\n"
+    rb"(?:[A-Za-z0-9+/=]{1,64}\r?\n)++-----END \1-----\r?\n"
     rb"|(?:#[ -~]*)?\r?\n)++"
 )
 

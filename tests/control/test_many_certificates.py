@@ -230,6 +230,15 @@ def test_weak_key_is_rejected_after_a_strong_one_was_accepted(tmp_path: Path) ->
     assert results == [True, False]
 
 
+def test_certificate_that_only_openssl_reads_must_match_the_key(tmp_path: Path) -> None:
+    """OpenSSL takes a leading TRUSTED CERTIFICATE block as the leaf, while `cryptography` skips it."""
+    issue(tmp_path, 0)
+    path, good = tmp_path / "pair.pem", (tmp_path / "s0.pem").read_bytes()
+    other = ssl.DER_cert_to_PEM_cert(issue(tmp_path, 1)).replace(" CERTIFICATE", " TRUSTED CERTIFICATE")
+    assert is_accepted(path, good)
+    assert not is_accepted(path, other.encode() + good)
+
+
 def test_quick_check_accepts_no_damaged_file_that_openssl_rejects(tmp_path: Path) -> None:
     issue(tmp_path, 0)
     path, rng = tmp_path / "s0.pem", random.Random(1)
