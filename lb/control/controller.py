@@ -340,7 +340,10 @@ class Controller:
 
     async def purge_locally(self, scopes: list[Scope], seconds: float) -> bool:
         self._purges.add_local(scopes, time.monotonic())
-        return not await self._publisher.wait_acked(self._publisher.publish().number, seconds)
+        number = self._publisher.publish().number
+        lagging = await self._publisher.wait_acked(number, seconds)
+        # The publisher does not know of workers that are serving but have not connected to it.
+        return not lagging and all(each.snapshot >= number for each in self._worker_statuses() if each.up)
 
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         entry = self._cluster.registry.upstreams.get(upstream)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from lb.admin.controller_api import WorkerStatus
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.control.controller import Controller
@@ -18,7 +19,8 @@ from lb.health.overrides import BackendOverrides
 from lb.health.probe import ProbeTarget
 from lb.health.prober import ProbeTargetCollector
 from lb.ipc.channel import make_channel_sockets
-from lb.ipc.config_snapshot import SnapshotBuilder
+from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
+from lb.ipc.purge_history import PurgeHistory
 from lb.registry import Actor, BackendFields, PutBackend, Registry, UpstreamEntry, apply
 from lb.telemetry.metrics import create_metrics_memory
 
@@ -71,6 +73,25 @@ async def test_reload_ends_even_after_an_internal_error() -> None:
         await controller.reload(Actor(), dry_run=False, force=False)
 
     assert told == ["internal error; see the log for details"]
+
+
+@pytest.mark.parametrize(("serving", "confirmed"), [(True, False), (False, True)])
+async def test_local_purge_is_not_confirmed_while_a_serving_worker_is_unconnected(
+    serving: bool, confirmed: bool
+) -> None:
+    """A worker that has outlived a controller serves from the cache before it connects to the next one."""
+    controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
+    controller._purges = PurgeHistory()
+    controller._publisher = SnapshotPublisher(
+        SnapshotBuilder("n", "lb-00000000", controller._purges),
+        lambda: SnapshotInputs(Config(), Registry("x")),
+        lambda *_: None,
+    )
+    controller._supervisor = SimpleNamespace(
+        worker_statuses=lambda snapshot_of: [WorkerStatus(0, 1, up=serving, snapshot=snapshot_of(0))]
+    )
+
+    assert await controller.purge_locally([("tag", "", "", "")], 1.0) is confirmed
 
 
 async def test_uptime_is_correct_after_the_clock_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
