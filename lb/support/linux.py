@@ -199,7 +199,7 @@ def set_trim_threshold(size: int) -> None:
     """
     with suppress(AttributeError):
         call_libc("mallopt", _TRIM_THRESHOLD, size)
-        call_libc("mallopt", _MMAP_THRESHOLD, size // 4)
+        call_libc("mallopt", _MMAP_THRESHOLD, size)  # Larger blocks are never reused.
 
 
 def malloc_trim() -> None:

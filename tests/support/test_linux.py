@@ -116,6 +116,24 @@ print(before, faults(100))
     assert after < before / 10
 
 
+def test_memory_of_a_large_body_is_reused() -> None:
+    """A cache hit copies its body, which takes 15 times as long if the kernel supplies new pages."""
+    script = """
+import resource
+from lb.support import linux
+
+linux.set_trim_threshold(4 << 20)
+shared = bytearray(b"x") * (3 << 20)
+bytes(shared)
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(20):
+    bytes(shared)
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    assert int(done.stdout) < (3 << 20) // mmap.PAGESIZE
+
+
 def test_process_exit_is_detected_when_a_filter_blocks_the_system_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
