@@ -255,6 +255,9 @@ instructions-packages:
 
 release-packages:
 	@$(call have_programs,mmdebstrap) || $(call apt_install,mmdebstrap)
+	@# ARM64 files are cross-compiled on x86-64, and tested under emulation.
+	@[ "$$(uname -m)" != x86_64 ] || $(call have_programs,aarch64-linux-gnu-gcc qemu-aarch64-static) \
+	  || $(call apt_install,gcc-aarch64-linux-gnu libc6-dev-arm64-cross libstdc++6-arm64-cross qemu-user-static)
 
 bench-packages:
 	@$(call have_programs,nginx haproxy caddy wrk ip h2load) || $(call apt_install,$(BENCH_PACKAGES))

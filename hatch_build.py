@@ -144,6 +144,8 @@ def compile_library(directory: Path, root: Path, name: str, names: list[str], *,
         extension.include_dirs.append(str(source / "lb"))
         extension.extra_compile_args.append("-Wno-error")  # Warnings vary by compiler.
         extension.extra_compile_args.append("-fno-plt")  # Saves a jump per call into Python.
+        # Fused multiply-add would round differently on ARM64 members than on x86-64 members.
+        extension.extra_compile_args.append("-ffp-contract=off")
 
     class ParallelBuildExt(build_ext):
         """Compiles the C files of one library in parallel."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import gzip
 import json
-import os
 import shutil
 import tarfile
 from pathlib import Path
 from typing import Any
 
+from architectures import Architecture
 from release_tools import (
     OUT,
     ROOT,
@@ -24,16 +24,17 @@ from release_tools import (
 )
 
 PYTHON = "3.13"
-OCI_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # uname -> OCI architecture
 INSTALL_DIR = "opt/accord-lb"
-# The oldest glibc with wheels for all dependencies, rather than the build machine's.
-GLIBC = "2_28"
 # Debian packages for the image. Without the last, log checksums are computed in pure Python.
 RUNTIME_PACKAGES = ("libc6", "libgcc-s1", "libstdc++6")
+APT_SOURCES = """\
+deb http://deb.debian.org/debian bookworm main
+deb http://deb.debian.org/debian-security bookworm-security main
+"""
 # Parts of the Python distribution that the daemon does not need: two thirds of its size.
 UNUSED_FILES = (
     *("bin/[!p]*", "bin/p[!y]*", "bin/py[!t]*", "bin/python*-config", "conda-meta", "etc", "include"),
-    *("man", "share", "ssl/misc", "x86_64-conda*", "lib/*.a", "lib/cmake", "lib/pkgconfig"),
+    *("man", "share", "ssl/misc", "*-conda*", "lib/*.a", "lib/cmake", "lib/pkgconfig"),
     *("lib/itcl*", "lib/libtcl*", "lib/libtk*", "lib/tcl*", "lib/tdbc*", "lib/thread*", "lib/tk*"),
     *("lib/libgomp*", "lib/libitm*", "lib/libpython*", "lib/libquadmath*", "lib/sqlite*"),
     *("lib/terminfo", "lib/python*/config-*", "lib/python*/ensurepip", "lib/python*/idlelib"),
@@ -60,33 +61,36 @@ main()
 """
 
 
-def build_bundle(wheel: Path) -> Path:
-    """Assemble the bundle with `wheel` installed, and return its directory."""
+def build_bundle(native_python: Path, wheel: Path, architecture: Architecture) -> Path:
+    """
+    Assemble the bundle with `wheel` installed, and return its directory.
+
+    `native_python` has the bundle's Python version and runs on this machine.
+    """
     base_dir = WORK / f"accord-lb-{version()}"
     shutil.rmtree(base_dir, ignore_errors=True)
     python = base_dir / "python"
-    run(
-        *("micromamba", "create", "--yes", "--quiet", "--copy", "--prefix", python),
-        *("--relocate-prefix", f"/{INSTALL_DIR}/python", "--channel", "conda-forge", f"python={PYTHON}"),
-    )
+    architecture.install_python(PYTHON, python, "--copy", "--relocate-prefix", f"/{INSTALL_DIR}/python")
     interpreter = python / "bin/python3"
     requirements = WORK / "bundled.txt"
     locks = ("requirements/run.txt", "requirements/dev.txt")
     requirements.write_text(run("awk", "-f", "packaging/bundled_requirements.awk", *locks))
-    platform = ("--python-platform", f"{os.uname().machine}-manylinux_{GLIBC}")
-    install(interpreter, *platform, "--require-hashes", "--no-deps", "--requirement", requirements)
-    install(interpreter, "--no-deps", wheel)
+    target = ("--prefix", python, "--python-platform", architecture.wheel_platform, "--no-deps")
+    install(native_python, *target, "--require-hashes", "--requirement", requirements)
+    install(native_python, *target, wheel)
     conda_packages = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
     remove_matching(python, UNUSED_FILES)
     # Drop the RECORD entries of the removed scripts, which depend on the build directory.
     run("sed", "-i", r"\|^\.\./|d", *python.glob("lib/python*/site-packages/*.dist-info/RECORD"))
     # Debug symbols are two thirds of some libraries.
     libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
-    run("strip", "--strip-unneeded", *libraries, interpreter.resolve())
-    # Otherwise the modules that compileall imports would get timestamp-based bytecode.
+    run(architecture.tool("strip"), "--strip-unneeded", *libraries, interpreter.resolve())
+    # Bytecode does not depend on the architecture.
     options = ("-q", "-j", "0", "-s", base_dir, "--invalidation-mode", "unchecked-hash")
-    run(interpreter, "-m", "compileall", *options, python, environ={"PYTHONDONTWRITEBYTECODE": "1"})
-    write_sbom(base_dir, [f"conda/{each['name']}@{each['version']}" for each in conda_packages])
+    run(native_python, "-m", "compileall", *options, python)
+    write_sbom(
+        native_python, base_dir, [f"conda/{each['name']}@{each['version']}" for each in conda_packages]
+    )
     (base_dir / "lb").write_text(LAUNCHER_SCRIPT)
     (base_dir / "lb").chmod(0o755)
     shutil.copy(ROOT / "LICENSE", base_dir)
@@ -99,15 +103,35 @@ def is_elf(path: Path) -> bool:
         return file.read(4) == b"\x7fELF"
 
 
-def write_sbom(base_dir: Path, extra: list[str]) -> None:
+def write_sbom(native_python: Path, base_dir: Path, extra: list[str]) -> None:
     """Write the bundle's SBOM: its existing components, its Python packages and `extra`."""
     path = base_dir / "sbom.cdx.json"
     existing = json.loads(path.read_text())["components"] if path.exists() else []
     packages = [*(each["purl"].removeprefix("pkg:") for each in existing), *extra]
-    path.write_text(run(base_dir / "python/bin/python3", "-B", "packaging/sbom.py", *packages))
+    environ = {"PYTHONPATH": str(base_dir / f"python/lib/python{PYTHON}/site-packages")}
+    path.write_text(run(native_python, "-B", "-S", "packaging/sbom.py", *packages, environ=environ))
 
 
-def build_image(bundle_dir: Path) -> Path:
+def download_runtime_packages(directory: Path, architecture: Architecture) -> None:
+    """Download `RUNTIME_PACKAGES` into `directory`, without changing this machine's package lists."""
+    state = WORK / "apt" / architecture.debian
+    (state / "lists/partial").mkdir(parents=True, exist_ok=True)
+    (state / "sources.list").write_text(APT_SOURCES)
+    settings = {
+        "APT::Architecture": architecture.debian,
+        "APT::Architectures": architecture.debian,
+        "Dir::Cache": state,
+        "Dir::Etc::SourceList": state / "sources.list",
+        "Dir::Etc::SourceParts": "-",
+        "Dir::State::Lists": state / "lists",
+        "Dir::State::status": "/dev/null",
+    }
+    apt = ("apt-get", *(f"--option={name}={value}" for name, value in settings.items()))
+    run(*apt, "update", "--error-on=any")
+    run(*apt, "download", *RUNTIME_PACKAGES, cwd=directory)
+
+
+def build_image(native_python: Path, bundle_dir: Path, architecture: Architecture) -> Path:
     """
     Write a container image without using a container engine, and return its path.
 
@@ -117,7 +141,7 @@ def build_image(bundle_dir: Path) -> Path:
     root = WORK / "image"
     shutil.rmtree(root, ignore_errors=True)
     root.mkdir()
-    run("apt-get", "download", *RUNTIME_PACKAGES, cwd=root)
+    download_runtime_packages(root, architecture)
     debian_packages = []
     for package in [*root.glob("*.deb")]:
         show = ("--show", "--showformat=deb/debian/${Package}@${Version}")
@@ -126,7 +150,7 @@ def build_image(bundle_dir: Path) -> Path:
         package.unlink()
     shutil.rmtree(root / "usr/share")
     shutil.copytree(bundle_dir, root / INSTALL_DIR, symlinks=True)
-    write_sbom(root / INSTALL_DIR, debian_packages)
+    write_sbom(native_python, root / INSTALL_DIR, debian_packages)
     for name, text in {
         "etc/passwd": "root:x:0:0::/:\nlb:x:900:900::/var/lib/lb:\n",
         "etc/ssl/certs/ca-certificates.crt": (bundle_dir / "python/ssl/cacert.pem").read_text(),
@@ -138,13 +162,14 @@ def build_image(bundle_dir: Path) -> Path:
         if not (root / name).exists():
             (root / name).mkdir(parents=True)
         (root / name).chmod(mode)
-    return write_image(make_tarball(root), OUT / f"accord-lb-{version()}-image-{os.uname().machine}.tar")
+    path = OUT / f"accord-lb-{version()}-image-{architecture.name}.tar"
+    return write_image(make_tarball(root), path, architecture)
 
 
-def write_image(layer: bytes, path: Path) -> Path:
+def write_image(layer: bytes, path: Path, architecture: Architecture) -> Path:
     """Write a single-layer image in both the OCI layout and the `docker load` format."""
     config = {
-        "architecture": OCI_ARCHITECTURES[os.uname().machine],
+        "architecture": architecture.debian,
         "os": "linux",
         "config": {
             "User": "900",

@@ -16,6 +16,7 @@ import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from release import missing_files
 from release_tools import OUT, ROOT, run, sha256_hex, version
 
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
@@ -38,8 +39,6 @@ def publish_image(work: Path) -> None:
     """Push the image archives to IMAGE, as one multi-architecture image tagged with the version."""
     name = required_variable("IMAGE", "the image's name in a registry, without a tag").lower()
     archives = sorted(OUT.glob("*-image-*.tar"))
-    if not archives:
-        sys.exit(f"{OUT} has no image archive; run `make release` with micromamba installed")
     merge_images(archives, work / "image")
     options: tuple[str | Path, ...] = ()
     if user := os.environ.get("REGISTRY_USER"):
@@ -101,11 +100,13 @@ def required_variable(name: str, meaning: str) -> str:
 
 
 def check_release() -> None:
-    """Exit unless out/release contains an unchanged build of this version."""
+    """Exit unless out/release contains a complete and unchanged build of this version."""
     if (tag := os.environ.get("TAG")) and tag != f"v{version()}":
         sys.exit(f"the tag is {tag}, but the version is {version()}; create the tag with `make tag`")
     if not (OUT / f"accord_lb-{version()}.tar.gz").exists() or not (OUT / "SHA256SUMS").exists():
         sys.exit(f"{OUT} has no finished build of version {version()}; run `make release` first")
+    for pattern, prerequisite in missing_files(OUT).items():
+        sys.exit(f"the release has no {pattern}, which requires {prerequisite}; run `make release` again")
     run("sha256sum", "--check", "--quiet", "SHA256SUMS", cwd=OUT)
 
 

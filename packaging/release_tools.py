@@ -10,7 +10,7 @@ import re
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -39,11 +39,11 @@ def run(
     return result.stdout
 
 
-def install(python: Path, *requirements: str | Path) -> None:
-    """Install packages into the environment of `python`, from wheels only."""
+def install(python: Path, *requirements: str | Path, runner: Sequence[str | Path] = ()) -> None:
+    """Install wheels into the environment of `python`. `runner` is the emulator that it needs."""
     uv = (Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", "--python", python)
     options = ("--only-binary", ":all:", "--link-mode", "copy", "--no-installer-metadata")
-    run(*uv, *options, *requirements)
+    run(*runner, *uv, *options, *requirements)
 
 
 @cache

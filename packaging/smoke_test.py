@@ -24,7 +24,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 
-READY_TIMEOUT_S = 60.0
+READY_TIMEOUT_S = 300.0  # Under emulation, everything takes ten times as long.
 STOP_TIMEOUT_S = 60.0
 REQUESTS = 10
 CONFIG = """\
@@ -90,6 +90,8 @@ def smoke_test(command: Sequence[str]) -> str:
             (bin_dir / name).symlink_to(f"/usr/bin/{name}")
         Path(directory, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
         environ = {"PATH": str(bin_dir), "HOME": directory, "LANG": "C.UTF-8"}
+        if "QEMU_LD_PREFIX" in os.environ:  # Set by emulate.py.
+            environ["QEMU_LD_PREFIX"] = os.environ["QEMU_LD_PREFIX"]
 
         def lb(*arguments: str) -> str:
             result = subprocess.run(

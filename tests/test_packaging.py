@@ -71,11 +71,29 @@ def test_scripts_of_the_debian_package_can_be_run(name: str) -> None:
 
 def test_image_uses_the_release_bundle_and_compiles_nothing() -> None:
     text = (PACKAGING / "Containerfile").read_text()
-    [added] = re.findall(r"^(?:ADD|COPY) (.+) \S+$", text, re.MULTILINE)
+    [added] = re.findall(r"^(?:ADD|COPY) (?!--from)(.+) \S+$", text, re.MULTILINE)
 
     assert fnmatch(f"accord-lb-{__version__}-linux-x86_64.tar.gz", added)
+    assert fnmatch(f"accord-lb-{__version__}-linux-aarch64.tar.gz", added)
+    assert '-linux-"$(uname -m)".tar.gz' in text, "both bundles unpack into the same directory"
     assert not fnmatch(f"accord_lb-{__version__}.tar.gz", added), "that is the source"
     assert not re.search("pip|gcc|apt", text)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not shutil.which("qemu-aarch64-static") or not shutil.which("aarch64-linux-gnu-gcc"),
+    reason="needs root and the tools that `make release` installs",
+)
+def test_emulated_program_can_execute_another_one(tmp_path: Path) -> None:
+    """The supervisor executes its children, which QEMU alone does not support."""
+    source = "#include <unistd.h>\nint main(int n, char **v) { return n > 1 ? execl(v[0], v[0], NULL) : 42; }"
+    program = tmp_path / "program"
+    subprocess.run(["aarch64-linux-gnu-gcc", "-xc", "-o", program, "-"], input=source, text=True, check=True)
+
+    command = [sys.executable, str(PACKAGING / "emulate.py"), "aarch64", str(program), "again"]
+
+    assert subprocess.run(command, check=False, timeout=60).returncode == 42
 
 
 def test_sbom_lists_installed_and_declared_packages() -> None:

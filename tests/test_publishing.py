@@ -19,11 +19,13 @@ from e2e.harness import PATIENCE, ROOT, ask, free_ports, until
 WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
 ACTIONLINT = shutil.which("actionlint") or shutil.which(ROOT / "out/actionlint/bin/actionlint")
 VERSION = "9.8.0rc1"
-BUILD_IMAGES = """
-import gzip, os, bundle
-for name in ("amd64", "arm64"):
-    bundle.OCI_ARCHITECTURES[os.uname().machine] = name
-    bundle.write_image(gzip.compress(name.encode()), bundle.OUT / f"accord-lb-image-{name}.tar")
+# Writes a placeholder for each compiled file, and real but tiny images.
+BUILD = """
+import gzip, bundle, release
+for pattern in release.missing_files(release.OUT):
+    (release.OUT / pattern.replace("*", "accord")).touch()
+for name, architecture in release.ARCHITECTURES.items():
+    bundle.write_image(gzip.compress(name.encode()), release.OUT / f"accord-image-{name}.tar", architecture)
 """
 
 
@@ -81,7 +83,10 @@ def checkout(tmp_path: Path) -> Path:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     commit = "git -c user.name=a -c user.email=a@example.com commit --allow-empty --message one"
-    shell(f"git init; {commit}; cd out/release; sha256sum a* >SHA256SUMS", tmp_path).check_returncode()
+    script = (
+        f'git init; {commit}; cd packaging; $PYTHON -c "$BUILD"; cd ../out/release; sha256sum a* >SHA256SUMS'
+    )
+    shell(script, tmp_path, BUILD=BUILD).check_returncode()
     return tmp_path
 
 
@@ -108,6 +113,7 @@ def test_documented_command_verifies_a_signed_release(checkout: Path, key: str) 
         ("RELEASE_KEY= make sign", "RELEASE_KEY is not set"),
         ("TAG=v1.0.0 make sign", f"the tag is v1.0.0, but the version is {VERSION}"),
         ("echo modified >out/release/accord.whl; make sign", "accord.whl: FAILED"),
+        ("rm out/release/*+deb13_arm64.deb; make sign", "the release has no *+deb13_arm64.deb"),
         ("rm out/release/SHA256SUMS; make sign", "run `make release` first"),
     ],
 )
@@ -154,7 +160,6 @@ def registry(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.long
 def test_published_image_has_both_architectures(checkout: Path, registry: str) -> None:
-    subprocess.run([sys.executable, "-c", BUILD_IMAGES], cwd=checkout / "packaging", check=True)
     settings = checkout / ".config/containers/registries.conf"
     settings.parent.mkdir(parents=True)
     settings.write_text(f'[[registry]]\nlocation = "{registry}"\ninsecure = true\n')

@@ -3,7 +3,8 @@
 # Dependencies are bundled as pinned in requirements/, because Debian's versions are too old.
 # Called by `make deb`. $1: a Python environment with uv and hatchling. $2: the output directory.
 # WHEEL: an existing wheel to use. RELEASE, PYTHON: to build for another Debian release, that
-# release and an interpreter of its Python version.
+# release and an interpreter of its Python version. ARCH, WHEEL_PLATFORM, STRIP: to build for
+# another architecture, its names for dpkg and for uv, and its strip command.
 set -eu
 umask 022
 cd "$(dirname "$0")/../.."
@@ -32,7 +33,7 @@ fi
 "$python" -m venv --without-pip --symlinks "$root$home"
 # Use uv, because pip takes half a minute to read the index. Copy files so that they can be stripped.
 install="$venv/bin/uv pip install --quiet --python $root$home/bin/python --no-deps"
-install="$install --link-mode copy --no-installer-metadata"
+install="$install --link-mode copy --no-installer-metadata ${WHEEL_PLATFORM:+--python-platform $WHEEL_PLATFORM}"
 awk -f packaging/bundled_requirements.awk requirements/run.txt requirements/dev.txt >"$stage/bundled.txt"
 $install --require-hashes --requirement "$stage/bundled.txt"
 $install --no-index "$WHEEL"
@@ -41,7 +42,7 @@ rm -rf "$root$home/include" "$root$home/.lock"
 # Remove references to the build directory, so that builds are reproducible.
 sed -i '\|^\.\./|d' "$root$home"/lib/*/site-packages/*.dist-info/RECORD
 sed -i "s|$root||g" "$root$home/bin/lb" "$root$home/pyvenv.cfg"
-find "$root$home" -name '*.so' -exec strip --strip-unneeded {} + &  # As Debian's tools do.
+find "$root$home" -name '*.so' -exec "${STRIP:-strip}" --strip-unneeded {} + &  # As Debian's tools do.
 "$root$home/bin/python" -m compileall -q -j 0 -s "$root" --invalidation-mode unchecked-hash \
   "$root$home/lib"
 wait $!
@@ -51,13 +52,14 @@ ln -s "..${home#/usr}/bin/lb" "$root/usr/bin/lb"
 cp conf/lb.service conf/lb.socket conf/lb-docker.service "$root/usr/lib/systemd/system/"
 cp conf/lb.toml "$root/etc/lb/lb.toml"
 cp packaging/debian/logrotate "$root/etc/logrotate.d/accord-lb"
-lb="$root$home/bin/python -P -m lb.cli"
+# The packaged libraries may be for another architecture, so the checkout generates these files.
+lb="$venv/bin/python -m lb.cli"
 completion() { mkdir -p "$root$(dirname "$2")" && $lb completion "$1" >"$root$2"; }
 completion bash /usr/share/bash-completion/completions/lb
 completion zsh /usr/share/zsh/vendor-completions/_lb
 completion fish /usr/share/fish/vendor_completions.d/lb.fish
 mkdir -p "$root/usr/share/man/man1" "$root/usr/share/doc/accord-lb"
-"$root$home/bin/python" packaging/man_page.py | gzip -9n >"$root/usr/share/man/man1/lb.1.gz"
+"$venv/bin/python" packaging/man_page.py | gzip -9n >"$root/usr/share/man/man1/lb.1.gz"
 "$root$home/bin/python" packaging/sbom.py >"$root/usr/share/doc/accord-lb/sbom.cdx.json"
 cp -r README.md CHANGELOG.md docs conf "$root/usr/share/doc/accord-lb/"
 cp LICENSE "$root/usr/share/doc/accord-lb/copyright"
@@ -70,7 +72,7 @@ rm "$root$home"/bin/python*
 ln -s "/usr/bin/$target_python" "$root$home/bin/python"
 sed -i 's|^home = .*|home = /usr/bin|; /^executable/d; /^command/d' "$root$home/pyvenv.cfg"
 
-arch=$(dpkg --print-architecture)
+arch=${ARCH:-$(dpkg --print-architecture)}
 cat >"$root/DEBIAN/control" <<END
 Package: accord-lb
 Version: $version
