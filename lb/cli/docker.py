@@ -19,6 +19,7 @@ from typing import Any
 
 import aiohttp
 import click
+from aiohttp.http_exceptions import HttpProcessingError
 
 from lb.cli.admin_client import AdminClient, ApiProblemError, api_path, resolve_admin_client
 from lb.cli.options import config_and_ca_options, output_option
@@ -45,8 +46,9 @@ ADMIN_TIMEOUT_S = 3.0  # Short enough to get past two unresponsive instances bef
 DOCKER_TIMEOUT_S = 20.0
 REPLAY_S = 600  # Events of this age are read again, to find the containers that are already stopping.
 DOCKER_CONNECTIONS_MAX = 16
-# ValueError and LookupError mean that the server's response is not that of a Docker API.
-DOCKER_ERRORS = (aiohttp.ClientError, OSError, ValueError, LookupError)
+EVENT_BYTES_MAX = 32 << 20  # An event contains all labels of its container, whose size Docker does not limit.
+# The last three mean that the server's response is not that of a Docker API.
+DOCKER_ERRORS = (aiohttp.ClientError, OSError, HttpProcessingError, ValueError, LookupError)
 REFUSAL_STATUSES = (400, 403, 404, 409)  # These concern one backend, so another instance would agree.
 
 
@@ -221,7 +223,12 @@ class DockerWatcher:
         async with (
             self._new_session() as session,
             # Subscribe before listing, so that no change falls between the two.
-            session.get("/events", params=query, timeout=aiohttp.ClientTimeout()) as events,
+            session.get(
+                "/events",
+                params=query,
+                timeout=aiohttp.ClientTimeout(),
+                read_bufsize=EVENT_BYTES_MAX // 2,  # aiohttp accepts lines of twice this size.
+            ) as events,
             asyncio.TaskGroup() as group,
         ):
             events.raise_for_status()

@@ -112,6 +112,9 @@ class ContainerTracker:
             return None
         container_id: str = actor["ID"]
         if action == "start":
+            known = self._containers.get(container_id)
+            if known is not None and self._unavailable_state(container_id, known) == "stopping":
+                del self._containers[container_id]  # Its new run may have another address and health.
             self._signalled_at.pop(container_id, None)
         elif action in ("kill", "die"):
             # Podman omits the signal. Its details show whether the container is stopping.

@@ -83,6 +83,20 @@ def test_replayed_events_never_remove_a_running_container(engine: str) -> None:
         assert addresses(tracker) == {f"{HOST}:8001"}, event["Action"]
 
 
+def test_a_restarted_container_is_not_added_with_the_details_of_its_previous_run() -> None:
+    steps = load_steps("docker")
+    tracker = tracker_after(steps["unpause"])
+    [name] = plan_of(tracker).wanted
+
+    for event in steps["restart"]["events"]:  # Docker is slow, so no details arrive in between.
+        tracker.apply_event(event)
+
+    assert not addresses(tracker), "the address and the health may have changed"
+    assert tracker.plan("host", UPSTREAMS, {name: f"{HOST}:8001"}).remove == [name]
+    apply_list(tracker, steps["restart"])
+    assert addresses(tracker) == {f"{HOST}:8001"}
+
+
 @pytest.mark.parametrize(("engine", "action"), [("docker", "kill"), ("docker", "die"), ("podman", "die")])
 def test_a_stop_takes_effect_without_waiting_for_details(engine: str, action: str) -> None:
     steps = load_steps(engine)

@@ -269,6 +269,20 @@ def test_a_container_that_cannot_be_inspected_keeps_its_backend_and_does_not_blo
     wait_for_ports(instance, agent, {8001, 8003})
 
 
+def test_large_labels_of_another_container_do_not_stop_the_agent(
+    instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent
+) -> None:
+    agent, steps = start_agent(), load_steps("docker")
+    agent.wait_for_log("registering the containers of host1")
+    large = {"Type": "container", "Action": "create", "Actor": {"Attributes": {"sbom": "x" * 900_000}}}
+
+    docker.play(steps["start"] | {"events": [large, *steps["start"]["events"]]})
+
+    wait_for_ports(instance, agent, {8001})
+    assert agent.stop() == 0
+    assert "cannot" not in agent.log()
+
+
 def test_a_second_host_with_the_same_name_is_reported(instance: Daemon, start_agent: StartAgent) -> None:
     agent = start_agent()
     agent.wait_for_log("registering the containers of host1")
