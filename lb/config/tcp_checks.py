@@ -42,6 +42,7 @@ def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
     for name, upstream in config.upstream.items():
         found = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
         yield from _at(("upstream", name), found)
+    yield from _check_hosts_taken_by_passthrough(config)
     yield from _check_loops(config)
 
 
@@ -88,6 +89,13 @@ def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[I
         if non_default_keys(getattr(listener, table) if table else listener, inner):
             hints = {"plugins": _USE_ALLOW, "timeouts.idle": "set timeouts.tunnel on the upstream instead"}
             yield no_effect_finding(key, "on a TCP listener", hints.get(key, "remove it"))
+    if listener.client_auth == "request":
+        yield no_effect_finding(
+            "client_auth",
+            'on a TCP listener if it is "request", because backends cannot tell which clients sent a'
+            " certificate",
+            'use "require"',
+        )
     has_routes = any(name in route.listener for route in config.route.values())
     if config.route and not has_routes and listener.upstream is None:
         yield IneffectiveSetting(
@@ -151,13 +159,34 @@ def _check_upstream(
         yield no_effect_finding("health.close", "on an upstream that only HTTP requests use")
 
 
+def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[IneffectiveSetting]:
+    """Find hosts of HTTP routes that are passed through on every listener to which the route applies."""
+    passthrough = {
+        (listener, host): name
+        for name, route in config.route.items()
+        if route.passthrough
+        for listener in route.listener
+        for host in route.host
+    }
+    http_listeners = [name for name, listener in config.listener.items() if listener.protocol != TCP]
+    for name, route in config.route.items() if passthrough else ():
+        for host in () if config.relays_tcp(route) else route.host:
+            others = [passthrough.get((listener, host)) for listener in route.listener or http_listeners]
+            if others and all(others):
+                yield IneffectiveSetting(
+                    ("route", name, "host"),
+                    f"host has no effect for {quote_value(host)}, because route {quote_value(others[0])}"
+                    " passes its connections through without reading their requests",
+                    "remove the host from one of the routes",
+                )
+
+
 def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:
-    """Find TCP listeners that are their own backend. Unlike a request, a connection cannot reveal that."""
+    """Find listeners that relay to themselves. Unlike a request, a connection cannot reveal that."""
+    relaying = [route for route in config.route.values() if config.relays_tcp(route)]
     for name, listener in config.listener.items():
-        if listener.protocol != TCP:
-            continue
-        routes = (route for route in config.route.values() if name in route.listener)
-        upstreams = [listener.upstream or config.implicit_upstream()]
+        routes = (route for route in relaying if name in route.listener)
+        upstreams = [listener.upstream or config.implicit_upstream()] if listener.protocol == TCP else []
         for upstream in dict.fromkeys(
             [*upstreams, *(each for one in routes for each in one.upstream_names())]
         ):

@@ -252,7 +252,7 @@ class LiveConfig:
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
         self.router = tables.router
-        self.tcp_routes.install(config.routes, self._listeners.values(), names)
+        self.tcp_routes.install(config, self._listeners.values(), names)
         for name in self.upstreams.keys() - names:
             removed = self.upstreams.pop(name)
             removed.start_drain()
@@ -506,8 +506,9 @@ class LiveConfig:
         names.update(("plugin", name) for name in self.plugins.names)
         for client in self._clients:  # In-flight requests are counted under their original route.
             names.update(("route", exchange.route_name) for exchange in client.exchanges)
+            names.add(("listener", client.connection_limits.listener))  # It may have been renamed since.
         names.update(("route", fetch.route_name) for fetch in self.cache.background.exchanges)
-        names.update(("route", name) for name in self.tcp_routes.route_names_in_use)
+        names.update(self.tcp_routes.labels_in_use)
         if self._config is not None:
             names.update(("route", each.name) for each in self._config.routes)
         return names

@@ -69,6 +69,20 @@ def test_valid_configs_have_no_warnings(folder: ConfigDir, extra: str) -> None:
         ('listener.db.timeouts.idle = "1s"', "timeouts.idle has no effect on a TCP listener"),
         ('listener.x = { address = ":1", protocol = "tcp" }', 'listener "x" has no upstream'),
         ('listener.x = { address = "10.0.0.2:5432", protocol = "tcp", upstream = "db" }', "would loop"),
+        (
+            'route.x = { listener = "secure", host = "x", passthrough = true, upstream = "x" }\n'
+            'upstream.x.backends = "127.0.0.1:443"',
+            "would loop",
+        ),
+        (
+            'listener.db.tls = { cert = "a.pem", key = "a.pem" }\nlistener.db.client_ca = "a.pem"\n'
+            'listener.db.client_auth = "request"',
+            "client_auth has no effect on a TCP listener",
+        ),
+        (
+            'route.x = { listener = "secure", host = "vault.example.com", path = "/a", upstream = "app" }',
+            'host has no effect for "vault.example.com", because route "vault" passes',
+        ),
         ('listener.secure.client_auth = "require"\nlistener.secure.client_ca = "a.pem"', "would bypass"),
         ('upstream.db.balance = "hash"\nupstream.db.hash_key = "path"', "hash_key has no effect on TCP"),
         ('upstream.db.protocol = "h2"', "protocol has no effect on an upstream that only TCP"),

@@ -527,6 +527,30 @@ def test_connection_survives_the_removal_of_its_listener_route_and_upstream() ->
             until(lambda: not proxy.server.config.removed_upstreams, "the upstream to be released")
 
 
+def test_renamed_listener_keeps_its_metric_series_while_connections_use_them() -> None:
+    with relayed() as (proxy, client, _):
+        config, listener = proxy.server.config, proxy.listener
+        for name in ("second", "third"):
+            proxy.install(replace(proxy._plans, listeners=(replace(listener, name=name),)))
+
+        assert ("listener", "web") in proxy.call(config._metric_labels_in_use)
+        reset(client)
+        until(lambda: ("listener", "web") not in proxy.call(config._metric_labels_in_use), "its release")
+
+
+def test_queued_connection_of_a_removed_upstream_is_also_cut() -> None:
+    limits = UpstreamLimits(requests_per_backend=1, queue_timeout=600.0)
+    policy = replace(APP, limits=limits, drain=Drain(soft=0.0, force=0.0))
+    with relayed(upstream=policy) as (proxy, first, _), proxy.connect() as queued:
+        upstream = proxy.server.config.upstreams["app"]
+        until(lambda: upstream._queue, "the second connection to be queued")
+        without = replace(proxy._plans, listeners=(), upstreams=())
+        proxy.call(lambda: proxy.server.config.install(without, {}, None))
+
+        assert read_to_end(first) == read_to_end(queued) == (b"", "reset")
+        proxy.install(proxy._plans)  # The harness's final checks need the upstream.
+
+
 def test_http_client_cannot_reach_the_upstream_after_its_listener_becomes_tcp() -> None:
     with (
         Origin(response_script(response())) as origin,

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import serialization
 from playwright.sync_api import sync_playwright
 
 from http2.harness import Client
-from lb.model import ListenerLimits, ListenerTimeouts, Route
+from lb.model import ListenerLimits, ListenerTimeouts, Outlier, Route, Upstream
 from lb.net import postgres
 from lb.proxy.sockets import deadlines
 from lb.proxy.tcp.client import TcpConnection
@@ -241,6 +241,38 @@ def test_postgres_ssl_request_is_answered_and_replayed(reply: bytes) -> None:
 
             assert read_to_end(client)[0] == (HELLO if reply == b"S" else b"")
         assert logged(proxy)[0]["status"] == (200 if reply == b"S" else 502)
+
+
+@pytest.mark.parametrize("reply", [b"\x15\x03\x03\x00\x02\x02\x46", b""], ids=["alert", "close"])
+def test_client_cannot_eject_a_backend_by_pretending_to_use_postgres(reply: bytes) -> None:
+    def tls_server(connection: Connection, number: int) -> None:
+        receive(connection.sock, len(postgres.SSL_REQUEST))
+        connection.send(reply)
+
+    policy, route = Upstream("app", outlier=Outlier(errors=1, eject=600.0)), replace(PASS, upstream="app")
+    with (
+        Origin(tls_server) as a,
+        Origin(tls_server) as b,
+        tcp_proxy(a, b, routes=[route], upstream=policy) as proxy,
+    ):
+        with proxy.connect() as client:
+            client.sendall(postgres.SSL_REQUEST)
+            assert receive(client, 1) == postgres.ACCEPTED
+            client.sendall(HELLO)
+            assert logged(proxy)[0]["status"] == 502
+
+        assert [(each.ejection, each.failure_streak) for each in proxy.backends] == [(None, 0)] * 2
+
+
+def test_client_of_a_removed_listener_does_not_reach_the_only_remaining_upstream() -> None:
+    with by_name(listener=NO_DEFAULT) as proxy, proxy.connect() as client:
+        clients = proxy.server.clients
+        until(lambda: proxy.call(lambda: any(each.idle for each in clients)), "the wait for a ClientHello")
+        proxy.install(replace(proxy._plans, listeners=(), routes=(), upstreams=(Upstream("app"),)))
+        client.sendall(HELLO)
+
+        assert client.recv(1) == b""
+        assert ending(logged(proxy)[0]) == (404, "no_route", "proxy")
 
 
 def test_terminating_listener_relays_a_cancel_request_unless_it_authenticates_clients() -> None:

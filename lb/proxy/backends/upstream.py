@@ -115,6 +115,7 @@ class LiveUpstream:
         self._preferred_index: PreferredEndpointIndex | None = None  # Built when a plugin first needs it.
         self._awaiting_metrics: deque[LiveEndpoint] = deque()  # awaiting `init_metrics`
         self._draining: set[LiveEndpoint] = set()
+        self._relays_end_at = NEVER  # when `drain.force` expires after the upstream's removal
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
         self.balancer: Balancer[LiveEndpoint] = make_balancer("round_robin", (), rng)
@@ -401,6 +402,7 @@ class LiveUpstream:
         for live in self._endpoints.values():
             live.start_drain(monotonic(), self.policy.drain)
         self._draining.update(self._endpoints.values())
+        self._relays_end_at = monotonic() + self.policy.drain.force
 
     def on_tick(self, now: float) -> tuple[list[LiveEndpoint], list[LiveEndpoint]]:
         """Update gauges and timers. Return the endpoints past `drain.force` and `drain.soft`."""
@@ -411,6 +413,8 @@ class LiveUpstream:
         for live in self._endpoints.values():
             if live.relays and self.policy.close_unhealthy and live.health in FAILING:
                 live.cut_relays("backend_unhealthy")
+            elif now >= self._relays_end_at:  # Queued connections can arrive after the endpoint's deadline.
+                live.cut_relays("shutdown")
             live.publish_metrics()
         drained = self._process_drain_deadlines(now)
         if self._ejected:

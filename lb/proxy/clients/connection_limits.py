@@ -34,13 +34,13 @@ class ConnectionCounters:
         "_by_network",
         "_gauge",
         "_goaways",
-        "_listener",
         "_log_throttle",
         "_newly_accepted",
         "_refused",
         "_resets",
         "_view",
         "limits",
+        "listener",
         "open",
         "rejected",
         "streams",
@@ -53,7 +53,7 @@ class ConnectionCounters:
         self._gauge = meters.gauge("lb_connections", listener=listener)
         self._accepted = meters.counter("lb_connections_total", listener=listener)
         self._view = meters.view
-        self._listener = listener
+        self.listener = listener
         self._by_network: dict[str, int] = {}
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         name = "lb_connections_refused_total"
@@ -134,7 +134,7 @@ class ConnectionCounters:
         suppressed = self._log_throttle.suppressed
         log.warning(
             "listener %s: refused a connection from %s: %s%s",
-            self._listener,
+            self.listener,
             address,
             detail,
             f" ({suppressed} similar messages suppressed)" if suppressed else "",

@@ -221,6 +221,9 @@ class Relay(SocketOwner):
         self.deadline = NEVER
         # With `sni_from_host`, the client chose the name that the backend's certificate must have.
         fault = classify_outcome(failure, unsupported=endpoint.pool.sni_from_host)
+        if self._kind is StreamKind.POSTGRES_TLS and self._task is None:
+            # The backend accepted the connection, and only the client claims that it speaks PostgreSQL.
+            fault = Fault.NEUTRAL
         kind = ERROR_KINDS[failure]
         if fault is not Fault.NEUTRAL:
             self._worker.view[endpoint.errors[kind]] += 1

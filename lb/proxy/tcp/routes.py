@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Final
 
 from lb.http.sni_routing import SniRouter, build_sni_routers
-from lb.model import Listener, Route
+from lb.model import Listener, WorkerConfig
 from lb.net.cidr import Networks
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metric_names import TCP_METHOD
-from lb.telemetry.metrics import MetricsWriter
+from lb.telemetry.metrics import MetricsWriter, OwnerKey
 
 PREALLOCATED_CODES: Final = (200, 502, 503, 504)
 
@@ -58,10 +58,14 @@ class TcpRoutes:
         self._stats: dict[tuple[str, str, str], TcpRouteStats] = {}
 
     def install(
-        self, routes: Sequence[Route], listeners: Collection[Listener], upstreams: Collection[str]
+        self, config: WorkerConfig, listeners: Collection[Listener], upstreams: Collection[str]
     ) -> None:
-        """Apply a config to new connections."""
-        self.routers = build_sni_routers(routes, listeners, upstreams)
+        """Apply a config to new connections. `listeners` includes removed ones that still have clients."""
+        previous, self.routers = self.routers, build_sni_routers(config.routes, listeners, upstreams)
+        for name in self.routers.keys() - {each.name for each in config.listeners}:
+            # A removed listener must not adopt the only remaining upstream, which may be an HTTP application.
+            if name not in previous or previous[name].default_upstream != self.routers[name].default_upstream:
+                self.routers[name].default_upstream = None
         self._networks.clear()
 
     def is_allowed(self, address: str, allow: tuple[str, ...]) -> bool:
@@ -82,9 +86,13 @@ class TcpRoutes:
         return stats
 
     @property
-    def route_names_in_use(self) -> list[str]:
-        """The names of the routes, including removed ones, whose metric series are still needed."""
-        return [route for _, route, _ in self._stats]
+    def labels_in_use(self) -> list[OwnerKey]:
+        """The listeners and routes, including removed ones, whose metric series are still needed."""
+        return [
+            label
+            for listener, route, _ in self._stats
+            for label in (("listener", listener), ("route", route))
+        ]
 
     def flush(self) -> None:
         """Publish the byte counts, so that long connections show their traffic while they are open."""
