@@ -22,7 +22,7 @@ SHORT_RUNS = {
     "bench-cluster": ("OPTIONS='--only writes --seconds 1'", "etcd"),
     "instructions": ("OPTIONS='--only nginx,accord --visits rails'", "| rails"),
     "instructions-python": ("OPTIONS='--only kept'", "kept, no two alike"),
-    "pictures": ("", " passed"),
+    "pictures": ("", "[100%]"),
     "simulate": ("SECONDS=1", " runs, "),
     "soak-deep": ("SECONDS=1 EXAMPLES=5", " passed"),
     "test-unit": ("PYTEST_ADDOPTS=tests/support/test_host_port.py", " passed"),
@@ -86,7 +86,7 @@ def shell(command: str, directory: Path = ROOT) -> str:
     result = subprocess.run(
         ["sh", "-ec", command],
         cwd=directory,
-        env={**os.environ, "MAKEFLAGS": "", "PYTHONPATH": str(directory)},
+        env={**os.environ, "MAKEFLAGS": ""},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
