@@ -19,7 +19,7 @@ from compare import (
     LOAD_CORE,
     PROXY_CORE,
     SIZES,
-    Turn,
+    Measurement,
     comma_list,
     keep_asking,
     load,
@@ -68,7 +68,7 @@ def main() -> int:
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     options = parser.parse_args()
 
-    def turn(proxy: Proxy, size: str) -> Turn:
+    def turn(proxy: Proxy, size: str) -> Measurement:
         if options.rate:
             return keep_asking(proxy, options.rate, options.seconds)
         return load(proxy, size, options.seconds, False, directory)

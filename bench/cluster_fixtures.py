@@ -33,17 +33,17 @@ KEYS = 200  # Number of keys, written in rotation.
 T = TypeVar("T")
 
 
-class Trio(ABC):
+class ThreeMemberCluster(ABC):
     """A cluster of three members, each a process or a process tree."""
 
     name: str
 
-    def __init__(self, folder: Path) -> None:
-        self.directory = folder
+    def __init__(self, workdir: Path) -> None:
+        self.directory = workdir
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.members = ("a", "b", "c")
         self.ports = {member: free_port() for member in self.members}  # Ports that accept writes.
-        folder.mkdir(parents=True)
+        workdir.mkdir(parents=True)
 
     @abstractmethod
     def command(self, member: str) -> tuple[list[str], dict[str, str]]:
@@ -145,7 +145,7 @@ class Trio(ABC):
 
 
 @contextlib.contextmanager
-def running(trio: Trio) -> Iterator[Trio]:
+def running(trio: ThreeMemberCluster) -> Iterator[ThreeMemberCluster]:
     """Run the cluster for the duration of the block."""
     try:
         for member in trio.members:
@@ -156,23 +156,23 @@ def running(trio: Trio) -> Iterator[Trio]:
         trio.end()
 
 
-class Accord(Trio):
+class Accord(ThreeMemberCluster):
     """Three instances, each with one worker."""
 
     name = "accord"
 
-    def __init__(self, folder: Path, lb: str = "", more: str = "") -> None:
-        super().__init__(folder)
+    def __init__(self, workdir: Path, lb: str = "", more: str = "") -> None:
+        super().__init__(workdir)
         self._installed = bool(lb)
         self._lb = shlex.split(lb or checkout_lb())
         self.peers = {member: free_port() for member in self.members}
         self.listener_ports = {member: free_port() for member in self.members}
         listed = ", ".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.peers.items())
         for member in self.members:
-            (folder / f"{member}.toml").write_text(f"""
+            (workdir / f"{member}.toml").write_text(f"""
 [node]
 name = "{member}"
-data_dir = "{folder}/{member}"
+data_dir = "{workdir}/{member}"
 workers = 1
 shutdown_delay = "0s"
 drain_timeout = "1s"
@@ -266,13 +266,13 @@ backends = ["127.0.0.1:9"]
             return int(answer.headers["X-Revision"])
 
 
-class Etcd(Trio):
+class Etcd(ThreeMemberCluster):
     """Three etcd members, accessed through the JSON gateway."""
 
     name = "etcd"
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, workdir: Path) -> None:
+        super().__init__(workdir)
         self._peers = {member: free_port() for member in self.members}
         self._ids: dict[str, str] = {}
 
@@ -332,10 +332,10 @@ class AccordOnEtcd(Accord):
 
     name = "accord on etcd"
 
-    def __init__(self, folder: Path, lb: str = "") -> None:
-        self.store = Etcd(folder.with_name("store"))
+    def __init__(self, workdir: Path, lb: str = "") -> None:
+        self.store = Etcd(workdir.with_name("store"))
         servers = ",".join(f"127.0.0.1:{port}" for port in self.store.ports.values())
-        super().__init__(folder, lb, f'store = "etcd://{servers}"')
+        super().__init__(workdir, lb, f'store = "etcd://{servers}"')
 
     def start(self, member: str) -> None:
         """Start an instance, after starting the store if necessary."""

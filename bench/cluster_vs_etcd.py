@@ -31,7 +31,7 @@ from itertools import count, pairwise
 from pathlib import Path
 
 import uvloop
-from cluster_fixtures import Accord, AccordOnEtcd, Etcd, Trio, running
+from cluster_fixtures import Accord, AccordOnEtcd, Etcd, ThreeMemberCluster, running
 from large_writes import memory
 from proxy_configs import BenchError, busy_cores
 from raw_client import Connection, field_of, request
@@ -58,7 +58,7 @@ NUMBERS = count(1)
 # --- Writes -------------------------------------------------------------------------------------
 
 
-async def write(connection: Connection, trio: Trio) -> float:
+async def write(connection: Connection, trio: ThreeMemberCluster) -> float:
     """Write once and return the latency in seconds."""
     began = time.perf_counter()
     status, body = await connection.ask(trio.write(next(NUMBERS)))
@@ -67,7 +67,7 @@ async def write(connection: Connection, trio: Trio) -> float:
     return time.perf_counter() - began
 
 
-async def writes(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def writes(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Measure one client on the leader and on a follower, then many on all three members."""
     leader = trio.wait_formed()
     other = next(member for member in trio.members if member != leader)
@@ -85,7 +85,7 @@ async def writes(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     await many_writes(trio, table, options.seconds)
 
 
-async def many_writes(trio: Trio, table: Table, seconds: float) -> None:
+async def many_writes(trio: ThreeMemberCluster, table: Table, seconds: float) -> None:
     """Write over 64 connections, spread over all three."""
     ports = [trio.ports[member] for member in trio.members]
     connections = [await Connection.open(ports[n % 3]) for n in range(CONNECTIONS)]
@@ -109,7 +109,7 @@ async def many_writes(trio: Trio, table: Table, seconds: float) -> None:
     table.note(trio, f"write, {CONNECTIONS} clients, p99", percentile(took, 0.99), "ms")
 
 
-async def locks(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def locks(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Measure lock acquisition and release over 64 connections to all three members."""
     trio.wait_formed()
     await many_writes(trio, table, options.seconds)
@@ -124,7 +124,7 @@ async def locks(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     table.note(trio, "locks for each plain write", share, "", aim=0.45, least=True)
 
 
-async def locks_a_second(trio: Trio, leases: Sequence[str], seconds: float) -> float:
+async def locks_a_second(trio: ThreeMemberCluster, leases: Sequence[str], seconds: float) -> float:
     """Run one client per lease, each taking its own locks, and return the total rate."""
     ports = [trio.ports[member] for member in trio.members]
     connections = [await Connection.open(ports[n % 3]) for n in range(len(leases))]
@@ -150,7 +150,7 @@ async def locks_a_second(trio: Trio, leases: Sequence[str], seconds: float) -> f
     return rate
 
 
-async def held(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def held(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Measure the leader's extra load from holding and renewing 10,000 one-hour locks."""
     if not isinstance(trio, Accord):
         return
@@ -195,7 +195,7 @@ async def held(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     table.note(trio, f"{LOCKS:,} locks of an hour, to their leader, of one core", share, "%", aim=2)
 
 
-async def routed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def routed(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Measure the time from sending a write until every worker of every instance uses it."""
     if not isinstance(trio, Accord):
         return
@@ -230,17 +230,17 @@ async def routed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
 # --- Failover time ------------------------------------------------------------------------------
 
 
-class Offers:
+class SteadyWriter:
     """Sends a write every few milliseconds, each on any free connection."""
 
-    def __init__(self, trio: Trio, members: Sequence[str]) -> None:
+    def __init__(self, trio: ThreeMemberCluster, members: Sequence[str]) -> None:
         self._trio = trio
         self._members = members
         self._tasks: set[asyncio.Task[None]] = set()
         self._free: dict[str, list[Connection]] = {member: [] for member in members}
         self.done: list[tuple[float, float]] = []  # Time of request and of response.
 
-    async def until(self, over: Callable[[Offers], bool]) -> None:
+    async def until(self, over: Callable[[SteadyWriter], bool]) -> None:
         """Send writes until `over` is true or the longest allowed outage has passed."""
         deadline = time.monotonic() + GAP_SECONDS_MAX
         number = 0
@@ -281,28 +281,28 @@ class Offers:
                 self.done.append((sent, time.monotonic()))
 
 
-def is_done_after(moment: float, offers: Offers) -> bool:
+def is_done_after(moment: float, steady_writer: SteadyWriter) -> bool:
     """Return whether a write sent after `moment` has been acknowledged."""
-    return offers.first_after(moment) is not None
+    return steady_writer.first_after(moment) is not None
 
 
-def has_ended(trio: Trio, member: str, offers: Offers) -> bool:
+def has_ended(trio: ThreeMemberCluster, member: str, steady_writer: SteadyWriter) -> bool:
     """Return whether a member has exited."""
     return trio.ended(member)
 
 
-async def killed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def killed(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Kill the leader repeatedly and measure how long writes are unavailable."""
     gaps = []
     for _ in range(options.kills):
         leader = trio.wait_formed()
-        offers = Offers(trio, [member for member in trio.members if member != leader])
-        await offers.more(OFFERS_BEFORE)
+        steady_writer = SteadyWriter(trio, [member for member in trio.members if member != leader])
+        await steady_writer.more(OFFERS_BEFORE)
         trio.kill(leader)
         at = time.monotonic()
-        await offers.until(partial(is_done_after, at))
-        end = offers.first_after(at)
-        await offers.close()
+        await steady_writer.until(partial(is_done_after, at))
+        end = steady_writer.first_after(at)
+        await steady_writer.close()
         if end is None:
             raise BenchError(f"{trio.name}: no write for {GAP_SECONDS_MAX:g} s")
         gaps.append(end - at)
@@ -312,19 +312,19 @@ async def killed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     table.note(trio, f"leader killed, worst of {len(gaps)}", max(gaps), "s", aim=3)
 
 
-async def stopped(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def stopped(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Stop the leader gracefully and measure the longest time without an acknowledged write."""
     gaps = []
     for _ in range(max(3, options.kills // 2)):
         leader = trio.wait_formed()
-        offers = Offers(trio, [member for member in trio.members if member != leader])
-        await offers.more(OFFERS_BEFORE)
+        steady_writer = SteadyWriter(trio, [member for member in trio.members if member != leader])
+        await steady_writer.more(OFFERS_BEFORE)
         at = time.monotonic()
         trio.stop(leader)
-        await offers.until(partial(has_ended, trio, leader))
-        await offers.more(OFFERS_BEFORE)
-        await offers.close()
-        ends = sorted([at, *(answered for _, answered in offers.done if answered > at)])
+        await steady_writer.until(partial(has_ended, trio, leader))
+        await steady_writer.more(OFFERS_BEFORE)
+        await steady_writer.close()
+        ends = sorted([at, *(answered for _, answered in steady_writer.done if answered > at)])
         gaps.append(max(after - before for before, after in pairwise(ends)) * 1e3)
         trio.start(leader)
     trio.wait_formed()
@@ -332,7 +332,7 @@ async def stopped(trio: Trio, table: Table, options: argparse.Namespace) -> None
     table.note(trio, f"leader stopped, worst of {len(gaps)}", max(gaps), "ms", aim=200)
 
 
-async def busy(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def busy(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Load all cores with other work. A healthy leader must not be replaced."""
     if not isinstance(trio, Accord):
         return
@@ -347,7 +347,7 @@ async def busy(trio: Trio, table: Table, options: argparse.Namespace) -> None:
 # --- Idle cost and large state ------------------------------------------------------------------
 
 
-async def idle(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def idle(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Measure the combined cost of three idle members."""
     trio.wait_formed()
     await asyncio.sleep(2.0)
@@ -393,7 +393,7 @@ class Probe:
         return max(self.took, default=0.0)
 
 
-async def large(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def large(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Measure how adding 10,000 backends affects traffic, and catching up by snapshot."""
     if not isinstance(trio, Accord):
         return
@@ -484,7 +484,7 @@ async def several(
             tasks.create_task(work())
 
 
-MEASURES: dict[str, Callable[[Trio, Table, argparse.Namespace], Awaitable[None]]] = {
+MEASURES: dict[str, Callable[[ThreeMemberCluster, Table, argparse.Namespace], Awaitable[None]]] = {
     "writes": writes,
     "locks": locks,
     "held": held,
@@ -502,7 +502,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> Table:
     """Measure the clusters one at a time, so that they do not interfere."""
     table = Table()
     rule = f'election = "{options.election}"' if options.election else ""
-    trios: list[Callable[[], Trio]] = [partial(Accord, directory / "accord", options.lb, rule)]
+    trios: list[Callable[[], ThreeMemberCluster]] = [partial(Accord, directory / "accord", options.lb, rule)]
     if options.store:
         trios.append(partial(AccordOnEtcd, directory / "accord-on-etcd", options.lb))
     elif options.etcd:

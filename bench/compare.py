@@ -98,7 +98,7 @@ TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
-class Turn:
+class Measurement:
     """The measurements of one run: one proxy, one size, one round."""
 
     requests: float
@@ -326,12 +326,14 @@ def forget_connections() -> None:
         subprocess.run(flush, check=False, stderr=subprocess.DEVNULL)
 
 
-def load(proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rate: float = 0.0) -> Turn:
+def load(
+    proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rate: float = 0.0
+) -> Measurement:
     """Measure one wrk run against one proxy. `rate` applies only to `half`."""
     forget_connections()
     if size in DIALOGUES:
         said, spent = ask_by("closed_loop.py", proxy, size, seconds)
-        return Turn(said["times"], 0, seconds, 0.0, spent)
+        return Measurement(said["times"], 0, seconds, 0.0, spent)
     if size == "half":
         return keep_asking(proxy, rate, seconds)
     script = directory / f"{proxy.name}.{size}.lua"
@@ -342,16 +344,18 @@ def load(proxy: Proxy, size: str, seconds: int, vary: bool, directory: Path, rat
     return press(proxy, port, script, CONNECTIONS, seconds)
 
 
-def press(proxy: Proxy, port: int, script: Path, connections: int, seconds: int, octets: int = 0) -> Turn:
-    """Run a wrk script. If `octets` is given, that many bytes count as one request."""
+def press(
+    proxy: Proxy, port: int, script: Path, connections: int, seconds: int, raw_bytes: int = 0
+) -> Measurement:
+    """Run a wrk script. If `raw_bytes` is given, that many bytes count as one request."""
     url = f"{proxy.scheme}://127.0.0.1:{port}/"
     wrk = [program("wrk"), "-t1", f"-c{connections}", f"-d{seconds}s", "-s", str(script), url]
     wrk[1:1] = ["--timeout", "30s"]
     out, spent = put_under_load(proxy, wrk, seconds)
     line = next(line for line in out.splitlines() if line.startswith(b"RESULT "))
     said = json.loads(line.removeprefix(b"RESULT "))
-    requests = said["bytes"] / octets if octets else said["requests"]
-    return Turn(requests, said["errors"], said["us"] / 1e6, said["p99_us"] / 1e3, spent)
+    requests = said["bytes"] / raw_bytes if raw_bytes else said["requests"]
+    return Measurement(requests, said["errors"], said["us"] / 1e6, said["p99_us"] / 1e3, spent)
 
 
 def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str, int], float]:
@@ -362,15 +366,15 @@ def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str,
     return json.loads(out), spent
 
 
-def keep_asking(proxy: Proxy, rate: float, seconds: int) -> Turn:
+def keep_asking(proxy: Proxy, rate: float, seconds: int) -> Measurement:
     """Measure one open-loop run, which sends `rate` requests per second without waiting."""
     said, spent = ask_by("open_loop.py", proxy, f"{rate:.0f}", seconds)
-    return Turn(said["requests"], said["errors"], seconds, said["p99_us"] / 1e3, spent)
+    return Measurement(said["requests"], said["errors"], seconds, said["p99_us"] / 1e3, spent)
 
 
 # --- The report -------------------------------------------------------------------------------
 
-Results = dict[tuple[str, str], list[Turn]]
+Results = dict[tuple[str, str], list[Measurement]]
 
 
 def report(results: Results, arguments: argparse.Namespace) -> str:
@@ -425,7 +429,7 @@ def ratio(results: Results, size: str, name: str, base: str) -> str:
     return f"{middle} ({ratios[0]:.2f}-{ratios[-1]:.2f})"
 
 
-def relative_to_nginx(rounds: list[list[Turn]]) -> str:
+def relative_to_nginx(rounds: list[list[Measurement]]) -> str:
     """Return three table cells from pairs of runs: nginx's cost, Accord's, and their ratio."""
     if failed := sum(turn.errors for both in rounds for turn in both):
         raise BenchError(f"{failed} requests failed")

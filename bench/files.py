@@ -26,7 +26,7 @@ from compare import (
     PROXY_CORE,
     RESULT,
     SIZES,
-    Turn,
+    Measurement,
     comma_list,
     keep_asking,
     lua_string,
@@ -114,7 +114,7 @@ def request(proxy: Proxy, visit: str, path: str) -> str:
     return "\r\n".join([f"GET {path} HTTP/1.1", f"Host: 127.0.0.1:{proxy.port}", *fields, "", ""])
 
 
-def turn(proxy: Proxy, visit: str, seconds: int, directory: Path) -> Turn:
+def turn(proxy: Proxy, visit: str, seconds: int, directory: Path) -> Measurement:
     """Measure one run against one server."""
     if visit == "calm":
         return keep_asking(proxy, CALM_RATE, seconds)

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 SIZE: Final = 8_000_000
-PATIENCE: Final = 30.0
+WAIT_TIMEOUT_S: Final = 30.0
 # The backend serves files over HTTP/1.1 and HTTP/2. It proxies uploads in order to read them fully.
 NGINX: Final = """
 daemon off; pid {folder}/pid; error_log {folder}/error.log; worker_processes 1;
@@ -120,7 +120,7 @@ def running(command: list[str], port: int) -> Iterator[None]:
     """Start a program, wait until it listens, and stop it on exit."""
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + WAIT_TIMEOUT_S
         while True:
             try:
                 socket.create_connection(("127.0.0.1", port)).close()
@@ -132,7 +132,7 @@ def running(command: list[str], port: int) -> Iterator[None]:
         yield
     finally:
         process.send_signal(signal.SIGTERM)
-        process.wait(PATIENCE)
+        process.wait(WAIT_TIMEOUT_S)
 
 
 def seconds(port: int, *words: str) -> float:

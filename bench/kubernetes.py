@@ -37,7 +37,7 @@ sys.path.insert(0, str(ROOT / "tests"))
 
 from dns_server import DnsServer  # type: ignore[import-not-found,unused-ignore]  # noqa: E402
 
-PATIENCE = 90.0
+WAIT_TIMEOUT_S = 90.0
 PODS = 4
 PORT = 8080
 SLOW_S = 0.5
@@ -138,7 +138,7 @@ class Cluster:
 
     async def until_ready(self) -> None:
         """Wait for the API server."""
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + WAIT_TIMEOUT_S
         while True:
             with suppress(aiohttp.ClientError):
                 async with self._session.get("/readyz") as response:
@@ -266,7 +266,7 @@ upstream = "web"
         )
     try:
         async with aiohttp.ClientSession() as session:
-            end = time.monotonic() + PATIENCE
+            end = time.monotonic() + WAIT_TIMEOUT_S
             while True:
                 with suppress(aiohttp.ClientError):
                     async with session.get(f"http://127.0.0.1:{admin}/readyz") as answer:
@@ -301,7 +301,7 @@ class Client:
     async def _ask(self, path: str) -> None:
         began = time.perf_counter()
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
                 writer.write(f"{self._method} {path} HTTP/1.1\r\n{FIELDS}\r\n".encode())
                 said = await reader.read()

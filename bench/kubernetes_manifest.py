@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-from kubernetes import PATIENCE, ROOT, Cluster, ip
+from kubernetes import ROOT, WAIT_TIMEOUT_S, Cluster, ip
 
 from lb.support.json_types import JsonDict
 
@@ -203,16 +203,16 @@ class Container:
 
     async def _stop(self, ended: asyncio.Task[int]) -> None:
         """Run `preStop`, send SIGTERM, and enforce the termination grace period."""
-        patience = self._pod["spec"]["terminationGracePeriodSeconds"]
+        wait_timeout_s = self._pod["spec"]["terminationGracePeriodSeconds"]
         began = time.monotonic()
         if "lifecycle" in self._spec:
             raise NotImplementedError("a preStop")
         with suppress(ValueError, ProcessLookupError):
             self.signal(signal.SIGTERM)
         with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.shield(ended), patience)
+            await asyncio.wait_for(asyncio.shield(ended), wait_timeout_s)
         if not ended.done():
-            print(f"{self.name} was killed after {patience} s")
+            print(f"{self.name} was killed after {wait_timeout_s} s")
             self._process.kill()
         else:
             print(f"{self.name} ended after {time.monotonic() - began:.1f} s, status {ended.result()}")
@@ -395,7 +395,7 @@ class Visitors:
                 await asyncio.sleep(0.25)
 
 
-async def until(what: str, holds: Any, seconds: float = PATIENCE) -> float:
+async def until(what: str, holds: Any, seconds: float = WAIT_TIMEOUT_S) -> float:
     """Wait for a condition and return the seconds waited."""
     began = time.monotonic()
     while not await holds():

@@ -10,7 +10,7 @@ import json
 import secrets
 from typing import Final
 
-from cluster_fixtures import Accord, Trio
+from cluster_fixtures import Accord, ThreeMemberCluster
 from proxy_configs import BenchError
 from raw_client import Connection, request
 from table import Table
@@ -18,11 +18,11 @@ from table import Table
 WRITES: Final = 1_000
 BACKENDS: Final = 64
 LABELS: Final = 32  # Labels per backend, each of maximum length: half a megabyte in total.
-PATIENCE: Final = 60.0
+WAIT_TIMEOUT_S: Final = 60.0
 MIB_MAX: Final = 120
 
 
-async def memory(trio: Trio, table: Table, options: argparse.Namespace) -> None:
+async def memory(trio: ThreeMemberCluster, table: Table, options: argparse.Namespace) -> None:
     """Rewrite all labels of 64 backends repeatedly. Old values need not stay in memory."""
     if not isinstance(trio, Accord):
         return
@@ -31,7 +31,7 @@ async def memory(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     async def write(method: str, path: str, plain: object) -> int:
         body = json.dumps(plain).encode()
         asked = request(method, f"/v1/upstreams/big{path}", body)
-        status, said = await connection.ask(asked, PATIENCE)
+        status, said = await connection.ask(asked, WAIT_TIMEOUT_S)
         if status not in (200, 201):
             raise BenchError(f"{trio.name} answered {status}: {said[:300]!r}")
         return len(body)

@@ -80,8 +80,8 @@ def locust(port: int, applications: int) -> int:
     ]
     seconds = float(os.environ.get("LOAD_SECONDS", "60"))
     environment = {**os.environ, "LOAD_APPLICATIONS": f"http://127.0.0.1:{applications}"}
-    patience = seconds + SLACK_SECONDS
-    return subprocess.run(command, check=False, env=environment, timeout=patience).returncode
+    wait_timeout_s = seconds + SLACK_SECONDS
+    return subprocess.run(command, check=False, env=environment, timeout=wait_timeout_s).returncode
 
 
 def main() -> int:

@@ -47,7 +47,7 @@ BROWSER = {
 }
 
 
-class Person(FastHttpUser):
+class BaseUser(FastHttpUser):
     """Base class that gives all users their timeouts."""
 
     abstract = True
@@ -55,7 +55,7 @@ class Person(FastHttpUser):
     network_timeout = 15.0
 
 
-class Browse(Person):
+class Browse(BaseUser):
     """Opens pages at a slow pace."""
 
     weight = 6
@@ -69,7 +69,7 @@ class Browse(Person):
             expect(response, response.content != b"", "an empty page")
 
 
-class Api(Person):
+class Api(BaseUser):
     """Reads and writes small JSON, quickly."""
 
     weight = 3
@@ -94,7 +94,7 @@ class Api(Person):
             expect(response, True, "")
 
 
-class Visit(Person):
+class Visit(BaseUser):
     """Requests realistic application responses, with all their headers and cookies."""
 
     weight = 3 if APPLICATIONS else 0
@@ -122,7 +122,7 @@ class Visit(Person):
             expect(response, body.count(b"event: price") > 1, "no events")
 
 
-class Upload(Person):
+class Upload(BaseUser):
     """Uploads a large body."""
 
     weight = 1
@@ -136,7 +136,7 @@ class Upload(Person):
             expect(response, True, "")
 
 
-class Stream(Person):
+class Stream(BaseUser):
     """Reads a megabyte from the demo backends in pieces, like a media player."""
 
     weight = 1

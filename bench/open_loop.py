@@ -23,7 +23,7 @@ from raw_client import answer_in
 
 CONNECTIONS = 256
 REQUEST = b"GET /1k HTTP/1.1\r\nHost: localhost\r\nUser-Agent: open-loop\r\nAccept: */*\r\n\r\n"
-PATIENCE_S = 10.0  # How long to wait for the last responses.
+WAIT_TIMEOUT_S = 10.0  # How long to wait for the last responses.
 READ_SIZE = 65536
 SEED = 7
 
@@ -53,7 +53,7 @@ def ask(port: int, rate: float, seconds: float) -> tuple[list[float], int]:
             since[number] = due
             socks[number].send(REQUEST)
             due += arrivals.expovariate(rate)
-        if due >= end and (not since or now > due + PATIENCE_S):
+        if due >= end and (not since or now > due + WAIT_TIMEOUT_S):
             return took, errors + len(since)
         # epoll rounds timeouts to whole milliseconds, whereas select does not.
         wait = max(0.0, due - now) if free and due < end else 1.0

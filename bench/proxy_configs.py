@@ -43,13 +43,13 @@ class Proxy:
     process: subprocess.Popen[bytes] | None = None
 
 
-def backend_config(folder: Path, ports: list[int]) -> str:
+def backend_config(workdir: Path, ports: list[int]) -> str:
     """Configure nginx as a backend. A config token is at most 4 KiB, so 64 KiB repeats `$k`."""
     listens = "\n    ".join(f"listen 127.0.0.1:{port} backlog=4096;" for port in ports)
     return f"""
-{nginx_head(folder, "backend")}
+{nginx_head(workdir, "backend")}
 http {{
-  {nginx_temp_paths(folder, "backend")}
+  {nginx_temp_paths(workdir, "backend")}
   access_log off;
   default_type text/plain;
   keepalive_requests 1000000000;
@@ -58,32 +58,32 @@ http {{
     {listens}
     set $k "{"0123456789abcdef" * 64}";
     location = /1k {{ return 200 "$k"; }}
-    location = /100m {{ root {folder}; sendfile on; }}
+    location = /100m {{ root {workdir}; sendfile on; }}
     location = /64k {{ return 200 "{"$k" * 64}"; }}
   }}
 }}
 """
 
 
-def nginx_head(folder: Path, name: str) -> str:
+def nginx_head(workdir: Path, name: str) -> str:
     """Return the config outside the `http` block, for one worker in the foreground."""
     user = "user root;\n" if os.geteuid() == 0 else ""
     return f"""{user}daemon off;
 worker_processes 1;
-pid {folder}/{name}.pid;
-error_log {folder}/{name}.error.log warn;
+pid {workdir}/{name}.pid;
+error_log {workdir}/{name}.error.log warn;
 events {{ worker_connections 4096; }}"""
 
 
-def nginx_temp_paths(folder: Path, name: str) -> str:
+def nginx_temp_paths(workdir: Path, name: str) -> str:
     """Return directives for private temporary directories; the defaults belong to another user."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    return "\n  ".join(f"{kind}_temp_path {folder}/{name}.{kind};" for kind in kinds)
+    return "\n  ".join(f"{kind}_temp_path {workdir}/{name}.{kind};" for kind in kinds)
 
 
-def certificate(folder: Path) -> Path:
+def certificate(workdir: Path) -> Path:
     """Create a P-256 certificate and key for localhost in one file, as HAProxy requires."""
-    pem, key, cert = (folder / name for name in ("tls.pem", "tls.key", "tls.cert"))
+    pem, key, cert = (workdir / name for name in ("tls.pem", "tls.key", "tls.cert"))
     subprocess.run(
         [program("openssl"), "req", "-x509", "-nodes", "-days", "2", "-subj", "/CN=localhost",
          "-addext", "subjectAltName=DNS:localhost", "-newkey", "ec",
@@ -94,10 +94,10 @@ def certificate(folder: Path) -> Path:
     return pem
 
 
-def nginx(folder: Path, backends: list[int], pem: Path | None = None) -> Proxy:
+def nginx(workdir: Path, backends: list[int], pem: Path | None = None) -> Proxy:
     """Configure nginx as a proxy with keep-alive, X-Forwarded headers and an access log."""
     port, http2_port, tls_port, fields_port = (free_port() for _ in range(4))
-    log = folder / "nginx.access.log"
+    log = workdir / "nginx.access.log"
     tls = f"""
     listen 127.0.0.1:{tls_port} ssl backlog=4096;
     ssl_certificate {pem};
@@ -112,11 +112,11 @@ def nginx(folder: Path, backends: list[int], pem: Path | None = None) -> Proxy:
       proxy_set_header X-Forwarded-Proto $scheme;
       proxy_set_header X-Forwarded-Host $http_host;"""
     servers = " ".join(f"server 127.0.0.1:{backend};" for backend in backends)
-    config = folder / "nginx.conf"
+    config = workdir / "nginx.conf"
     config.write_text(f"""
-{nginx_head(folder, "nginx")}
+{nginx_head(workdir, "nginx")}
 http {{
-  {nginx_temp_paths(folder, "nginx")}
+  {nginx_temp_paths(workdir, "nginx")}
   access_log {log} combined;
   keepalive_requests 1000000000;
   http2_max_concurrent_streams 128;
@@ -141,19 +141,19 @@ http {{
   }}
 }}
 """)
-    command = [program("nginx"), "-c", str(config), "-p", str(folder)]
+    command = [program("nginx"), "-c", str(config), "-p", str(workdir)]
     return Proxy(
         "nginx", command, port, log, http2_port=http2_port, tls_port=tls_port, fields_port=fields_port
     )
 
 
-def haproxy(folder: Path, backends: list[int], pem: Path | None = None) -> Proxy:
+def haproxy(workdir: Path, backends: list[int], pem: Path | None = None) -> Proxy:
     """Configure HAProxy with one thread. It logs to stdout, which is redirected to a file."""
     port, tls_port, fields_port = (free_port() for _ in range(3))
-    log = folder / "haproxy.access.log"
+    log = workdir / "haproxy.access.log"
     tls = f"bind 127.0.0.1:{tls_port} backlog 4096 ssl crt {pem} ssl-min-ver TLSv1.3"
     servers = "\n  ".join(f"server s{n} 127.0.0.1:{port}" for n, port in enumerate(backends))
-    config = folder / "haproxy.cfg"
+    config = workdir / "haproxy.cfg"
     config.write_text(f"""
 global
   nbthread 1
@@ -190,10 +190,10 @@ backend app
     return Proxy("haproxy", command, port, log, tls_port=tls_port, fields_port=fields_port)
 
 
-def caddy(folder: Path, backends: list[int]) -> Proxy:
+def caddy(workdir: Path, backends: list[int]) -> Proxy:
     """Configure Caddy. GOMAXPROCS must match the CPU pinning to avoid scheduler contention."""
-    port, fields_port, log = free_port(), free_port(), folder / "caddy.access.log"
-    config = folder / "Caddyfile"
+    port, fields_port, log = free_port(), free_port(), workdir / "caddy.access.log"
+    config = workdir / "Caddyfile"
     config.write_text(f"""
 {{
   admin off
@@ -223,12 +223,12 @@ http://:{fields_port} {{
 }}
 """)
     command = [program("caddy"), "run", "--config", str(config), "--adapter", "caddyfile"]
-    environment = {"GOMAXPROCS": "1", "HOME": str(folder), "XDG_DATA_HOME": str(folder)}
+    environment = {"GOMAXPROCS": "1", "HOME": str(workdir), "XDG_DATA_HOME": str(workdir)}
     return Proxy("caddy", command, port, log, environment=environment, fields_port=fields_port)
 
 
 def accord(
-    folder: Path,
+    workdir: Path,
     backends: list[int],
     lb: str,
     pem: Path | None = None,
@@ -237,8 +237,8 @@ def accord(
 ) -> Proxy:
     """Configure Accord with one worker and its default logging, metrics and timeouts."""
     port, admin_port, tls_port, fields_port = (free_port() for _ in range(4))
-    log = folder / f"{name}.access.log"
-    config = folder / f"{name}.toml"
+    log = workdir / f"{name}.access.log"
+    config = workdir / f"{name}.toml"
     tls = f"""
 [listener.tls]
 address = "127.0.0.1:{tls_port}"
@@ -248,7 +248,7 @@ tls = {{ cert = "{pem}", key = "{pem}" }}
     config.write_text(f"""
 [node]
 name = "bench"
-data_dir = "{folder}/{name}-data"
+data_dir = "{workdir}/{name}-data"
 workers = 1
 
 [admin]

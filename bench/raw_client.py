@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import cast
 
-PATIENCE = 10.0
+WAIT_TIMEOUT_S = 10.0
 
 
 class Connection(asyncio.Protocol):
@@ -29,7 +29,7 @@ class Connection(asyncio.Protocol):
         _, made = await loop.create_connection(cls, "127.0.0.1", port)
         return made
 
-    async def ask(self, request: bytes, patience: float = PATIENCE) -> tuple[int, bytes]:
+    async def ask(self, request: bytes, wait_timeout_s: float = WAIT_TIMEOUT_S) -> tuple[int, bytes]:
         """Send a serialised request and return the response's status and body."""
         if self._transport is None:
             raise ConnectionError("closed")
@@ -37,7 +37,7 @@ class Connection(asyncio.Protocol):
         self._waiting = waiting
         self._transport.write(request)
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(wait_timeout_s):
                 return await waiting
         finally:
             self._waiting = None

@@ -91,22 +91,22 @@ def await_answer(port: int) -> None:
     raise proxy_configs.BenchError(f"no server responds on port {port}")
 
 
-def measure(folder: Path, lb: str) -> None:
+def measure(workdir: Path, lb: str) -> None:
     """Print a row for each program."""
-    (folder / "app.py").write_text(APP)
+    (workdir / "app.py").write_text(APP)
     backend = proxy_configs.free_port()
     gunicorn = [sys.executable, "-m", "gunicorn", "-w1", f"-b127.0.0.1:{backend}", "app:wsgi"]
     print("| | 60 kB up in 6 s | 40 MB down in 6 s |\n|---|---|---|")
-    with subprocess.Popen(gunicorn, cwd=folder, stderr=subprocess.DEVNULL) as app:
+    with subprocess.Popen(gunicorn, cwd=workdir, stderr=subprocess.DEVNULL) as app:
         try:
             for name in ("nginx", "Accord", "Accord with a buffer"):
                 proxy = (
-                    proxy_configs.nginx(folder, [backend])
+                    proxy_configs.nginx(workdir, [backend])
                     if name == "nginx"
-                    else proxy_configs.accord(folder, [backend], lb)
+                    else proxy_configs.accord(workdir, [backend], lb)
                 )
                 if name.endswith("buffer"):
-                    with (folder / "lb.toml").open("a") as config:
+                    with (workdir / "lb.toml").open("a") as config:
                         config.write(BUFFER)
                 with subprocess.Popen(proxy.command, stderr=subprocess.DEVNULL) as process:
                     try:

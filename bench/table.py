@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from cluster_fixtures import Trio
+from cluster_fixtures import ThreeMemberCluster
 
 
 @dataclass(frozen=True)
@@ -34,14 +34,21 @@ class Table:
         self._rows: dict[str, Row] = {}
 
     def note(
-        self, trio: Trio, what: str, value: float, unit: str, *, aim: float | None = None, least: bool = False
+        self,
+        trio: ThreeMemberCluster,
+        what: str,
+        value: float,
+        unit: str,
+        *,
+        aim: float | None = None,
+        least: bool = False,
     ) -> None:
         """Record one measurement and print it immediately."""
         row = self._rows.setdefault(what, Row(what, unit, aim, {}, least))
         row.values[trio.name] = value
         print(f"  {trio.name}: {what}: {value:,.2f} {unit}", file=sys.stderr)
 
-    def value(self, trio: Trio, what: str) -> float:
+    def value(self, trio: ThreeMemberCluster, what: str) -> float:
         """Return a recorded measurement."""
         return self._rows[what].values[trio.name]
 

@@ -52,7 +52,7 @@ from lb.registry import (
 )
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 APP = "/v1/upstreams/app"  # The upstream defined in `CONFIG`.
 FIRST = f"{APP}/backends/127.0.0.1:9001"
 SECOND = f"{APP}/backends/127.0.0.1:9002"
@@ -117,7 +117,7 @@ class MemoryStore:
         self._on_change.append(on_change)
 
 
-class Group(ClusterOperations):
+class FakeCluster(ClusterOperations):
     """A scripted cluster. `said` holds the other members' responses, by method and name."""
 
     def __init__(self, store: MemoryStore) -> None:
@@ -258,13 +258,13 @@ class FakeInstance:
     upgrade_fails = ""
     """A controller without workers: they route by whatever is committed, unless told not to."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "lb.toml"
+    def __init__(self, workdir: Path) -> None:
+        self.path = workdir / "lb.toml"
         self.path.write_text(CONFIG)
         self.config: Config = load(str(self.path), {}).config
         self.memory_store = MemoryStore()
         self.store: RegistryStore = self.memory_store
-        self.cluster = Group(self.memory_store)
+        self.cluster = FakeCluster(self.memory_store)
         self.rollouts = Rollouts(self.memory_store)
         self.statuses: dict[str, dict[str, CheckStatus]] = {}
         self.memory = create_metrics_memory()
@@ -443,13 +443,13 @@ class AdminResponse:
 class AdminHarness:
     """The servers, running on their own event loop in a thread, and a client."""
 
-    def __init__(self, folder: Path, *, unix: bool = False) -> None:
-        self.instance = FakeInstance(folder)
+    def __init__(self, workdir: Path, *, unix: bool = False) -> None:
+        self.instance = FakeInstance(workdir)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
-        self._sock = _listening(folder if unix else None)
+        self._sock = _listening(workdir if unix else None)
         self._probe_sock = _listening(None)
-        self.unix_path = str(folder / "admin.sock") if unix else ""
+        self.unix_path = str(workdir / "admin.sock") if unix else ""
         self.port = 0 if unix else self._sock.getsockname()[1]
         self.probe_port = self._probe_sock.getsockname()[1]
         self.address = f"unix:{self.unix_path}" if unix else f"127.0.0.1:{self.port}"
@@ -463,14 +463,14 @@ class AdminHarness:
         self.run(self._close())
         self.run(wait_sockets_released())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
         self._loop.close()
         # aiohttp retains every application, and everything that it references.
         self.instance.close()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run something on the admin API's event loop."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(PATIENCE)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(WAIT_TIMEOUT_S)
 
     def propose(self, command: Any) -> Reply:
         return self.run(self.instance.store.propose(command))
@@ -506,7 +506,7 @@ class AdminHarness:
         if self.unix_path:
             connection = UnixConnection(self.unix_path)
         else:
-            connection = http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=PATIENCE)
+            connection = http.client.HTTPConnection("127.0.0.1", port or self.port, timeout=WAIT_TIMEOUT_S)
         with contextlib.closing(connection):
             connection.request(method, path, body=data, headers=named)
             with contextlib.closing(connection.getresponse()) as response:
@@ -531,24 +531,24 @@ class AdminHarness:
 async def wait_sockets_released() -> None:
     """Wait until closed sockets are released. A socket that stays open is a leak."""
     selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while len(selector.get_map()) > 1:  # noqa: ASYNC110 - one is the loop's own
             await asyncio.sleep(0)
 
 
-def _listening(folder: Path | None) -> socket.socket:
-    if folder is None:
+def _listening(workdir: Path | None) -> socket.socket:
+    if workdir is None:
         sock = socket.socket()
         sock.bind(("127.0.0.1", 0))
     else:
         sock = socket.socket(socket.AF_UNIX)
-        sock.bind(str(folder / "admin.sock"))
+        sock.bind(str(workdir / "admin.sock"))
     sock.listen()
     return sock
 
 
 @contextlib.contextmanager
-def admin_harness_in(folder: Path, *, unix: bool = False) -> Iterator[AdminHarness]:
+def admin_harness_in(workdir: Path, *, unix: bool = False) -> Iterator[AdminHarness]:
     """Run an `AdminHarness` for the duration of a test."""
-    with AdminHarness(folder, unix=unix) as office:
-        yield office
+    with AdminHarness(workdir, unix=unix) as admin_api:
+        yield admin_api

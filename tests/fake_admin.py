@@ -12,11 +12,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
-class Asked:
+class ReceivedRequest:
     """A received request."""
 
     method: str
@@ -40,7 +40,7 @@ class FakeAdmin:
 
     address: str = ""
     headers: dict[str, str] = field(default_factory=dict)  # Sent with every response.
-    asked: list[Asked] = field(default_factory=list)
+    asked: list[ReceivedRequest] = field(default_factory=list)
     answers: dict[tuple[str, str], list[tuple[int, Any]]] = field(default_factory=dict)
 
     def says(self, words: str, *plain: Any, status: int = 200) -> None:
@@ -57,7 +57,7 @@ class FakeAdmin:
         problem = {"code": code, "status": status, "detail": detail, "hint": "", **more}
         self.says(words, problem, status=status)
 
-    def answer(self, asked: Asked) -> tuple[int, Any]:
+    def answer(self, asked: ReceivedRequest) -> tuple[int, Any]:
         """Record the request, and return its response."""
         self.asked.append(asked)
         left = self.answers.get((asked.method, asked.path))
@@ -65,7 +65,7 @@ class FakeAdmin:
             return 404, {"code": "not-found", "detail": f"there is no {asked.path}"}
         return left.pop(0) if len(left) > 1 else left[0]
 
-    def last(self, method: str) -> Asked:
+    def last(self, method: str) -> ReceivedRequest:
         """Return the newest request with this method."""
         return [each for each in self.asked if each.method == method][-1]
 
@@ -89,7 +89,9 @@ class _Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         raw = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         query = {name: values[-1] for name, values in parse_qs(parts.query).items()}
-        asked = Asked(self.command, parts.path, query, dict(self.headers), json.loads(raw) if raw else None)
+        asked = ReceivedRequest(
+            self.command, parts.path, query, dict(self.headers), json.loads(raw) if raw else None
+        )
         status, plain = self.fake.answer(asked)
         body, content_type = _encoded(plain)
         self.send_response(status)
@@ -129,4 +131,4 @@ def fake_admin(tls: ssl.SSLContext | None = None, kind: type[FakeAdmin] = FakeAd
             yield fake
         finally:
             server.shutdown()
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT_S)

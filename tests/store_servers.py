@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import cycle
 from pathlib import Path
 
-from e2e.harness import PATIENCE, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, free_ports, until
 
 JAVA = Path("/usr/share/java")
 # TLS needs the second JAR, which Debian omits.
@@ -26,9 +26,9 @@ class Server:
 
     kind = ""
 
-    def __init__(self, folder: Path, *more: str) -> None:
+    def __init__(self, workdir: Path, *more: str) -> None:
         self.more = more  # Extra arguments.
-        self.folder = folder / self.kind
+        self.folder = workdir / self.kind
         self.folder.mkdir(parents=True)
         self.port, self._other_port, self.votes_port = free_ports(3)
         self.process: subprocess.Popen[bytes] | None = None
@@ -47,7 +47,7 @@ class Server:
     def start(self) -> None:
         """Start the server, and wait until it responds."""
         self.begin()
-        until(self.answers, lambda: (self.folder / "log").read_text()[-2000:], PATIENCE)
+        until(self.answers, lambda: (self.folder / "log").read_text()[-2000:], WAIT_TIMEOUT_S)
 
     def begin(self) -> None:
         """Start the server without waiting."""
@@ -101,8 +101,8 @@ class Etcd(Server):
 
     kind = "etcd"
 
-    def __init__(self, folder: Path, *more: str) -> None:
-        super().__init__(folder, *more)
+    def __init__(self, workdir: Path, *more: str) -> None:
+        super().__init__(workdir, *more)
         self.data = self.folder / "data"
         self._name = "s"
         self._cluster = f"s=http://{self.peers_at}"
@@ -180,14 +180,14 @@ class ZooKeeper(Server):
         return ["java", *options, "-cp", JARS, main, str(config)]
 
 
-class Three(Server):
+class ThreeServerCluster(Server):
     """A three-server cluster. The servers take turns being killed or suspended, one at a time."""
 
     of: type[Server]
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, workdir: Path) -> None:
         self.kind = self.of.kind
-        self.servers = [self.of(folder / f"{number}") for number in range(3)]
+        self.servers = [self.of(workdir / f"{number}") for number in range(3)]
         for number, server in enumerate(self.servers):
             server.join(number, self.servers)
         self._turns = cycle(self.servers)
@@ -205,7 +205,7 @@ class Three(Server):
             if server.process is None:
                 server.begin()
         for server in self.servers:
-            until(server.answers, f"{server.folder} answers", PATIENCE)
+            until(server.answers, f"{server.folder} answers", WAIT_TIMEOUT_S)
 
     def kill(self) -> None:
         next(self._turns).kill()
@@ -225,11 +225,11 @@ class Three(Server):
             yield
 
 
-class ThreeEtcd(Three):
+class ThreeEtcd(ThreeServerCluster):
     of = Etcd
 
 
-class ThreeZooKeeper(Three):
+class ThreeZooKeeper(ThreeServerCluster):
     of = ZooKeeper
 
 

@@ -122,10 +122,10 @@ class Source:
 
 
 @cache
-def sources(folder: str) -> tuple[Source, ...]:
+def sources(workdir: str) -> tuple[Source, ...]:
     """Return all Python files under a project directory."""
     found = []
-    for path in sorted((ROOT / folder).rglob("*.py")):
+    for path in sorted((ROOT / workdir).rglob("*.py")):
         text = path.read_text()
         found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text)))
     return tuple(found)

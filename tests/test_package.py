@@ -18,7 +18,7 @@ import pytest
 from hatchling.build import get_requires_for_build_wheel
 from packaging.requirements import Requirement
 
-from e2e.harness import PATIENCE, ask, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, ask, free_ports, until
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -224,7 +224,7 @@ def test_the_installed_demo_serves_and_stops_clean(installed: Path, tmp_path: Pa
             )
             assert "<html" in ask(admin, "/").text
             os.killpg(demo.pid, signal.SIGINT)
-            assert demo.wait(PATIENCE) == 0, (tmp_path / "said").read_text()
+            assert demo.wait(WAIT_TIMEOUT_S) == 0, (tmp_path / "said").read_text()
         finally:
             if demo.poll() is None:
                 os.killpg(demo.pid, signal.SIGKILL)

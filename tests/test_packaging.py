@@ -25,11 +25,11 @@ PACKAGING = ROOT / "packaging"
 SECRET = {"LB_CLUSTER_SECRET": "x" * 40, "POD_IP": "10.1.2.3"}
 
 
-def config_in(name: str, folder: Path) -> Config:
+def config_in(name: str, workdir: Path) -> Config:
     """Load the `lb.toml` that is embedded in a YAML file as a block scalar."""
     text = (PACKAGING / name).read_text()
     [block] = re.findall(r"\| *\n((?:(?: {4,}.*)?\n)+)", text)
-    path = folder / "lb.toml"
+    path = workdir / "lb.toml"
     # In a pod, this is the hostname.
     text = dedent(block).replace("[node]", '[node]\nname = "lb-0"')
     path.write_text(text)
@@ -41,14 +41,14 @@ def test_the_instances_of_a_cluster_find_each_other_and_are_probed(tmp_path: Pat
     config = config_in("kubernetes.yaml", tmp_path)
     ports = dict(re.findall(r"name: (\w+), containerPort: (\d+)", text))
     [replicas] = re.findall(r"replicas: (\d+)", text)
-    [patience] = re.findall(r"terminationGracePeriodSeconds: (\d+)", text)
+    [wait_timeout_s] = re.findall(r"terminationGracePeriodSeconds: (\d+)", text)
 
     assert config.cluster is not None
     assert list(config.cluster.members) == [f"lb-{number}" for number in range(int(replicas))]
     assert config.cluster.listen.endswith(f":{ports['cluster']}")
     assert config.admin.probe_address == f"0.0.0.0:{ports['probe']}"
     assert config.listener["web"].address == [f":{ports['web']}"]
-    assert int(patience) > config.node.shutdown_delay + config.node.drain_timeout
+    assert int(wait_timeout_s) > config.node.shutdown_delay + config.node.drain_timeout
 
 
 def test_compose_file_config_is_valid(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml  # type: ignore[import-untyped]
 
-from e2e.harness import PATIENCE, ROOT, ask, free_ports, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, ask, free_ports, until
 
 WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
 ACTIONLINT = shutil.which("actionlint") or shutil.which(ROOT / "out/actionlint/bin/actionlint")
@@ -54,7 +54,7 @@ def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
 @pytest.mark.long
 @pytest.mark.skipif(ACTIONLINT is None, reason="`make soak` installs actionlint if micromamba is installed")
 def test_workflows_pass_actionlint() -> None:
-    subprocess.run([str(ACTIONLINT), *WORKFLOWS], cwd=ROOT, check=True, timeout=PATIENCE)
+    subprocess.run([str(ACTIONLINT), *WORKFLOWS], cwd=ROOT, check=True, timeout=WAIT_TIMEOUT_S)
 
 
 def shell(command: str, directory: Path, **environ: str) -> subprocess.CompletedProcess[str]:
@@ -64,7 +64,7 @@ def shell(command: str, directory: Path, **environ: str) -> subprocess.Completed
         env={**os.environ, "MAKEFLAGS": "", "PYTHON": sys.executable, **environ},
         capture_output=True,
         text=True,
-        timeout=PATIENCE,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
 

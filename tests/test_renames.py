@@ -28,8 +28,8 @@ CHANGELOG = Path(__file__).parents[1] / "CHANGELOG.md"
 
 @pytest.fixture(scope="module")
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminHarness]:
-    with AdminHarness(tmp_path_factory.mktemp("api")) as office:
-        yield office
+    with AdminHarness(tmp_path_factory.mktemp("api")) as admin_api:
+        yield admin_api
 
 
 def errors_in(directory: Path, text: str) -> list[str]:

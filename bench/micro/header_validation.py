@@ -149,13 +149,13 @@ def report(seconds: float) -> Iterable[str]:
     yield f"{SUM} {ours:.2f} µs"
 
 
-def against(folder: Path, seconds: float) -> str:
+def against(workdir: Path, seconds: float) -> str:
     """Measure this checkout and another alternately, and report the extra cost of this one."""
     here = Path(__file__).resolve().parent.parent.parent
     differences = []
     for _ in range(TURNS):
         both = []
-        for root in (folder, here):
+        for root in (workdir, here):
             done = subprocess.run(
                 [sys.executable, __file__, "--seconds", str(seconds)],
                 env={**os.environ, "PYTHONPATH": str(root)},
@@ -174,7 +174,7 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=0.5, help="for each reader")
-    parser.add_argument("--before", type=Path, metavar="FOLDER", help="another checkout")
+    parser.add_argument("--before", type=Path, metavar="DIR", help="another checkout")
     given = parser.parse_args()
     for line in report(given.seconds):
         print(line, flush=True)

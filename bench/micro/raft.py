@@ -28,7 +28,7 @@ ROUNDS = 3
 KEPT_MAX = 20_000  # Log entries retained before compaction, as in production.
 
 
-class Trio:
+class ThreeMemberCluster:
     """Three members whose messages are delivered immediately."""
 
     def __init__(self) -> None:
@@ -80,19 +80,19 @@ class Trio:
 
 def measure(batch: int, seconds: float, data: bytes) -> tuple[float, float]:
     """Return the proposals per second and the messages per proposal."""
-    trio = Trio()
-    leader = trio.nodes[1]
+    cluster = ThreeMemberCluster()
+    leader = cluster.nodes[1]
     start = time.perf_counter()
     proposals = 0
     while time.perf_counter() - start < seconds:
         for _ in range(batch):
             leader.propose(data, b"")
         proposals += batch
-        trio.settle()
-        trio.forget()
+        cluster.settle()
+        cluster.forget()
     spent = time.perf_counter() - start
-    assert trio.applied == proposals + 1, "all are applied, and the leader's own first entry"
-    return proposals / spent, trio.messages / proposals
+    assert cluster.applied == proposals + 1, "all are applied, and the leader's own first entry"
+    return proposals / spent, cluster.messages / proposals
 
 
 def report(seconds: float, size: int) -> Iterable[str]:

@@ -66,7 +66,7 @@ class Exchange:
         return ()
 
 
-class Clocked(FakeContext):
+class WorkerContext(FakeContext):
     """A context with the clock and the tables of a worker."""
 
     def __init__(self, tables: SharedTableMemory | None) -> None:
@@ -107,7 +107,7 @@ def cost_us(hook: Callable[[Request], Any], given: list[Request], seconds: float
 
 def hook_of(key: str, tables: SharedTableMemory | None) -> Callable[[Request], Any]:
     """Return the hook of a plugin whose limit is never reached."""
-    plugin: Plugin[Any] = make(PLUGIN, {"rate": "1000000/s", "key": key}, Clocked(tables))
+    plugin: Plugin[Any] = make(PLUGIN, {"rate": "1000000/s", "key": key}, WorkerContext(tables))
     hook: Callable[[Request], Any] = plugin.on_request  # type: ignore[attr-defined]
     assert hook(requests(["192.0.2.1"])[0]) is None
     return hook

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import PATIENCE, AdminHarness, admin_harness_in
+from admin_harness import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 
 from lb.config.admin import ROLES, Token
 from lb.config.schema import Config
@@ -19,7 +19,7 @@ from lb.registry import to_full_dict
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[AdminHarness]:
+def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
     """An admin API whose registry is at revision 2 after loading the config file."""
     with admin_harness_in(tmp_path) as opened:
         yield opened
@@ -53,22 +53,22 @@ def bearer(role: str) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def admin_with_tokens(folder: Path) -> Iterator[AdminHarness]:
+def admin_with_tokens(workdir: Path) -> Iterator[AdminHarness]:
     """Start an admin API with one token for each role."""
-    with AdminHarness(folder) as opened:
+    with AdminHarness(workdir) as opened:
         opened.instance.config = with_admin(opened.instance.config, tokens=tokens())
         yield opened
 
 
-def author_of(office: AdminHarness, key: str = "127.0.0.1:9001") -> dict[str, Any]:
-    return dict(to_full_dict(office.instance.store.registry.upstreams["app"].backends[key].changed.by))
+def author_of(admin_api: AdminHarness, key: str = "127.0.0.1:9001") -> dict[str, Any]:
+    return dict(to_full_dict(admin_api.instance.store.registry.upstreams["app"].backends[key].changed.by))
 
 
 def send_headers(
-    office: AdminHarness, method: str, path: str, body: Any, headers: dict[str, str]
+    admin_api: AdminHarness, method: str, path: str, body: Any, headers: dict[str, str]
 ) -> tuple[int, str]:
     """Return a response's status and error code, without reading an endless stream."""
-    connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)
     data = None if body is None else json.dumps(body).encode()
     named = {**headers, **({} if data is None else {"Content-Type": "application/json"})}
     with contextlib.closing(connection):

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Iterator
 from typing import Any
 
-from fake_admin import Asked, FakeAdmin, Page, fake_admin
+from fake_admin import FakeAdmin, Page, ReceivedRequest, fake_admin
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Request, expect, sync_playwright
 from playwright.sync_api import Page as Tab
 
@@ -17,7 +17,7 @@ from lb.admin.dashboard import load_assets
 from lb.admin.middleware import SECURITY_HEADERS
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-PATIENCE_MS = 60_000.0  # Generous, because the machine may be busy.
+WAIT_TIMEOUT_MS = 60_000.0  # Generous, because the machine may be busy.
 ALONE = (  # Disable the browser's background traffic: there may be no internet access.
     *("--no-sandbox", "--disable-gpu", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync"),
@@ -54,12 +54,12 @@ class View:
 
     def click(self, name: str, within: Locator | None = None) -> None:
         """Click a button."""
-        (within or self.tab).get_by_role("button", name=name, exact=True).click(timeout=PATIENCE_MS)
+        (within or self.tab).get_by_role("button", name=name, exact=True).click(timeout=WAIT_TIMEOUT_MS)
 
     def expect_text(self, where: str | Locator, text: str | re.Pattern[str]) -> None:
         """Wait until the element shows the text."""
         place = self.tab.locator(where) if isinstance(where, str) else where
-        expect(place).to_contain_text(text, timeout=PATIENCE_MS)
+        expect(place).to_contain_text(text, timeout=WAIT_TIMEOUT_MS)
 
     def is_wider_than_the_screen(self) -> bool:
         """Whether the page needs horizontal scrolling."""
@@ -96,10 +96,10 @@ def view_of(
 class SampleAdmin(FakeAdmin):
     """A fake admin API that serves the sample data unless a test overrides it."""
 
-    def answer(self, asked: Asked) -> tuple[int, Any]:
+    def answer(self, asked: ReceivedRequest) -> tuple[int, Any]:
         """Respond to a request. The per-instance view has a separate path in tests only."""
         if asked.query.get("view") == "cluster" and asked.path == "/v1/overview":
-            return super().answer(Asked(asked.method, "/members", {}, asked.headers, None))
+            return super().answer(ReceivedRequest(asked.method, "/members", {}, asked.headers, None))
         if asked.method == "GET" and "/backends/" in asked.path:
             self.asked.append(asked)
             return 200, dashboard_fixture.DETAILS

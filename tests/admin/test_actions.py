@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
 import pytest
-from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
+from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 
 from lb.admin import instance_actions as actions
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request
@@ -22,21 +22,21 @@ from lb.registry import Registry
 # --- Actions ----------------------------------------------------------------------------------
 
 
-def test_successful_reload_reports_what_changed(office: AdminHarness) -> None:
-    path = office.instance.path
+def test_successful_reload_reports_what_changed(admin_api: AdminHarness) -> None:
+    path = admin_api.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
-    dry = office.ask("POST", "/v1/config/reload?dry_run=1", {})
-    wet = office.ask("POST", "/v1/config/reload")
+    dry = admin_api.ask("POST", "/v1/config/reload?dry_run=1", {})
+    wet = admin_api.ask("POST", "/v1/config/reload")
 
     assert dry.plain["changed"] == wet.plain["changed"] != []
-    assert office.ask("POST", "/v1/config/reload").plain["changed"] == []
+    assert admin_api.ask("POST", "/v1/config/reload").plain["changed"] == []
 
 
-def test_invalid_config_returns_the_errors_of_lb_check(office: AdminHarness) -> None:
-    office.instance.path.write_text(office.instance.path.read_text().replace("weight", "wieght"))
+def test_invalid_config_returns_the_errors_of_lb_check(admin_api: AdminHarness) -> None:
+    admin_api.instance.path.write_text(admin_api.instance.path.read_text().replace("weight", "wieght"))
 
-    answer = office.ask("POST", "/v1/config/reload", {})
+    answer = admin_api.ask("POST", "/v1/config/reload", {})
 
     assert (answer.status, answer.code) == (422, "config-invalid")
     error = answer.plain["errors"][0]
@@ -47,52 +47,52 @@ def test_invalid_config_returns_the_errors_of_lb_check(office: AdminHarness) -> 
 
 @pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
 def test_stop_request_is_forwarded(
-    office: AdminHarness, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
+    admin_api: AdminHarness, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, logger="lb.audit"):
-        answer = office.ask("POST", "/v1/stop", body)
+        answer = admin_api.ask("POST", "/v1/stop", body)
 
     said = "audit: shutdown of a requested by a local user"
     assert said in caplog.messages
 
     assert answer.status == 202
     assert answer.plain["drain_s"] == (30.0 if drain is None else drain)
-    assert office.instance.stopped_with == [drain]
+    assert admin_api.instance.stopped_with == [drain]
 
 
 @pytest.mark.parametrize("body", [{"drain": 20}, {"drain": "soon"}, {"drian": "2s"}])
-def test_malformed_stop_request_stops_nothing(office: AdminHarness, body: dict[str, Any]) -> None:
-    assert office.ask("POST", "/v1/stop", body).code == "bad-request"
-    assert office.instance.stopped_with == []
+def test_malformed_stop_request_stops_nothing(admin_api: AdminHarness, body: dict[str, Any]) -> None:
+    assert admin_api.ask("POST", "/v1/stop", body).code == "bad-request"
+    assert admin_api.instance.stopped_with == []
 
 
-def test_upgrade_returns_the_new_process_or_the_failure_reason(office: AdminHarness) -> None:
-    answer = office.ask("POST", "/v1/upgrade", {})
+def test_upgrade_returns_the_new_process_or_the_failure_reason(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("POST", "/v1/upgrade", {})
     assert (answer.status, answer.plain) == (202, {"upgrading": True, "pid": 4711})
 
-    assert office.ask("POST", "/v1/upgrade", {"now": True}).code == "bad-request"
+    assert admin_api.ask("POST", "/v1/upgrade", {"now": True}).code == "bad-request"
 
-    office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
-    answer = office.ask("POST", "/v1/upgrade", {})
+    admin_api.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
+    answer = admin_api.ask("POST", "/v1/upgrade", {})
     assert (answer.status, answer.code) == (503, "not-applied")
-    assert answer.plain["detail"] == office.instance.upgrade_fails
+    assert answer.plain["detail"] == admin_api.instance.upgrade_fails
 
 
 # --- Routing explanations ---------------------------------------------------------------------
 
 
-def explained(office: AdminHarness, **question: Any) -> dict[str, Any]:
+def explained(admin_api: AdminHarness, **question: Any) -> dict[str, Any]:
     body = {"method": "GET", "url": "http://x.example/", **question}
-    answer = office.ask("POST", "/v1/explain", body)
+    answer = admin_api.ask("POST", "/v1/explain", body)
     assert answer.status == 200, answer.body
     return dict(answer.plain)
 
 
-def test_explain_reports_the_route_and_candidate_backends(office: AdminHarness) -> None:
-    office.ask("PATCH", FIRST, {"state": "draining"})
-    office.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
+def test_explain_reports_the_route_and_candidate_backends(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", FIRST, {"state": "draining"})
+    admin_api.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
 
-    plain = explained(office, url="http://x.example/a/../b")
+    plain = explained(admin_api, url="http://x.example/a/../b")
 
     assert (plain["answer"], plain["upstream"], plain["route"]) == ("forward", "app", None)
     assert plain["path"] == "/b"
@@ -103,15 +103,15 @@ def test_explain_reports_the_route_and_candidate_backends(office: AdminHarness) 
         ("127.0.0.1:9002", True),
     ]
     assert plain["candidates"][0]["reason"] == "no: draining"
-    assert explained(office, url="http://x.example/ö")["path"] == "/%C3%B6"
+    assert explained(admin_api, url="http://x.example/ö")["path"] == "/%C3%B6"
 
 
-def test_explain_allows_for_backends_awaiting_their_first_check(office: AdminHarness) -> None:
+def test_explain_allows_for_backends_awaiting_their_first_check(admin_api: AdminHarness) -> None:
     """After a reload adds a health check, workers keep using such a backend."""
-    office.set_health("app", "127.0.0.1:9001", Health.CHECKING)
-    office.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
+    admin_api.set_health("app", "127.0.0.1:9001", Health.CHECKING)
+    admin_api.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
 
-    first, second = explained(office)["candidates"]
+    first, second = explained(admin_api)["candidates"]
 
     assert first["reason"] == "only if it was already receiving traffic: checking"
     assert second["reason"] == "yes"
@@ -130,9 +130,9 @@ def test_explain_allows_for_backends_awaiting_their_first_check(office: AdminHar
     ],
 )
 def test_explain_reports_each_possible_outcome(
-    office: AdminHarness, question: dict[str, Any], answer: str, status: int | None, route: str | None
+    admin_api: AdminHarness, question: dict[str, Any], answer: str, status: int | None, route: str | None
 ) -> None:
-    plain = explained(office, **question)
+    plain = explained(admin_api, **question)
 
     assert (plain["answer"], plain.get("status"), plain["route"]) == (answer, status, route)
     assert plain["reason"]
@@ -170,19 +170,19 @@ def test_explain_picks_the_listener_that_matches_the_url_scheme() -> None:
         explain_request(ExplainRequest("GET", "https://x.org:9443/"), serving)
 
 
-def test_explain_reports_a_removed_upgrade_header(office: AdminHarness) -> None:
+def test_explain_reports_a_removed_upgrade_header(admin_api: AdminHarness) -> None:
     def because(upgrade: str) -> str:
-        return str(explained(office, headers=[["Upgrade", upgrade]])["reason"])
+        return str(explained(admin_api, headers=[["Upgrade", upgrade]])["reason"])
 
     assert "Upgrade: tcp is removed" in because("tcp")
     assert "Upgrade" not in because("WebSocket")
 
 
-def test_explain_reports_when_health_is_ignored(office: AdminHarness) -> None:
-    office.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
-    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY)
+def test_explain_reports_when_health_is_ignored(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
+    admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY)
 
-    plain = explained(office)
+    plain = explained(admin_api)
 
     assert plain["panic"] is True
     assert all("health is ignored" in each["reason"] for each in plain["candidates"])
@@ -199,26 +199,26 @@ def test_explain_reports_when_health_is_ignored(office: AdminHarness) -> None:
         {"method": "GET", "url": "/", "haeders": []},
     ],
 )
-def test_invalid_explain_request_is_rejected(office: AdminHarness, body: dict[str, Any]) -> None:
-    assert office.ask("POST", "/v1/explain", body).code == "bad-request"
+def test_invalid_explain_request_is_rejected(admin_api: AdminHarness, body: dict[str, Any]) -> None:
+    assert admin_api.ask("POST", "/v1/explain", body).code == "bad-request"
 
 
 def test_requests_waiting_for_a_plugin_trial_are_limited(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resume = threading.Event()
 
     async def try_plugins(*_: object) -> list[dict[str, Any]]:
-        await asyncio.to_thread(resume.wait, PATIENCE)
+        await asyncio.to_thread(resume.wait, WAIT_TIMEOUT_S)
         return []
 
     monkeypatch.setattr(actions, "dry_run_plugins", try_plugins)
-    path = office.instance.path
+    path = admin_api.instance.path
     path.write_text('[plugins]\nuse = "request_id"\n' + path.read_text())
-    assert office.ask("POST", "/v1/config/reload").status == 200
+    assert admin_api.ask("POST", "/v1/config/reload").status == 200
 
     def ask(_: int) -> AdminResponse:
-        return office.ask("POST", "/v1/explain", {"method": "GET", "url": "http://x.example/"})
+        return admin_api.ask("POST", "/v1/explain", {"method": "GET", "url": "http://x.example/"})
 
     with ThreadPoolExecutor(actions.WAITING_MAX + 1) as callers:
         asked = [callers.submit(ask, number) for number in range(actions.WAITING_MAX + 1)]
@@ -231,15 +231,15 @@ def test_requests_waiting_for_a_plugin_trial_are_limited(
     assert ask(0).status == 200
 
 
-def test_explain_finds_the_listener_by_port(office: AdminHarness) -> None:
-    path = office.instance.path
+def test_explain_finds_the_listener_by_port(admin_api: AdminHarness) -> None:
+    path = admin_api.instance.path
     path.write_text(
         path.read_text() + '\n[listener.b]\naddress = ["[::1]:8081", "unix:/x"]\nupstream = "images"\n'
     )
-    office.ask("POST", "/v1/config/reload")
+    admin_api.ask("POST", "/v1/config/reload")
 
-    assert explained(office, url="http://x:8081/")["listener"] == "b"
-    assert explained(office, url="/", listener="b")["upstream"] == "images"
-    assert office.ask("POST", "/v1/explain", {"method": "GET", "url": "/"}).status == 400
+    assert explained(admin_api, url="http://x:8081/")["listener"] == "b"
+    assert explained(admin_api, url="/", listener="b")["upstream"] == "images"
+    assert admin_api.ask("POST", "/v1/explain", {"method": "GET", "url": "/"}).status == 400
     missing = {"method": "GET", "url": "/", "listener": "c"}
-    assert office.ask("POST", "/v1/explain", missing).code == "not-found"
+    assert admin_api.ask("POST", "/v1/explain", missing).code == "not-found"

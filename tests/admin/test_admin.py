@@ -15,7 +15,7 @@ from socket import create_connection
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, PATIENCE, AdminHarness, AdminResponse, admin_harness_in
+from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse, admin_harness_in
 from prometheus_client.parser import text_string_to_metric_families
 
 from admin.dashboard_fixture import exchange
@@ -36,8 +36,8 @@ from lb.registry import Actor, PutBackend
 # --- Read operations --------------------------------------------------------------------------
 
 
-def test_status_has_the_expected_fields(office: AdminHarness) -> None:
-    plain = office.get("/v1/status").plain
+def test_status_has_the_expected_fields(admin_api: AdminHarness) -> None:
+    plain = admin_api.get("/v1/status").plain
 
     assert plain["name"] == "a"
     assert plain["version"] == __version__
@@ -51,8 +51,8 @@ def test_status_has_the_expected_fields(office: AdminHarness) -> None:
     assert {"term", "state"} <= set(group)
 
 
-def test_upstream_has_the_expected_fields(office: AdminHarness) -> None:
-    answer = office.get(APP)
+def test_upstream_has_the_expected_fields(admin_api: AdminHarness) -> None:
+    answer = admin_api.get(APP)
     plain = answer.plain
 
     assert (plain["name"], plain["revision"]) == ("app", 1)
@@ -71,69 +71,69 @@ def test_upstream_has_the_expected_fields(office: AdminHarness) -> None:
     assert [each["address"] for each in first["endpoints"]] == ["127.0.0.1:9001"]
 
 
-def test_upstreams_are_listed_in_config_order(office: AdminHarness) -> None:
-    plain = office.get("/v1/upstreams").plain
+def test_upstreams_are_listed_in_config_order(admin_api: AdminHarness) -> None:
+    plain = admin_api.get("/v1/upstreams").plain
 
     assert [each["name"] for each in plain["upstreams"]] == ["app", "images"]
     assert plain["revision"] == 2
 
 
-def test_upstream_missing_from_the_registry_is_shown_from_the_config(office: AdminHarness) -> None:
-    text = office.instance.path.read_text()
-    office.instance.path.write_text(text + '\n[upstream.new]\nbackends = ["127.0.0.1:9009"]\n')
-    office.ask("POST", "/v1/config/reload", {})
+def test_upstream_missing_from_the_registry_is_shown_from_the_config(admin_api: AdminHarness) -> None:
+    text = admin_api.instance.path.read_text()
+    admin_api.instance.path.write_text(text + '\n[upstream.new]\nbackends = ["127.0.0.1:9009"]\n')
+    admin_api.ask("POST", "/v1/config/reload", {})
 
-    plain = office.get("/v1/upstreams/new").plain
+    plain = admin_api.get("/v1/upstreams/new").plain
 
     assert plain["revision"] == 0
     assert plain["backends"][0]["address"] == "127.0.0.1:9009"
     assert plain["backends"][0]["changed"] is None
 
 
-def test_concurrent_changes_do_not_break_a_response_being_built(office: AdminHarness) -> None:
+def test_concurrent_changes_do_not_break_a_response_being_built(admin_api: AdminHarness) -> None:
     """A thread builds the response while addresses change and upstreams are removed."""
     answers = cycle([("127.0.0.1:1",), ("127.0.0.1:1", "127.0.0.2:1")])
-    office.propose(PutBackend(upstream="app", key="app.example:1", by=Actor(), at=1.0))
-    office.instance.resolved = lambda: {"app.example:1": next(answers)}  # type: ignore[method-assign]
+    admin_api.propose(PutBackend(upstream="app", key="app.example:1", by=Actor(), at=1.0))
+    admin_api.instance.resolved = lambda: {"app.example:1": next(answers)}  # type: ignore[method-assign]
 
-    assert office.get("/v1/upstreams").status == 200
-    assert office.get(APP).status == 200
-    assert upstream_entry(office.instance, "gone").backends == {}
+    assert admin_api.get("/v1/upstreams").status == 200
+    assert admin_api.get(APP).status == 200
+    assert upstream_entry(admin_api.instance, "gone").backends == {}
 
 
-def test_health_and_the_last_check_are_shown(office: AdminHarness) -> None:
-    office.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
-    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
+def test_health_and_the_last_check_are_shown(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
+    admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
 
-    first, second = office.get(APP).plain["backends"]
+    first, second = admin_api.get(APP).plain["backends"]
 
     assert first["health"] == "healthy"
     assert second["health"] == "unhealthy"
     assert second["last_check"] == {"at": 1.0, "ok": False, "reason": "connection refused", "ms": 1.5}
     assert second["endpoints"][0]["health"] == "unhealthy"
-    assert office.backend("one", "images")["health"] == "unchecked"
+    assert admin_api.backend("one", "images")["health"] == "unchecked"
 
 
-def test_counters_of_a_backend_are_shown(office: AdminHarness) -> None:
+def test_counters_of_a_backend_are_shown(admin_api: AdminHarness) -> None:
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
-    view = office.instance.meters.view
-    view[office.instance.meters.counter("lb_backend_requests_total", **labels, code="2xx")] += 7
-    view[office.instance.meters.counter("lb_backend_requests_total", **labels, code="5xx")] += 2
-    view[office.instance.meters.counter("lb_backend_errors_total", **labels, kind="connect")] += 3
-    view[office.instance.meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
-    base = office.instance.meters.histogram("lb_backend_first_byte_seconds", **labels)
+    view = admin_api.instance.meters.view
+    view[admin_api.instance.meters.counter("lb_backend_requests_total", **labels, code="2xx")] += 7
+    view[admin_api.instance.meters.counter("lb_backend_requests_total", **labels, code="5xx")] += 2
+    view[admin_api.instance.meters.counter("lb_backend_errors_total", **labels, kind="connect")] += 3
+    view[admin_api.instance.meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
+    base = admin_api.instance.meters.histogram("lb_backend_first_byte_seconds", **labels)
     for _ in range(10):
-        office.instance.meters.observe(base, 0.004)
+        admin_api.instance.meters.observe(base, 0.004)
 
-    first = office.get(FIRST).plain
+    first = admin_api.get(FIRST).plain
 
     assert (first["requests"], first["errors"], first["in_flight"]) == (9, 5, 4)
     assert 2.5 <= first["latency_ms"]["p50"] <= 5
     assert 2.5 <= first["latency_ms"]["p99"] <= 5
 
 
-def test_latencies_cover_the_last_minute(office: AdminHarness) -> None:
-    instance = office.instance
+def test_latencies_cover_the_last_minute(admin_api: AdminHarness) -> None:
+    instance = admin_api.instance
     base = instance.meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend="b")
     recent = RecentStats(instance)
     instance.meters.observe(base, 2.5)  # Before the first sample.
@@ -151,8 +151,8 @@ def test_latencies_cover_the_last_minute(office: AdminHarness) -> None:
     assert p99() is None
 
 
-def test_failing_backend_is_reported(office: AdminHarness) -> None:
-    instance, meters = office.instance, office.instance.meters
+def test_failing_backend_is_reported(admin_api: AdminHarness) -> None:
+    instance, meters = admin_api.instance, admin_api.instance.meters
     recent = RecentStats(instance)
 
     def counter(backend: str, end: str, upstream: str = "shop") -> int:
@@ -191,8 +191,8 @@ def test_failing_backend_is_reported(office: AdminHarness) -> None:
     assert said() == {}
 
 
-def test_traffic_is_summed(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def test_traffic_is_summed(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
     meters.view[meters.counter("lb_requests_total", **labels, code="200")] += 5
     meters.view[meters.counter("lb_requests_total", **labels, code="502")] += 1
@@ -202,28 +202,28 @@ def test_traffic_is_summed(office: AdminHarness) -> None:
 
     meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 2
 
-    traffic = office.get("/v1/status").plain["traffic"]
+    traffic = admin_api.get("/v1/status").plain["traffic"]
 
     assert (traffic["requests"], traffic["errors"], traffic["connections"]) == (6, 1, 2)
     assert (traffic["accept_paused"], traffic["log_lines_lost"]) == (1, 7)
     assert traffic["plugins_off"] == ["tea"]
 
 
-def test_removed_backend_is_listed_until_its_last_request_ends(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def test_removed_backend_is_listed_until_its_last_request_ends(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     slot = meters.gauge("lb_backend_requests_in_flight", upstream="app", backend="127.0.0.1:9001")
     meters.view[slot] = 1
-    office.ask("DELETE", FIRST)
+    admin_api.ask("DELETE", FIRST)
 
-    leaving = office.get(APP).plain["leaving"]
+    leaving = admin_api.get(APP).plain["leaving"]
     meters.view[slot] = 0
 
     assert leaving == [{"address": "127.0.0.1:9001", "in_flight": 1}]
-    assert office.get(APP).plain["leaving"] == []
+    assert admin_api.get(APP).plain["leaving"] == []
 
 
-def test_active_config_is_shown_with_units(office: AdminHarness) -> None:
-    plain = office.get("/v1/config").plain
+def test_active_config_is_shown_with_units(admin_api: AdminHarness) -> None:
+    plain = admin_api.get("/v1/config").plain
 
     assert plain["config"]["upstream"]["app"]["health"]["path"] == "/healthz"
     assert plain["config"]["listener"]["web"]["timeouts"]["idle"] == "75s"
@@ -240,27 +240,27 @@ def test_active_config_is_shown_with_units(office: AdminHarness) -> None:
         ("/v1/locks/one", "not-found"),
     ],
 )
-def test_missing_resource_returns_a_problem_response(office: AdminHarness, path: str, code: str) -> None:
-    assert office.get(path).code == code
+def test_missing_resource_returns_a_problem_response(admin_api: AdminHarness, path: str, code: str) -> None:
+    assert admin_api.get(path).code == code
 
 
-def test_request_lookup_lists_unreachable_members(office: AdminHarness) -> None:
+def test_request_lookup_lists_unreachable_members(admin_api: AdminHarness) -> None:
     """The client got the ID from a response, so some member served the request."""
     for name in "bc":
-        office.instance.cluster.add_fake_member(name)
-    office.instance.cluster.said["exchange"] = {"b": {}, "c": {"error": "no timely reply"}}
+        admin_api.instance.cluster.add_fake_member(name)
+    admin_api.instance.cluster.said["exchange"] = {"b": {}, "c": {"error": "no timely reply"}}
 
-    detail = office.get("/v1/requests/1-1").plain["detail"]
+    detail = admin_api.get("/v1/requests/1-1").plain["detail"]
     assert detail == "no record of request 1-1 was found; these members could not be reached: c"
 
 
 @pytest.mark.parametrize("query", ["limit=x", "since=x", f"limit={'9' * 400}", f"since={'9' * 400}"])
-def test_non_numeric_parameter_is_a_client_error(office: AdminHarness, query: str) -> None:
-    assert office.get(f"/v1/changes?{query}").code == "bad-request"
+def test_non_numeric_parameter_is_a_client_error(admin_api: AdminHarness, query: str) -> None:
+    assert admin_api.get(f"/v1/changes?{query}").code == "bad-request"
 
 
-def test_wrong_method_lists_the_allowed_methods(office: AdminHarness) -> None:
-    answer = office.ask("PUT", "/v1/status", {})
+def test_wrong_method_lists_the_allowed_methods(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("PUT", "/v1/status", {})
 
     assert answer.code == "method-not-allowed"
     assert "GET" in answer.headers["Allow"]
@@ -270,30 +270,34 @@ def test_wrong_method_lists_the_allowed_methods(office: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:9900", "127.0.0.1:9900", "[::1]:9900"])
-def test_own_host_is_accepted(office: AdminHarness, host: str) -> None:
-    assert office.get("/v1/status", Host=host).status == 200
+def test_own_host_is_accepted(admin_api: AdminHarness, host: str) -> None:
+    assert admin_api.get("/v1/status", Host=host).status == 200
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "127.0.0.1.nip.io", ""])
 @pytest.mark.parametrize("path", ["/", "/v1/status", "/metrics", "/nothing"])
-def test_host_open_to_dns_rebinding_is_rejected(office: AdminHarness, host: str, path: str) -> None:
-    assert office.get(path, Host=host).code == "host-not-allowed"
+def test_host_open_to_dns_rebinding_is_rejected(admin_api: AdminHarness, host: str, path: str) -> None:
+    assert admin_api.get(path, Host=host).code == "host-not-allowed"
 
 
-def test_host_in_admin_hosts_is_accepted(office: AdminHarness) -> None:
-    office.instance.path.write_text(office.instance.path.read_text() + '\n[admin]\nhosts = "Lb.Example"\n')
-    office.ask("POST", "/v1/config/reload")
+def test_host_in_admin_hosts_is_accepted(admin_api: AdminHarness) -> None:
+    admin_api.instance.path.write_text(
+        admin_api.instance.path.read_text() + '\n[admin]\nhosts = "Lb.Example"\n'
+    )
+    admin_api.ask("POST", "/v1/config/reload")
 
-    assert office.get("/v1/status", Host="lb.example:9900").status == 200
+    assert admin_api.get("/v1/status", Host="lb.example:9900").status == 200
 
 
-def test_admin_hosts_may_be_wildcards(office: AdminHarness) -> None:
-    office.instance.path.write_text(office.instance.path.read_text() + '\n[admin]\nhosts = "*.lb.example"\n')
-    office.ask("POST", "/v1/config/reload")
+def test_admin_hosts_may_be_wildcards(admin_api: AdminHarness) -> None:
+    admin_api.instance.path.write_text(
+        admin_api.instance.path.read_text() + '\n[admin]\nhosts = "*.lb.example"\n'
+    )
+    admin_api.ask("POST", "/v1/config/reload")
 
-    assert office.get("/v1/status", Host="one.lb.example:9900").status == 200
+    assert admin_api.get("/v1/status", Host="one.lb.example:9900").status == 200
     for other in ("lb.example", "evil-lb.example", "lb.example.evil.example"):
-        assert office.get("/v1/status", Host=other).code == "host-not-allowed"
+        assert admin_api.get("/v1/status", Host=other).code == "host-not-allowed"
 
 
 @pytest.mark.parametrize(
@@ -306,29 +310,29 @@ def test_host_check_ignores_the_port(text: str, name: str) -> None:
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:1"])
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE"])
-def test_cross_origin_request_is_rejected(office: AdminHarness, origin: str, method: str) -> None:
-    answer = office.ask(method, FIRST, Origin=origin, Host=f"127.0.0.1:{office.port}")
+def test_cross_origin_request_is_rejected(admin_api: AdminHarness, origin: str, method: str) -> None:
+    answer = admin_api.ask(method, FIRST, Origin=origin, Host=f"127.0.0.1:{admin_api.port}")
 
     assert (answer.status, answer.code) == (403, "origin-not-allowed")
 
 
-def test_same_origin_request_is_accepted(office: AdminHarness) -> None:
-    host = f"localhost:{office.port}"
+def test_same_origin_request_is_accepted(admin_api: AdminHarness) -> None:
+    host = f"localhost:{admin_api.port}"
 
-    answer = office.ask("PATCH", FIRST, {"weight": 2}, Host=host, Origin=f"http://{host}")
+    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, Host=host, Origin=f"http://{host}")
 
     assert answer.status == 200
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", ""])
-def test_body_without_json_content_type_is_rejected(office: AdminHarness, kind: str) -> None:
+def test_body_without_json_content_type_is_rejected(admin_api: AdminHarness, kind: str) -> None:
     headers: dict[str, Any] = {"Content_Type": kind} if kind else {}
 
-    answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}', **headers)
+    answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}', **headers)
 
     assert (answer.status, answer.code) == (415, "not-json")
     with_charset = "application/json; charset=utf-8"
-    answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}', Content_Type=with_charset)
+    answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}', Content_Type=with_charset)
     assert answer.status == 200
 
 
@@ -336,23 +340,23 @@ HALF_A_PAIR = b'{"\\ud800": 1}'  # A lone surrogate: JSON can express it, but UT
 
 
 @pytest.mark.parametrize("data", [b"{", b"\xff", b"[" * 100_000, b'"x"', b"NaN", HALF_A_PAIR])
-def test_body_that_is_not_a_json_object_is_rejected(office: AdminHarness, data: bytes) -> None:
-    answer = office.ask("PATCH", FIRST, data=data, Content_Type="application/json")
+def test_body_that_is_not_a_json_object_is_rejected(admin_api: AdminHarness, data: bytes) -> None:
+    answer = admin_api.ask("PATCH", FIRST, data=data, Content_Type="application/json")
 
     assert answer.code == "bad-request"
 
 
-def test_body_size_is_limited(office: AdminHarness) -> None:
+def test_body_size_is_limited(admin_api: AdminHarness) -> None:
     data = b" " * (BODY_BYTES_MAX + 1)
 
-    answer = office.ask("PATCH", FIRST, data=data, Content_Type="application/json")
+    answer = admin_api.ask("PATCH", FIRST, data=data, Content_Type="application/json")
 
     assert (answer.status, answer.code) == (413, "too-large")
 
 
-def test_slow_body_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_body_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.admin.middleware.BODY_TIMEOUT_S", 0.05)
-    with closing(HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)) as connection:
+    with closing(HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)) as connection:
         connection.putrequest("PATCH", FIRST)
         connection.putheader("Content-Type", "application/json")
         connection.putheader("Content-Length", "20")
@@ -364,12 +368,12 @@ def test_slow_body_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPat
 
 
 def test_bug_is_logged_and_its_traceback_is_not_returned(
-    office: AdminHarness, caplog: pytest.LogCaptureFixture
+    admin_api: AdminHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    office.instance.broken = True
+    admin_api.instance.broken = True
 
     with caplog.at_level(logging.ERROR, "lb.admin"):
-        answer = office.get("/v1/status")
+        answer = admin_api.get("/v1/status")
 
     assert (answer.status, answer.code) == (500, "internal-error")
     assert b"Traceback" not in answer.body
@@ -377,37 +381,37 @@ def test_bug_is_logged_and_its_traceback_is_not_returned(
     assert "an internal secret" in caplog.text
 
 
-@pytest.mark.parametrize("octets", [b"\0garbage\r\n\r\n", b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * 20_000)])
+@pytest.mark.parametrize("raw_bytes", [b"\0garbage\r\n\r\n", b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * 20_000)])
 def test_invalid_http_gets_a_response_and_is_not_logged(
-    office: AdminHarness, octets: bytes, caplog: pytest.LogCaptureFixture
+    admin_api: AdminHarness, raw_bytes: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     gc.collect()  # Garbage from earlier tests may log when it is collected.
     caplog.clear()
     with caplog.at_level(logging.WARNING):
         for _ in range(2):  # aiohttp logs from the second request on.
-            with closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client:
-                client.sendall(octets)
+            with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
+                client.sendall(raw_bytes)
                 response = HTTPResponse(client)
                 response.begin()
                 answer = AdminResponse(response)
                 assert (answer.status, answer.code) == (400, "bad-request")
                 assert answer.headers["X-Content-Type-Options"] == "nosniff"
-                assert octets[:20] not in answer.body
+                assert raw_bytes[:20] not in answer.body
 
     assert caplog.text == ""
-    assert office.get("/livez").status == 200
+    assert admin_api.get("/livez").status == 200
 
 
-@pytest.mark.parametrize("octets", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"])
+@pytest.mark.parametrize("raw_bytes", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"])
 def test_missing_request_headers_time_out(
-    tmp_path: Path, octets: bytes, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, raw_bytes: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 0.1)
     with (
-        admin_harness_in(tmp_path) as office,
-        closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client,
+        admin_harness_in(tmp_path) as admin_api,
+        closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client,
     ):
-        client.sendall(octets)
+        client.sendall(raw_bytes)
         assert client.recv(1024).startswith(b"HTTP/1.1 408 ")
         assert client.recv(1024) == b""
 
@@ -418,8 +422,8 @@ PATCH_HEAD = (
 ).encode()
 
 
-def test_fragmented_request_headers_are_accepted(office: AdminHarness) -> None:
-    with closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client:
+def test_fragmented_request_headers_are_accepted(admin_api: AdminHarness) -> None:
+    with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
         for octet in PATCH_HEAD:
             client.sendall(bytes((octet,)))
         client.sendall(b'{"weight":2}')
@@ -430,15 +434,15 @@ def test_header_timeout_does_not_apply_to_the_body(tmp_path: Path, monkeypatch: 
     """The header timeout ends once the headers are complete, however they were fragmented."""
     monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 3.0)
     with (
-        admin_harness_in(tmp_path) as office,
-        closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client,
+        admin_harness_in(tmp_path) as admin_api,
+        closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client,
     ):
         client.sendall(PATCH_HEAD[:-1])
         client.sendall(PATCH_HEAD[-1:])
         client.settimeout(3.2)
         with pytest.raises(TimeoutError):
             client.recv(1024)
-        client.settimeout(PATIENCE)
+        client.settimeout(WAIT_TIMEOUT_S)
         client.sendall(b'{"weight":2}')
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 
@@ -447,52 +451,52 @@ def test_connection_over_the_limit_is_closed_if_all_others_are_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 1)
-    with admin_harness_in(tmp_path) as office:
-        connection = HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+    with admin_harness_in(tmp_path) as admin_api:
+        connection = HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)
         with closing(connection):
             connection.request("GET", "/v1/events")
             with closing(connection.getresponse()) as stream:
                 assert stream.status == 200
-                with closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as second:
+                with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as second:
                     assert second.recv(1) == b""
 
 
 def test_unix_socket_needs_no_browser_protections(tmp_path: Path) -> None:
-    with admin_harness_in(tmp_path, unix=True) as office:
-        assert office.get("/v1/status", Host="anything").status == 200
-        answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}')
+    with admin_harness_in(tmp_path, unix=True) as admin_api:
+        assert admin_api.get("/v1/status", Host="anything").status == 200
+        answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}')
         assert answer.plain["backend"]["weight"] == 2
 
 
 # --- Probes, metrics and dashboard ------------------------------------------------------------
 
 
-def test_probes_reflect_the_instance_state(office: AdminHarness) -> None:
-    assert office.get("/livez").status == 200
-    assert office.get("/readyz").plain == {"ready": True}
+def test_probes_reflect_the_instance_state(admin_api: AdminHarness) -> None:
+    assert admin_api.get("/livez").status == 200
+    assert admin_api.get("/readyz").plain == {"ready": True}
 
-    office.instance.why_unready = "stopping"
+    admin_api.instance.why_unready = "stopping"
 
-    assert office.get("/livez").status == 200
-    assert office.get("/readyz").status == 503
-    assert office.get("/readyz").plain == {"ready": False, "reason": "stopping"}
-    assert office.instance.asked == 3
+    assert admin_api.get("/livez").status == 200
+    assert admin_api.get("/readyz").status == 503
+    assert admin_api.get("/readyz").plain == {"ready": False, "reason": "stopping"}
+    assert admin_api.instance.asked == 3
 
 
-def test_probe_listener_serves_three_paths(office: AdminHarness) -> None:
-    port = office.probe_port
+def test_probe_listener_serves_three_paths(admin_api: AdminHarness) -> None:
+    port = admin_api.probe_port
     for path in ("/livez", "/readyz", "/metrics"):
-        assert office.ask("GET", path, port=port, Host="prometheus.example").status == 200
+        assert admin_api.ask("GET", path, port=port, Host="prometheus.example").status == 200
     for path in ("/", "/v1/status", FIRST, "/openapi.json"):
-        assert office.ask("GET", path, port=port).code == "not-found"
-    assert office.ask("DELETE", FIRST, port=port).status == 404
+        assert admin_api.ask("GET", path, port=port).code == "not-found"
+    assert admin_api.ask("DELETE", FIRST, port=port).status == 404
 
 
-def test_metrics_cover_backends_and_config(office: AdminHarness) -> None:
-    office.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
-    office.ask("PATCH", f"{APP}/backends/127.0.0.1:9002", {"weight": 7})
+def test_metrics_cover_backends_and_config(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
+    admin_api.ask("PATCH", f"{APP}/backends/127.0.0.1:9002", {"weight": 7})
 
-    answer = office.get("/metrics")
+    answer = admin_api.get("/metrics")
 
     assert answer.headers.get_content_type() == "text/plain"
     samples = {
@@ -512,22 +516,22 @@ def test_metrics_cover_backends_and_config(office: AdminHarness) -> None:
 @pytest.mark.parametrize(
     "on_disk", ["same", "changed", "invalid: lb.toml: no such file", "unknown: parsing lb.toml timed out"]
 )
-def test_config_on_disk_metric_has_exactly_one_active_state(office: AdminHarness, on_disk: str) -> None:
-    office.instance.on_disk = on_disk
-    lines = office.get("/metrics").body.decode().splitlines()
+def test_config_on_disk_metric_has_exactly_one_active_state(admin_api: AdminHarness, on_disk: str) -> None:
+    admin_api.instance.on_disk = on_disk
+    lines = admin_api.get("/metrics").body.decode().splitlines()
     true = [line for line in lines if line.startswith("lb_config_on_disk{") and line.endswith(" 1.0")]
     assert true == [f'lb_config_on_disk{{state="{on_disk.partition(":")[0]}"}} 1.0']
 
 
-def test_openmetrics_is_negotiated(office: AdminHarness) -> None:
-    answer = office.get("/metrics", Accept="application/openmetrics-text;version=1.0.0")
+def test_openmetrics_is_negotiated(admin_api: AdminHarness) -> None:
+    answer = admin_api.get("/metrics", Accept="application/openmetrics-text;version=1.0.0")
 
     assert answer.headers.get_content_type() == "application/openmetrics-text"
     assert answer.body.endswith(b"# EOF\n")
 
 
-def test_dashboard_uses_only_its_own_assets(office: AdminHarness) -> None:
-    page = office.get("/")
+def test_dashboard_uses_only_its_own_assets(admin_api: AdminHarness) -> None:
+    page = admin_api.get("/")
 
     assert page.status == 200
     assert page.body.startswith(b"<!doctype html>")
@@ -539,16 +543,16 @@ def test_dashboard_uses_only_its_own_assets(office: AdminHarness) -> None:
         assert banned not in text
     for path in ("/app.js", "/app.css", "/favicon.svg"):
         assert f'"{path[1:]}"' in text, "URLs are relative, because a proxy may add a path prefix"
-        answer = office.get(path)
+        answer = admin_api.get(path)
         assert answer.status == 200
-        again = office.get(path, If_None_Match=answer.headers["ETag"])
+        again = admin_api.get(path, If_None_Match=answer.headers["ETag"])
         assert again.status == 304
-    packed = office.get("/app.js", Accept_Encoding="gzip")
+    packed = admin_api.get("/app.js", Accept_Encoding="gzip")
     assert packed.headers["Content-Encoding"] == "gzip"
 
 
-def test_openapi_lists_every_path(office: AdminHarness) -> None:
-    served = office.get("/openapi.json").plain
+def test_openapi_lists_every_path(admin_api: AdminHarness) -> None:
+    served = admin_api.get("/openapi.json").plain
 
     assert served == json.loads(json.dumps(openapi_document()))
     names = set()
@@ -557,10 +561,10 @@ def test_openapi_lists_every_path(office: AdminHarness) -> None:
             names.add(operation["operationId"])
             if method == "get" and "{" not in path and path != "/v1/events":
                 expected = 403 if path == "/v1/cluster/backup" else 200  # It requires a token.
-                assert office.get(path).status == expected, path
+                assert admin_api.get(path).status == expected, path
     assert len(names) == sum(map(len, served["paths"].values()))
     for refused in ("/v1/status", APP, FIRST, "/v1/config"):
-        assert office.ask("POST", refused, {}).status in (404, 405), refused
+        assert admin_api.ask("POST", refused, {}).status in (404, 405), refused
 
 
 def test_openapi_has_the_details_that_client_generators_need() -> None:
@@ -591,7 +595,7 @@ def test_problem_response_includes_its_status() -> None:
 
 
 def test_worker_snapshots_are_read_off_the_event_loop(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     where: list[str] = []
 
@@ -604,8 +608,8 @@ def test_worker_snapshots_are_read_off_the_event_loop(
 
     for module in (actions, request_history):
         monkeypatch.setattr(module, "decode_snapshot", read)
-    office.instance.remembered.append(exchange(4, "/x", 502, "backend_reset", id="1-1"))
+    admin_api.instance.remembered.append(exchange(4, "/x", 502, "backend_reset", id="1-1"))
 
-    assert office.get("/v1/requests/1-1").status == 200
-    assert office.ask("POST", "/v1/explain", {"method": "GET", "url": "/"}).status == 200
+    assert admin_api.get("/v1/requests/1-1").status == 200
+    assert admin_api.ask("POST", "/v1/explain", {"method": "GET", "url": "/"}).status == 200
     assert where == ["beside", "beside"]

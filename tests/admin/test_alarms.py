@@ -14,54 +14,54 @@ from cli.harness import run
 from lb.admin.alarms import ALARMS
 
 
-def clients_wait(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def clients_wait(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     meters.view[meters.gauge("lb_worker_accept_paused", worker="0")] = 1
 
 
-def reject_clients(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def reject_clients(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     meters.view[meters.counter("lb_limit_rejections_total", listener="web", limit="connections")] += 12
 
 
-def the_disk_is_slow(office: AdminHarness) -> None:
-    office.instance.cluster.more = {"sync_times": (0.9, 2.1, 1.2)}
+def the_disk_is_slow(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.more = {"sync_times": (0.9, 2.1, 1.2)}
 
 
-def a_plugin_is_off(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def a_plugin_is_off(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 2
 
 
-def lines_are_lost(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def lines_are_lost(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     meters.view[meters.counter("lb_access_log_dropped_total", worker="0")] = 7
 
 
-def a_log_was_rotated_badly(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def a_log_was_rotated_badly(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     meters.view[meters.gauge("lb_access_log_stale", worker="0")] = 1
 
 
-def a_proxy_is_unknown(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def a_proxy_is_unknown(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="https")] += 9
     meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="nothing")] += 1
 
 
-def requests(office: AdminHarness, **codes: int) -> None:
-    meters, labels = office.instance.meters, {"listener": "web", "route": "", "upstream": "app"}
+def requests(admin_api: AdminHarness, **codes: int) -> None:
+    meters, labels = admin_api.instance.meters, {"listener": "web", "route": "", "upstream": "app"}
     for code, count in codes.items():
         slot = meters.counter("lb_requests_total", **labels, method="GET", code=code[1:])
         meters.view[slot] += count
 
 
-def remove_a_route(office: AdminHarness) -> None:
-    history = office.admin.alarms._history
+def remove_a_route(admin_api: AdminHarness) -> None:
+    history = admin_api.admin.alarms._history
     for _ in range(5):
-        history.take_sample(office.instance.read_counters())
-        requests(office, _200=99, _404=1)
-    requests(office, _404=50)
+        history.take_sample(admin_api.instance.read_counters())
+        requests(admin_api, _200=99, _404=1)
+    requests(admin_api, _404=50)
 
 
 @pytest.mark.parametrize(
@@ -78,56 +78,56 @@ def remove_a_route(office: AdminHarness) -> None:
     ],
 )
 def test_every_view_reports_the_alarm(
-    office: AdminHarness, name: str, happens: Callable[[AdminHarness], None], words: str
+    admin_api: AdminHarness, name: str, happens: Callable[[AdminHarness], None], words: str
 ) -> None:
-    assert office.get("/v1/status").plain["alarms"] == []
+    assert admin_api.get("/v1/status").plain["alarms"] == []
 
-    happens(office)
+    happens(admin_api)
 
-    [alarm] = office.get("/v1/status").plain["alarms"]
+    [alarm] = admin_api.get("/v1/status").plain["alarms"]
     assert alarm["alarm"] == name
     assert words in alarm["text"]
-    assert office.get("/v1/overview").plain["alarms"] == [alarm]
-    assert alarm["text"] in run("status", office=office).stdout
-    metrics = office.get("/metrics").body.decode()
+    assert admin_api.get("/v1/overview").plain["alarms"] == [alarm]
+    assert alarm["text"] in run("status", admin_api=admin_api).stdout
+    metrics = admin_api.get("/metrics").body.decode()
     assert [each for each in ALARMS if f'lb_alarm{{alarm="{each}"}} 1.0' in metrics] == [name]
 
 
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda folder: None, "the directory {folder} does not exist; create it, then send SIGUSR1"),
-        (lambda folder: folder.write_text(""), "Not a directory; fix this error"),
-        (lambda folder: (folder / "access.log").mkdir(parents=True), "Is a directory; fix this error"),
+        (lambda workdir: None, "the directory {folder} does not exist; create it, then send SIGUSR1"),
+        (lambda workdir: workdir.write_text(""), "Not a directory; fix this error"),
+        (lambda workdir: (workdir / "access.log").mkdir(parents=True), "Is a directory; fix this error"),
     ],
 )
 def test_unopenable_log_alarm_includes_the_reason(
-    office: AdminHarness, tmp_path: Path, make: Callable[[Path], object], words: str
+    admin_api: AdminHarness, tmp_path: Path, make: Callable[[Path], object], words: str
 ) -> None:
     directory = tmp_path / "log"
     make(directory)
     path = directory / "access.log"
-    log = office.instance.config.access_log.model_copy(update={"output": str(path)})
-    office.instance.config = office.instance.config.model_copy(update={"access_log": log})
+    log = admin_api.instance.config.access_log.model_copy(update={"output": str(path)})
+    admin_api.instance.config = admin_api.instance.config.model_copy(update={"access_log": log})
     said = f"{path} cannot be opened: {words.format(folder=directory)}"
     for happens in (a_log_was_rotated_badly, lines_are_lost):
-        happens(office)
+        happens(admin_api)
 
-    assert run("status", office=office).stdout.count(said) == 2, "what is lost, and the old file"
+    assert run("status", admin_api=admin_api).stdout.count(said) == 2, "what is lost, and the old file"
 
 
-def test_full_disk_is_reported(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     full = SimpleNamespace(f_bavail=3, f_frsize=4096, f_files=9, f_favail=9)
     monkeypatch.setattr(os, "statvfs", lambda path: full)
 
-    assert "the disk that holds node.data_dir is full" in run("status", office=office).stdout
+    assert "the disk that holds node.data_dir is full" in run("status", admin_api=admin_api).stdout
 
 
-def test_usual_error_rate_raises_no_alarm(office: AdminHarness) -> None:
+def test_usual_error_rate_raises_no_alarm(admin_api: AdminHarness) -> None:
     """A site that always returns many 404s, for example to scanners, must not page anyone."""
-    history = office.admin.alarms._history
+    history = admin_api.admin.alarms._history
     for _ in range(5):
-        history.take_sample(office.instance.read_counters())
-        requests(office, _200=50, _404=50)
+        history.take_sample(admin_api.instance.read_counters())
+        requests(admin_api, _200=50, _404=50)
 
-    assert office.get("/v1/status").plain["alarms"] == []
+    assert admin_api.get("/v1/status").plain["alarms"] == []

@@ -60,12 +60,12 @@ def test_worse_of_two_backends_is_highlighted() -> None:
     assert columns(USUAL, worse) == [[], ["requests_per_s", "failures_per_s", "p50_ms"]]
 
 
-def test_outliers_are_found_in_worker_counters(office: AdminHarness) -> None:
+def test_outliers_are_found_in_worker_counters(admin_api: AdminHarness) -> None:
     """A recently added backend is not expected to have its full share of requests."""
     store, meters, recent = (
-        office.instance.memory_store,
-        office.instance.meters,
-        RecentStats(office.instance),
+        admin_api.instance.memory_store,
+        admin_api.instance.meters,
+        RecentStats(admin_api.instance),
     )
     upstream = store.registry.upstreams["app"]
     backends = {
@@ -75,12 +75,12 @@ def test_outliers_are_found_in_worker_counters(office: AdminHarness) -> None:
     young = replace(upstream.backends[odd], address="127.0.0.1:9009")
     app = replace(upstream, backends=backends | {young.key: young})
     store.registry = replace(store.registry, upstreams={"app": app})
-    recent.take_sample(office.instance.read_counters())
+    recent.take_sample(admin_api.instance.read_counters())
     for key, count in ((old, 200), (odd, 30)):
         labels = {"upstream": "app", "backend": key, "code": "2xx"}
         meters.view[meters.counter("lb_backend_requests_total", **labels)] += count
 
-    recent.take_sample(office.instance.read_counters())
+    recent.take_sample(admin_api.instance.read_counters())
 
     assert recent.anomalies == {
         "app": {odd: {"requests_per_s": "receives 15% of the requests expected for its weight"}}

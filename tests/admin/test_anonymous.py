@@ -57,12 +57,12 @@ PRIVILEGED = [
 ]
 
 
-def test_privileged_rollouts_need_a_token(office: AdminHarness) -> None:
+def test_privileged_rollouts_need_a_token(admin_api: AdminHarness) -> None:
     for text in PRIVILEGED:
-        answer = office.ask("POST", "/v1/rollouts", {"config": text})
+        answer = admin_api.ask("POST", "/v1/rollouts", {"config": text})
         assert answer.status == 403, text
         assert "tokens = " in answer.plain["hint"]
-    assert office.instance.store.registry.rollouts == ()
+    assert admin_api.instance.store.registry.rollouts == ()
 
 
 @pytest.mark.parametrize(
@@ -78,14 +78,14 @@ def test_privileged_rollouts_need_a_token(office: AdminHarness) -> None:
         "route.a.passthrough = false",
     ],
 )
-def test_self_contained_rollouts_need_no_token(office: AdminHarness, text: str) -> None:
-    assert office.ask("POST", "/v1/rollouts", {"config": text}).status == 201
+def test_self_contained_rollouts_need_no_token(admin_api: AdminHarness, text: str) -> None:
+    assert admin_api.ask("POST", "/v1/rollouts", {"config": text}).status == 201
 
 
 def test_the_unix_socket_and_a_token_are_trusted(trusted: AdminHarness, tmp_path: Path) -> None:
     body = {"config": 'route.a.files = "${SITE}"'}
-    with admin_with_tokens(tmp_path) as office:
-        for each, headers in ((trusted, {}), (office, bearer("admin"))):
+    with admin_with_tokens(tmp_path) as admin_api:
+        for each, headers in ((trusted, {}), (admin_api, bearer("admin"))):
             assert each.ask("POST", "/v1/rollouts", body, **headers).status == 201
             assert b"${SITE}" in each.get("/v1/cluster/backup", **headers).body
 
@@ -102,35 +102,37 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     assert "jwks_file" in checked
 
 
-def test_registry_backup_is_denied(office: AdminHarness) -> None:
-    office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
-    refused = office.get("/v1/cluster/backup", Authorization="Bearer made-up")
+def test_registry_backup_is_denied(admin_api: AdminHarness) -> None:
+    admin_api.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
+    refused = admin_api.get("/v1/cluster/backup", Authorization="Bearer made-up")
     assert refused.status == 403
     assert "tokens = " in refused.plain["hint"]
-    assert office.ask("POST", "/v1/store/migrate", {"to": "redis://127.0.0.1:9"}).status == 403
-    assert not office.instance.cluster.called
+    assert admin_api.ask("POST", "/v1/store/migrate", {"to": "redis://127.0.0.1:9"}).status == 403
+    assert not admin_api.instance.cluster.called
 
 
 @pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
-def test_restore_cannot_inject_a_rollout(office: AdminHarness, trusted: AdminHarness, text: str) -> None:
+def test_restore_cannot_inject_a_rollout(admin_api: AdminHarness, trusted: AdminHarness, text: str) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain
     backup["rollouts"][0]["config"] = text
-    assert office.ask("POST", "/v1/cluster/restore", backup).status == 403
-    assert office.instance.store.registry.rollouts == ()
+    assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 403
+    assert admin_api.instance.store.registry.rollouts == ()
     backup["rollouts"][0]["config"] = WITH_SECRET
-    assert office.ask("POST", "/v1/cluster/restore", backup).status == 200
+    assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 200
 
 
 def test_a_halted_member_is_backed_up_without_secrets(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
-    standing = office.instance.cluster.status
-    monkeypatch.setattr(office.instance.cluster, "status", lambda: replace(standing(), state="stopped-apply"))
-    result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": office.address})
+    admin_api.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
+    standing = admin_api.instance.cluster.status
+    monkeypatch.setattr(
+        admin_api.instance.cluster, "status", lambda: replace(standing(), state="stopped-apply")
+    )
+    result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": admin_api.address})
     assert "rollouts were left out" in result.stderr
     assert MARKER not in result.stdout
     backup = json.loads(result.stdout)
     assert backup["upstreams"]["app"]["backends"]
-    assert office.ask("POST", "/v1/cluster/restore", backup).status == 200
+    assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 200

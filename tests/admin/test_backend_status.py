@@ -16,34 +16,34 @@ KEY = "127.0.0.1:9002"
 PATH = f"/v1/upstreams/app/backends/{KEY}"
 
 
-def fails_its_checks(office: AdminHarness) -> None:
-    office.set_health("app", KEY, Health.UNHEALTHY, "status 503")
+def fails_its_checks(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", KEY, Health.UNHEALTHY, "status 503")
 
 
-def is_ejected(office: AdminHarness) -> None:
-    office.instance.ejections = {"app": {KEY: Ejection(0.0, 1e12, 1, "timeout", 0)}}
+def is_ejected(admin_api: AdminHarness) -> None:
+    admin_api.instance.ejections = {"app": {KEY: Ejection(0.0, 1e12, 1, "timeout", 0)}}
 
 
-def is_forced_down(office: AdminHarness) -> None:
-    office.ask("POST", f"{PATH}/force", {"to": "down"})
+def is_forced_down(admin_api: AdminHarness) -> None:
+    admin_api.ask("POST", f"{PATH}/force", {"to": "down"})
 
 
-def is_drained(office: AdminHarness) -> None:
-    office.ask("PATCH", f"{PATH}?note=new+kernel", {"state": "draining"})
+def is_drained(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", f"{PATH}?note=new+kernel", {"state": "draining"})
 
 
-def has_no_weight(office: AdminHarness) -> None:
-    office.ask("PATCH", PATH, {"weight": 0})
+def has_no_weight(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", PATH, {"weight": 0})
 
 
-def fails_requests(office: AdminHarness) -> None:
-    meters, labels = office.instance.meters, {"upstream": "app", "backend": KEY, "code": "5xx"}
+def fails_requests(admin_api: AdminHarness) -> None:
+    meters, labels = admin_api.instance.meters, {"upstream": "app", "backend": KEY, "code": "5xx"}
     meters.view[meters.counter("lb_backend_requests_total", **labels)] += 7
 
 
-def is_forced_up(office: AdminHarness) -> None:
-    fails_its_checks(office)
-    office.ask("POST", f"{PATH}/force", {"to": "up"})
+def is_forced_up(admin_api: AdminHarness) -> None:
+    fails_its_checks(admin_api)
+    admin_api.ask("POST", f"{PATH}/force", {"to": "up"})
 
 
 @pytest.mark.parametrize(
@@ -59,16 +59,16 @@ def is_forced_up(office: AdminHarness) -> None:
     ],
 )
 def test_every_view_reports_the_same_state_and_reason(
-    office: AdminHarness, happens: Callable[[AdminHarness], None], usable: bool, why: str
+    admin_api: AdminHarness, happens: Callable[[AdminHarness], None], usable: bool, why: str
 ) -> None:
-    happens(office)
+    happens(admin_api)
 
-    overview = office.get("/v1/overview").plain
+    overview = admin_api.get("/v1/overview").plain
     [row] = [each for each in overview["upstreams"][0]["backends"] if each["key"] == KEY]
     [line] = [each for each in TopViewState(overview).body_lines(200) if each.row == ("app", KEY)]
-    shown = office.get(PATH).plain
-    metrics = office.get("/metrics").body.decode()
-    texts = [run(*words, office=office).stdout for words in (["status"], ["upstream", "show", "app"])]
+    shown = admin_api.get(PATH).plain
+    metrics = admin_api.get("/metrics").body.decode()
+    texts = [run(*words, admin_api=admin_api).stdout for words in (["status"], ["upstream", "show", "app"])]
 
     assert (row["usable"], shown["usable"]) == (usable, usable)
     assert f'lb_backend_up{{backend="{KEY}",upstream="app"}} {float(usable)}' in metrics
@@ -78,12 +78,12 @@ def test_every_view_reports_the_same_state_and_reason(
 
 
 def test_unhealthy_backend_also_shows_its_lookup_failure(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If lookups fail, the refused connection may be due to an outdated address."""
-    monkeypatch.setattr(office.instance, "dns_problem", lambda _: "10.0.0.2 does not answer")
-    office.set_health("app", KEY, Health.UNHEALTHY, "connection refused")
+    monkeypatch.setattr(admin_api.instance, "dns_problem", lambda _: "10.0.0.2 does not answer")
+    admin_api.set_health("app", KEY, Health.UNHEALTHY, "connection refused")
 
-    text = run("status", office=office).stdout
+    text = run("status", admin_api=admin_api).stdout
 
     assert "connection refused; 10.0.0.2 does not answer" in text

@@ -15,15 +15,15 @@ from lb.ipc.config_snapshot import PURGES
 from lb.registry.purges import TAGS_MAX
 
 
-def purge(office: AdminHarness, *words: str) -> Result:
+def purge(admin_api: AdminHarness, *words: str) -> Result:
     return CliRunner().invoke(
-        lb, ["cache", "purge", *words], env={"LB_ADMIN": office.address}, prog_name="lb"
+        lb, ["cache", "purge", *words], env={"LB_ADMIN": admin_api.address}, prog_name="lb"
     )
 
 
-def told(office: AdminHarness) -> list[list[str]]:
+def told(admin_api: AdminHarness) -> list[list[str]]:
     """Return the purges that workers receive."""
-    parts = office.instance.snapshot.parts
+    parts = admin_api.instance.snapshot.parts
     return [row[2:] for row in json.loads(parts.get(PURGES, b"[]"))]
 
 
@@ -41,11 +41,11 @@ def told(office: AdminHarness) -> list[list[str]]:
         (["--path", "/%61", "--tag", "x"], [["x", "", "/a", ""]]),
     ],
 )
-def test_workers_receive_the_purge(office: AdminHarness, words: list[str], rows: list[list[str]]) -> None:
-    result = purge(office, *words, "--wait", "all")
+def test_workers_receive_the_purge(admin_api: AdminHarness, words: list[str], rows: list[list[str]]) -> None:
+    result = purge(admin_api, *words, "--wait", "all")
 
     assert result.exit_code == 0, result.stderr
-    assert told(office) == rows
+    assert told(admin_api) == rows
 
 
 @pytest.mark.parametrize(
@@ -61,12 +61,12 @@ def test_workers_receive_the_purge(office: AdminHarness, words: list[str], rows:
         (["--tag", "é"], "ASCII characters"),
     ],
 )
-def test_purge_that_cannot_match_is_rejected(office: AdminHarness, words: list[str], says: str) -> None:
-    result = purge(office, *words)
+def test_purge_that_cannot_match_is_rejected(admin_api: AdminHarness, words: list[str], says: str) -> None:
+    result = purge(admin_api, *words)
 
     assert result.exit_code != 0
     assert says in result.stderr
-    assert told(office) == []
+    assert told(admin_api) == []
 
 
 @pytest.mark.parametrize(
@@ -91,11 +91,11 @@ def test_purge_that_cannot_match_is_rejected(office: AdminHarness, words: list[s
     ],
 )
 def test_purge_method_on_a_page_url_is_supported(
-    office: AdminHarness, host: str, target: str, row: list[str]
+    admin_api: AdminHarness, host: str, target: str, row: list[str]
 ) -> None:
     """WordPress, MediaWiki, Wagtail, Plone and others purge this way, as with Varnish."""
-    assert ask(office, host, target) == 200
-    assert told(office) == [row]
+    assert ask(admin_api, host, target) == 200
+    assert told(admin_api) == [row]
 
 
 @pytest.mark.parametrize(
@@ -116,10 +116,10 @@ def test_purge_method_on_a_page_url_is_supported(
     ],
 )
 def test_purge_method_applies_its_headers(
-    office: AdminHarness, headers: dict[str, str], rows: list[list[str]]
+    admin_api: AdminHarness, headers: dict[str, str], rows: list[list[str]]
 ) -> None:
-    assert ask(office, "shop.example", "/a/b", **headers) == 200
-    assert told(office) == rows
+    assert ask(admin_api, "shop.example", "/a/b", **headers) == 200
+    assert told(admin_api) == rows
 
 
 @pytest.mark.parametrize(
@@ -138,50 +138,50 @@ def test_purge_method_applies_its_headers(
     ],
 )
 def test_purge_method_with_an_unsupported_selection_is_rejected(
-    office: AdminHarness, headers: dict[str, str]
+    admin_api: AdminHarness, headers: dict[str, str]
 ) -> None:
-    assert ask(office, "shop.example", "/", **headers) >= 400
-    assert told(office) == []
+    assert ask(admin_api, "shop.example", "/", **headers) >= 400
+    assert told(admin_api) == []
 
 
-def test_purge_method_accepts_more_tags_than_one_command_holds(office: AdminHarness) -> None:
+def test_purge_method_accepts_more_tags_than_one_command_holds(admin_api: AdminHarness) -> None:
     tags = [f"p{number}" for number in range(TAGS_MAX + 5)]
-    assert ask(office, "shop.example", "/", xkey=" ".join(tags), **{"Idempotency-Key": "k"}) == 200
-    assert [row[0] for row in told(office)] == tags
+    assert ask(admin_api, "shop.example", "/", xkey=" ".join(tags), **{"Idempotency-Key": "k"}) == 200
+    assert [row[0] for row in told(admin_api)] == tags
 
 
-def test_purge_method_addressed_to_the_admin_port_covers_all_hosts(office: AdminHarness) -> None:
-    assert ask(office, f"proxy.internal:{office.address.rpartition(':')[2]}", "/a") == 200
-    assert told(office) == [["", "", "=/a", ""]]
+def test_purge_method_addressed_to_the_admin_port_covers_all_hosts(admin_api: AdminHarness) -> None:
+    assert ask(admin_api, f"proxy.internal:{admin_api.address.rpartition(':')[2]}", "/a") == 200
+    assert told(admin_api) == [["", "", "=/a", ""]]
 
 
-def test_purge_from_a_browser_is_rejected(office: AdminHarness) -> None:
-    assert ask(office, "shop.example", "/", Origin="http://shop.example") == 403
-    assert told(office) == []
+def test_purge_from_a_browser_is_rejected(admin_api: AdminHarness) -> None:
+    assert ask(admin_api, "shop.example", "/", Origin="http://shop.example") == 403
+    assert told(admin_api) == []
 
 
-def ask(office: AdminHarness, host: str, target: str, **fields: str) -> int:
-    connection = HTTPConnection(office.address.removeprefix("http://"), timeout=20)
+def ask(admin_api: AdminHarness, host: str, target: str, **fields: str) -> int:
+    connection = HTTPConnection(admin_api.address.removeprefix("http://"), timeout=20)
     with closing(connection):
         connection.request("PURGE", target, headers={"Host": host, **fields})
         return connection.getresponse().status
 
 
-def test_unconfirmed_purges_are_reported_to_scripts(office: AdminHarness) -> None:
-    office.instance.cluster.add_fake_member("b")
+def test_unconfirmed_purges_are_reported_to_scripts(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.add_fake_member("b")
 
-    result = purge(office, "--tag", "a", "--wait", "all")
+    result = purge(admin_api, "--tag", "a", "--wait", "all")
 
     assert result.exit_code == 1
     assert "are unreachable: b" in result.stderr
 
 
-def test_local_purge_needs_no_registry_write(office: AdminHarness) -> None:
-    revision = office.instance.store.registry.revision
+def test_local_purge_needs_no_registry_write(admin_api: AdminHarness) -> None:
+    revision = admin_api.instance.store.registry.revision
 
-    result = purge(office, "--tag", "a", "--path", "/x", "--local")
+    result = purge(admin_api, "--tag", "a", "--path", "/x", "--local")
 
     assert result.exit_code == 0, result.stderr
-    assert office.instance.purged_here == [("a", "", "/x", "")]
-    assert office.instance.store.registry.revision == revision
-    assert purge(office, "--tag", "\n", "--local").exit_code != 0
+    assert admin_api.instance.purged_here == [("a", "", "/x", "")]
+    assert admin_api.instance.store.registry.revision == revision
+    assert purge(admin_api, "--tag", "\n", "--local").exit_code != 0

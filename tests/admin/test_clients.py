@@ -16,31 +16,31 @@ from lb.ipc.config_snapshot import BLOCKS
 HOUR = 3600
 
 
-def run(office: AdminHarness, *words: str) -> Result:
-    return CliRunner().invoke(lb, ["client", *words], env={"LB_ADMIN": office.address}, prog_name="lb")
+def run(admin_api: AdminHarness, *words: str) -> Result:
+    return CliRunner().invoke(lb, ["client", *words], env={"LB_ADMIN": admin_api.address}, prog_name="lb")
 
 
-def blocked(office: AdminHarness) -> dict[str, Any]:
+def blocked(admin_api: AdminHarness) -> dict[str, Any]:
     """Return the blocked clients and durations that workers receive."""
-    parts = office.instance.snapshot.parts
+    parts = admin_api.instance.snapshot.parts
     return {
         client: pytest.approx(until - wall_time(), abs=60)
         for client, until in json.loads(parts.get(BLOCKS, b"{}")).items()
     }
 
 
-def test_client_is_blocked_and_unblocked(office: AdminHarness) -> None:
-    assert run(office, "block", "203.0.113.7", "--for", "30m", "--note", "scraper").exit_code == 0
-    assert blocked(office) == {"203.0.113.7": 1800}
-    [line] = [each for each in run(office, "list").stdout.splitlines() if "203.0.113.7" in each]
+def test_client_is_blocked_and_unblocked(admin_api: AdminHarness) -> None:
+    assert run(admin_api, "block", "203.0.113.7", "--for", "30m", "--note", "scraper").exit_code == 0
+    assert blocked(admin_api) == {"203.0.113.7": 1800}
+    [line] = [each for each in run(admin_api, "list").stdout.splitlines() if "203.0.113.7" in each]
     assert "until " in line
     assert "scraper" in line
-    status = CliRunner().invoke(lb, ["status"], env={"LB_ADMIN": office.address})
+    status = CliRunner().invoke(lb, ["status"], env={"LB_ADMIN": admin_api.address})
     assert "blocked clients: 1; see `lb client list`" in status.stdout
 
-    assert run(office, "unblock", "203.0.113.7").exit_code == 0
-    assert blocked(office) == {}
-    result = run(office, "unblock", "203.0.113.7")
+    assert run(admin_api, "unblock", "203.0.113.7").exit_code == 0
+    assert blocked(admin_api) == {}
+    result = run(admin_api, "unblock", "203.0.113.7")
     assert result.exit_code == 1
     assert "no block exists for exactly 203.0.113.7" in result.stderr
 
@@ -57,9 +57,9 @@ def test_client_is_blocked_and_unblocked(office: AdminHarness) -> None:
         ("2001:db8::/32", "2001:db8::/32"),
     ],
 )
-def test_blocked_address_is_normalized(office: AdminHarness, said: str, meant: str) -> None:
-    assert run(office, "block", said).exit_code == 0
-    assert blocked(office) == {meant: HOUR}
+def test_blocked_address_is_normalized(admin_api: AdminHarness, said: str, meant: str) -> None:
+    assert run(admin_api, "block", said).exit_code == 0
+    assert blocked(admin_api) == {meant: HOUR}
 
 
 @pytest.mark.parametrize(
@@ -71,28 +71,28 @@ def test_blocked_address_is_normalized(office: AdminHarness, said: str, meant: s
         (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
     ],
 )
-def test_invalid_block_is_rejected(office: AdminHarness, words: list[str], says: str) -> None:
-    result = run(office, *words)
+def test_invalid_block_is_rejected(admin_api: AdminHarness, words: list[str], says: str) -> None:
+    result = run(admin_api, *words)
 
     assert result.exit_code != 0
     assert says in result.stderr
-    assert blocked(office) == {}
+    assert blocked(admin_api) == {}
 
 
-def test_busiest_clients_across_instances_come_first(office: AdminHarness) -> None:
+def test_busiest_clients_across_instances_come_first(admin_api: AdminHarness) -> None:
     def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
         return {"client": client, "requests_per_s": often, "failures_per_s": errors, "connections": 0}
 
     own = asks("192.0.2.1", 5.0), asks("192.0.2.2", 4.0, 4.0), asks("198.51.100.9", 1.0)
-    office.instance.clients = [*own, asks("unix:", 0.5)]
-    group = office.instance.cluster
+    admin_api.instance.clients = [*own, asks("unix:", 0.5)]
+    group = admin_api.instance.cluster
     group.add_fake_member("b")
     group.add_fake_member("c")
     group.said["clients"] = {"b": {"clients": [asks("192.0.2.2", 3.0)]}}
-    run(office, "block", "192.0.2.1")
-    run(office, "block", "198.51.100.0/24")
+    run(admin_api, "block", "192.0.2.1")
+    run(admin_api, "block", "198.51.100.0/24")
 
-    result = run(office, "list")
+    result = run(admin_api, "list")
     rows = [[*line.split()[:3], line.split()[4]] for line in result.stdout.splitlines()[1:]]
     assert rows == [
         ["192.0.2.2", "7.0", "4.0", "-"],
@@ -104,23 +104,23 @@ def test_busiest_clients_across_instances_come_first(office: AdminHarness) -> No
     assert "not upgraded yet: c" in result.stderr
 
 
-def test_a_client_of_a_blocked_network_shows_as_blocked(office: AdminHarness) -> None:
+def test_a_client_of_a_blocked_network_shows_as_blocked(admin_api: AdminHarness) -> None:
     """An IPv6 /32 network must not be confused with a single IPv4 address."""
     clients = {"2001:db8:7::/64": True, "2001:dead:7::/64": False, "192.0.2.9": True}
-    office.instance.clients = [
+    admin_api.instance.clients = [
         {"client": each, "requests_per_s": 1.0, "failures_per_s": 0.0, "connections": 1} for each in clients
     ]
     for network in ("2001:db8::/32", "192.0.2.0/24"):
-        run(office, "block", network)
+        run(admin_api, "block", network)
 
-    rows = {each["client"]: each for each in office.get("/v1/clients").plain["clients"]}
+    rows = {each["client"]: each for each in admin_api.get("/v1/clients").plain["clients"]}
     assert {client: bool(rows[client]["blocked"]) for client in clients} == clients
 
 
-def test_explain_reports_a_blocked_client(office: AdminHarness) -> None:
-    run(office, "block", "198.51.100.0/24")
+def test_explain_reports_a_blocked_client(admin_api: AdminHarness) -> None:
+    run(admin_api, "block", "198.51.100.0/24")
     question = {"method": "GET", "url": "/", "client": "198.51.100.9"}
 
-    told = office.ask("POST", "/v1/explain", question).plain
+    told = admin_api.ask("POST", "/v1/explain", question).plain
     assert (told["answer"], told["status"]) == ("refuse", 403)
     assert "lb client list" in told["reason"]

@@ -23,10 +23,10 @@ from lb.registry import Restore
 # --- Status -----------------------------------------------------------------------------------
 
 
-def test_cluster_status_has_the_expected_fields(office: AdminHarness) -> None:
-    office.instance.cluster.add_fake_member("b")
+def test_cluster_status_has_the_expected_fields(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.add_fake_member("b")
 
-    plain = office.get("/v1/cluster").plain
+    plain = admin_api.get("/v1/cluster").plain
 
     assert {"id", "role", "leader", "term", "revision", "commit", "applied"} <= set(plain)
     assert (plain["name"], plain["role"], plain["leader"]) == ("a", "leader", "a")
@@ -48,16 +48,16 @@ def test_cluster_status_has_the_expected_fields(office: AdminHarness) -> None:
     }
 
 
-def test_one_member_reports_the_problems_of_the_others(office: AdminHarness) -> None:
-    group = office.instance.cluster
+def test_one_member_reports_the_problems_of_the_others(admin_api: AdminHarness) -> None:
+    group = admin_api.instance.cluster
     for name, alarms in (("b", {"disk-full": "no room on its disk"}), ("c", {})):
         group.add_fake_member(name)
         group.members[-1] = replace(group.members[-1], alarms=alarms)
     group.members[0] = replace(group.members[0], alarms={"log-lost": "its own"})
     group.more = {"non_members": {"d": "it was removed"}}
 
-    shown = run("status", office=office).stdout
-    of_group = run("cluster", "status", office=office).stdout
+    shown = run("status", admin_api=admin_api).stdout
+    of_group = run("cluster", "status", admin_api=admin_api).stdout
 
     assert "  b: no room on its disk\n  d: it was removed\n" in shown
     assert "its own" not in shown, "it stands among the alarms of this instance"
@@ -66,13 +66,13 @@ def test_one_member_reports_the_problems_of_the_others(office: AdminHarness) -> 
         assert f"  {line}\n" in of_group
 
 
-def test_forming_cluster_lists_the_members_it_waits_for(office: AdminHarness) -> None:
-    group = office.instance.cluster
+def test_forming_cluster_lists_the_members_it_waits_for(admin_api: AdminHarness) -> None:
+    group = admin_api.instance.cluster
     group.members.clear()
     group.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
 
-    plain = office.get("/v1/cluster").plain
-    status = office.get("/v1/status").plain["cluster"]
+    plain = admin_api.get("/v1/cluster").plain
+    status = admin_api.get("/v1/status").plain["cluster"]
 
     assert (plain["members"], plain["waiting_for"]) == ([], ["b", "c"])
     for shown in (plain, status):
@@ -80,29 +80,29 @@ def test_forming_cluster_lists_the_members_it_waits_for(office: AdminHarness) ->
     assert status["waiting_for"] == ["b", "c"]
 
 
-def test_status_reports_the_cluster_and_the_config_source(office: AdminHarness) -> None:
-    office.instance.cluster.leader, office.instance.cluster.quorum = "", False
+def test_status_reports_the_cluster_and_the_config_source(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.leader, admin_api.instance.cluster.quorum = "", False
 
-    plain = office.get("/v1/status").plain
+    plain = admin_api.get("/v1/status").plain
 
-    assert plain["config"]["source"] == str(office.instance.path)
+    assert plain["config"]["source"] == str(admin_api.instance.path)
     group = plain["cluster"]
     assert (group["role"], group["leader"], group["quorum"]) == ("follower", "", False)
     assert (group["state"], group["term"], group["revision"]) == ("no-quorum", 3, 2)
 
 
 @pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster", APP, "/v1/upstreams/nope"])
-def test_every_response_has_revision_and_term(office: AdminHarness, path: str) -> None:
-    answer = office.get(path)
+def test_every_response_has_revision_and_term(admin_api: AdminHarness, path: str) -> None:
+    answer = admin_api.get(path)
 
     assert (answer.headers["X-Revision"], answer.headers["X-Raft-Term"]) == ("2", "3")
 
 
-def test_metrics_cover_the_cluster(office: AdminHarness) -> None:
-    office.instance.cluster.add_fake_member("b")
-    office.instance.cluster.more = {"leader_changes": 4, "sync_times": (0.0, 0.0, 0.002), "age_s": 1.5}
+def test_metrics_cover_the_cluster(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.add_fake_member("b")
+    admin_api.instance.cluster.more = {"leader_changes": 4, "sync_times": (0.0, 0.0, 0.002), "age_s": 1.5}
 
-    text = office.get("/metrics").body.decode()
+    text = admin_api.get("/metrics").body.decode()
 
     samples = {
         (sample.name, *sample.labels.values()): sample.value
@@ -132,15 +132,15 @@ def test_metrics_cover_the_cluster(office: AdminHarness) -> None:
     ],
 )
 def test_member_reports_whether_it_is_safe_to_stop(
-    office: AdminHarness, live: list[str], dead: list[str], quorum: bool, ok: bool
+    admin_api: AdminHarness, live: list[str], dead: list[str], quorum: bool, ok: bool
 ) -> None:
-    group = office.instance.cluster
+    group = admin_api.instance.cluster
     for name in live + dead:
         group.add_fake_member(name, live=name in live)
     group.add_fake_member("watcher", voter=False)
     group.quorum = quorum
 
-    plain = office.get("/v1/cluster/ok-to-stop").plain
+    plain = admin_api.get("/v1/cluster/ok-to-stop").plain
 
     assert plain["ok"] is ok
     assert plain["reason"]
@@ -171,60 +171,60 @@ def test_reachable_but_stuck_voter_counts_as_lost() -> None:
     assert _describe_unavailable_voters(stuck, {}) == "m1 takes no part"
 
 
-def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: AdminHarness) -> None:
-    group = office.instance.cluster
+def test_learner_is_safe_to_stop_if_there_is_a_quorum(admin_api: AdminHarness) -> None:
+    group = admin_api.instance.cluster
     group.members.clear()
     group.add_fake_member("b")
     group.add_fake_member("a", voter=False)
 
-    assert office.get("/v1/cluster/ok-to-stop").plain["ok"] is True
+    assert admin_api.get("/v1/cluster/ok-to-stop").plain["ok"] is True
 
 
 # --- Operations -------------------------------------------------------------------------------
 
 
-def test_members_are_added_and_removed(office: AdminHarness) -> None:
+def test_members_are_added_and_removed(admin_api: AdminHarness) -> None:
     member = "/v1/cluster/members/d"
 
-    added = office.ask("PUT", member, {"address": "10.0.0.4:9901"})
-    removed = office.ask("DELETE", f"{member}?force=true")
+    added = admin_api.ask("PUT", member, {"address": "10.0.0.4:9901"})
+    removed = admin_api.ask("DELETE", f"{member}?force=true")
 
     assert (added.status, removed.status) == (200, 200)
-    assert office.instance.cluster.called == [("add", "d", "10.0.0.4:9901", "a"), ("remove", "d", True)]
+    assert admin_api.instance.cluster.called == [("add", "d", "10.0.0.4:9901", "a"), ("remove", "d", True)]
 
 
-def test_leadership_is_transferred(office: AdminHarness) -> None:
-    assert office.ask("POST", "/v1/cluster/transfer-leader", {"to": "c"}).plain == {"leader": "c"}
-    assert office.ask("POST", "/v1/cluster/transfer-leader").plain == {"leader": "b"}
-    assert office.instance.cluster.called == [("transfer", "c"), ("transfer", None)]
+def test_leadership_is_transferred(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("POST", "/v1/cluster/transfer-leader", {"to": "c"}).plain == {"leader": "c"}
+    assert admin_api.ask("POST", "/v1/cluster/transfer-leader").plain == {"leader": "b"}
+    assert admin_api.instance.cluster.called == [("transfer", "c"), ("transfer", None)]
 
 
-def test_bootstrap_and_recovery_are_forwarded(office: AdminHarness) -> None:
-    assert office.ask("POST", "/v1/cluster/bootstrap", {}).status == 200
-    assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b", "c"]}).status == 200
-    assert office.instance.cluster.called == [("found",), ("recover", ("b", "c"))]
+def test_bootstrap_and_recovery_are_forwarded(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("POST", "/v1/cluster/bootstrap", {}).status == 200
+    assert admin_api.ask("POST", "/v1/cluster/recover", {"lost": ["b", "c"]}).status == 200
+    assert admin_api.instance.cluster.called == [("found",), ("recover", ("b", "c"))]
 
 
-def test_recovery_without_lost_members_is_rejected(office: AdminHarness) -> None:
+def test_recovery_without_lost_members_is_rejected(admin_api: AdminHarness) -> None:
     """Regression: each call created a new cluster and left the old log behind."""
-    assert office.ask("POST", "/v1/cluster/recover", {"lost": []}).code == "bad-request"
-    assert office.instance.cluster.called == []
+    assert admin_api.ask("POST", "/v1/cluster/recover", {"lost": []}).code == "bad-request"
+    assert admin_api.instance.cluster.called == []
 
 
 def test_recovery_is_allowed_over_the_unix_socket(tmp_path: Path) -> None:
-    with admin_harness_in(tmp_path, unix=True) as office:
-        assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]}).status == 200
+    with admin_harness_in(tmp_path, unix=True) as admin_api:
+        assert admin_api.ask("POST", "/v1/cluster/recover", {"lost": ["b"]}).status == 200
 
 
 def test_recovery_is_allowed_only_from_the_local_machine(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin_group, "is_local", lambda _: False)
 
-    answer = office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
+    answer = admin_api.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
 
     assert (answer.status, answer.code) == (403, "forbidden")
-    assert office.instance.cluster.called == []
+    assert admin_api.instance.cluster.called == []
 
 
 @pytest.mark.parametrize(
@@ -265,14 +265,14 @@ def test_local_callers_are_recognized(remote: str, local: bool) -> None:
     ],
 )
 def test_invalid_request_is_not_forwarded(
-    office: AdminHarness, method: str, path: str, body: object, says: str
+    admin_api: AdminHarness, method: str, path: str, body: object, says: str
 ) -> None:
-    answer = office.ask(method, path, body)
+    answer = admin_api.ask(method, path, body)
 
     assert (answer.status, answer.code) == (400, "bad-request")
     assert says in answer.plain["detail"]
-    assert office.instance.cluster.called == []
-    assert office.instance.store.registry.revision == 2
+    assert admin_api.instance.cluster.called == []
+    assert admin_api.instance.store.registry.revision == 2
 
 
 @pytest.mark.parametrize(
@@ -286,22 +286,22 @@ def test_invalid_request_is_not_forwarded(
     ],
 )
 def test_cluster_rejection_keeps_its_error_code(
-    office: AdminHarness, error: RefusedError, status: int, code: str
+    admin_api: AdminHarness, error: RefusedError, status: int, code: str
 ) -> None:
-    office.instance.cluster.error = error
+    admin_api.instance.cluster.error = error
 
     for method, path in (("DELETE", "/v1/cluster/members/d"), ("POST", "/v1/cluster/transfer-leader")):
-        answer = office.ask(method, path)
+        answer = admin_api.ask(method, path)
 
         assert (answer.status, answer.code) == (status, code)
         assert answer.headers.get("Retry-After") == ("1" if status == 503 else None)
 
 
-def test_unresponsive_cluster_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_cluster_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_group, "ACTION_TIMEOUT_S", 0.05)
-    office.instance.cluster.hangs = True
+    admin_api.instance.cluster.hangs = True
 
-    assert office.ask("POST", "/v1/cluster/transfer-leader").code == "unknown-outcome"
+    assert admin_api.ask("POST", "/v1/cluster/transfer-leader").code == "unknown-outcome"
 
 
 # --- Backup and restore -----------------------------------------------------------------------
@@ -342,11 +342,11 @@ def test_a_backup_may_be_larger_than_other_bodies(
 
 
 @pytest.mark.parametrize("data", [b"not json", b"[1]", b"[" * 100_000, b'{"id":'])
-def test_a_restore_that_is_not_json_changes_nothing(office: AdminHarness, data: bytes) -> None:
+def test_a_restore_that_is_not_json_changes_nothing(admin_api: AdminHarness, data: bytes) -> None:
     typed: dict[str, Any] = {"Content_Type": "application/json"}
 
-    assert office.ask("POST", "/v1/cluster/restore", data=data, **typed).code == "bad-request"
-    assert office.instance.memory_store.proposed[-1].kind == "apply-file"
+    assert admin_api.ask("POST", "/v1/cluster/restore", data=data, **typed).code == "bad-request"
+    assert admin_api.instance.memory_store.proposed[-1].kind == "apply-file"
 
 
 # --- Bad input --------------------------------------------------------------------------------
@@ -364,22 +364,22 @@ def test_a_restore_that_is_not_json_changes_nothing(office: AdminHarness, data: 
     ],
 )
 def test_bad_input_changes_nothing(
-    office: AdminHarness, path: str, data: bytes, status: int, code: str
+    admin_api: AdminHarness, path: str, data: bytes, status: int, code: str
 ) -> None:
-    answer = office.ask("PUT", path, data=data, Content_Type="application/json")
+    answer = admin_api.ask("PUT", path, data=data, Content_Type="application/json")
 
     assert (answer.status, answer.code) == (status, code)
-    assert office.instance.store.registry.revision == 2
+    assert admin_api.instance.store.registry.revision == 2
 
 
-def test_a_body_that_never_ends_is_cut_off(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_body_that_never_ends_is_cut_off(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_group, "RESTORE_BODY_TIMEOUT_S", 0.05)
     head = (
         b"POST /v1/cluster/restore HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n"
         b"Content-Type: application/json\r\n\r\n{"
     )
 
-    with socket.create_connection(("127.0.0.1", office.port), timeout=10) as client:
+    with socket.create_connection(("127.0.0.1", admin_api.port), timeout=10) as client:
         client.sendall(head)
         answer = client.recv(65536)
 

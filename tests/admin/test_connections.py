@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from admin_harness import PATIENCE
+from admin_harness import WAIT_TIMEOUT_S
 from aiohttp import web
 
 from admin.conftest import TOKENS, admin_with_tokens
@@ -55,11 +55,11 @@ def test_idle_connections_are_evicted_and_authenticated_ones_stay(
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)
     with contextlib.ExitStack() as stack:
-        office = stack.enter_context(admin_with_tokens(tmp_path))
+        admin_api = stack.enter_context(admin_with_tokens(tmp_path))
 
         def dial(source: str) -> socket.socket:
-            place = "127.0.0.1", office.port
-            return stack.enter_context(socket.create_connection(place, PATIENCE, (source, 0)))
+            place = "127.0.0.1", admin_api.port
+            return stack.enter_context(socket.create_connection(place, WAIT_TIMEOUT_S, (source, 0)))
 
         def ask(client: socket.socket) -> bytes:
             token = TOKENS["read"].encode()
@@ -75,7 +75,7 @@ def test_idle_connections_are_evicted_and_authenticated_ones_stay(
         newcomer = dial("127.0.0.2")
         assert ask(newcomer) == b"HTTP/1.1 200"
         agent.setblocking(True)
-        agent.settimeout(PATIENCE)
+        agent.settimeout(WAIT_TIMEOUT_S)
         rest = agent.recv(65536)
         assert b"\r\n\r\n" in rest
         assert ask(agent) == b"HTTP/1.1 200"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, expect
 
-from admin.dashboard_harness import CHROMIUM, PATIENCE_MS, View, chromium, view_of
+from admin.dashboard_harness import CHROMIUM, WAIT_TIMEOUT_MS, View, chromium, view_of
 from e2e.conftest import config_of
 from e2e.harness import Backend, Daemon
 
@@ -67,7 +67,7 @@ def test_dashboard_shows_live_changes(view: View, daemon: Daemon, backends: list
         assert daemon.ask().status == 200
     for backend in backends[:2]:
         requests = view.row(backend.address).locator("[data-title=Requests]")
-        expect(requests).not_to_have_text("0", timeout=PATIENCE_MS)
+        expect(requests).not_to_have_text("0", timeout=WAIT_TIMEOUT_MS)
     good = daemon.config
     daemon.write("nonsense")
     daemon.admin("/v1/config/reload", "POST")
@@ -75,7 +75,7 @@ def test_dashboard_shows_live_changes(view: View, daemon: Daemon, backends: list
     view.tab.get_by_role("link", name="Instance").click()
     view.expect_text("#config-error", "lb.toml:")
     daemon.admin("/v1/config/reload", "POST")
-    expect(view.tab.locator("#config-error")).to_be_hidden(timeout=PATIENCE_MS)
+    expect(view.tab.locator("#config-error")).to_be_hidden(timeout=WAIT_TIMEOUT_MS)
 
 
 def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Backend]) -> None:
@@ -93,7 +93,7 @@ def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Back
     view.tab.get_by_role("dialog").get_by_label("Duration").select_option("30m")
     view.tab.get_by_label("Note").fill("it is new")
     view.click("Save")
-    expect(view.row(first).locator("[data-title=Weight]")).to_have_text("7", timeout=PATIENCE_MS)
+    expect(view.row(first).locator("[data-title=Weight]")).to_have_text("7", timeout=WAIT_TIMEOUT_MS)
     view.expect_text(view.row(first), "until ")
     view.click(f"Edit {first}")
     view.expect_text("dialog", "it is new")
@@ -109,7 +109,7 @@ def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Back
     expect(remove).to_be_disabled()
     view.tab.get_by_label(f"Type {third} to confirm").fill(third)
     remove.click()
-    expect(view.row(third)).to_have_count(0, timeout=PATIENCE_MS)
+    expect(view.row(third)).to_have_count(0, timeout=WAIT_TIMEOUT_MS)
 
 
 def test_rejected_action_is_shown_and_can_be_forced(

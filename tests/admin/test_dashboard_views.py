@@ -17,7 +17,7 @@ from admin import dashboard_fixture
 from admin.dashboard_fixture import group, member
 from admin.dashboard_harness import (
     CHROMIUM,
-    PATIENCE_MS,
+    WAIT_TIMEOUT_MS,
     SampleAdmin,
     View,
     chromium,
@@ -85,7 +85,7 @@ def test_every_view_fits_and_is_rendered(
             if name in ("overview", "upstreams") or (name, size, scheme) == ("traffic", "wide", "light"):
                 view.expect_text("#tiles", "1,063")
                 expect(view.tab.locator("#events-state")).to_have_text(
-                    re.compile("connected|connection lost"), timeout=PATIENCE_MS
+                    re.compile("connected|connection lost"), timeout=WAIT_TIMEOUT_MS
                 )
                 view.tab.screenshot(path=directory / f"{name}-{size}-{scheme}.png")
         ground = view.tab.evaluate("getComputedStyle(document.body).backgroundColor")
@@ -124,7 +124,7 @@ def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: SampleA
         for name, last in (("upstreams", names[-1]), ("cluster", "lb-3")):
             view.open(name)
             cell = view.row(last).first.locator("td.acts")
-            cell.scroll_into_view_if_needed(timeout=PATIENCE_MS)
+            cell.scroll_into_view_if_needed(timeout=WAIT_TIMEOUT_MS)
             box = cell.bounding_box()
             assert box is not None
             assert box["x"] + box["width"] <= width, name
@@ -192,7 +192,7 @@ def test_charts_start_at_their_first_data_point(view: View, fake: SampleAdmin) -
 
     for shape in ("#by-class polygon >> nth=0", "#times polyline >> nth=0"):
         drawn = view.tab.locator(shape)
-        expect(drawn).to_have_attribute("points", re.compile(","), timeout=PATIENCE_MS)
+        expect(drawn).to_have_attribute("points", re.compile(","), timeout=WAIT_TIMEOUT_MS)
         places = (drawn.get_attribute("points") or "").split()
         assert len({place.split(",")[0] for place in places}) == 2, "it is as wide as its time"
 
@@ -233,7 +233,7 @@ def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
             "The last reload failed: lb.toml:1:1: error: no",
             f"Certificate {ended}",
         ],
-        timeout=PATIENCE_MS,
+        timeout=WAIT_TIMEOUT_MS,
     )
     view.tab.get_by_role("link", name="lb-3: no contact").click()
     view.expect_text("#group-state", "lb-3: no contact")
@@ -246,7 +246,7 @@ def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: S
     fake.says("GET /v1/overview", now)
     fake.says("PUT /v1/clients/203.0.113.7/block", {"revision": 32})
     view.open()
-    view.tab.get_by_role("link", name="NEW CONNECTIONS ARE WAITING").click(timeout=PATIENCE_MS)
+    view.tab.get_by_role("link", name="NEW CONNECTIONS ARE WAITING").click(timeout=WAIT_TIMEOUT_MS)
     view.expect_text(view.row("203.0.113.7"), "9,800")
 
     view.click("Block 203.0.113.7")
@@ -268,7 +268,7 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
     view.expect_text("#notes", "Undone: reloaded: route.api removed")
     assert fake.last("POST").query == {"undo": "true"}
     view.open()
-    expect(view.tab.locator("#by-class .marks line")).to_have_count(2, timeout=PATIENCE_MS)
+    expect(view.tab.locator("#by-class .marks line")).to_have_count(2, timeout=WAIT_TIMEOUT_MS)
     assert view.errors == []
 
 
@@ -297,7 +297,7 @@ def test_unhealthy_cluster_is_shown_prominently(
     view.expect_text("#group-state", says)
     expect(view.tab.locator("#members button:visible")).to_have_count(0)
     fake.says("GET /v1/overview", dashboard_fixture.overview())
-    expect(view.tab.locator("#trouble")).to_be_hidden(timeout=PATIENCE_MS)
+    expect(view.tab.locator("#trouble")).to_be_hidden(timeout=WAIT_TIMEOUT_MS)
 
 
 def test_leadership_is_transferred_after_confirmation(view: View, fake: SampleAdmin) -> None:
@@ -391,9 +391,9 @@ def test_thousands_of_backends_are_searchable_but_not_all_rendered(view: View, f
     view.tab.keyboard.type("b42")
 
     expect(view.tab.get_by_label("Find a backend")).to_have_value("b42")
-    view.tab.wait_for_event("request", lambda each: "find=b42" in each.url, timeout=PATIENCE_MS)
+    view.tab.wait_for_event("request", lambda each: "find=b42" in each.url, timeout=WAIT_TIMEOUT_MS)
     view.click("Show more")
-    view.tab.wait_for_event("request", lambda each: "limit=2400" in each.url, timeout=PATIENCE_MS)
+    view.tab.wait_for_event("request", lambda each: "limit=2400" in each.url, timeout=WAIT_TIMEOUT_MS)
     assert view.errors == []
 
 
@@ -462,7 +462,7 @@ def test_conflicting_edit_can_be_saved_after_a_refresh(view: View, fake: SampleA
     view.expect_text("dialog .trouble", "Another change was made first")
     now(revision=32, weight=5)
     weight = view.tab.locator("#upstream-panels [data-title=Weight]")
-    expect(weight).to_have_text("5", timeout=PATIENCE_MS)
+    expect(weight).to_have_text("5", timeout=WAIT_TIMEOUT_MS)
     fake.says(f"PATCH {path}", {})
     view.click("Save")
     view.expect_text("#notes", "b: weight 7")

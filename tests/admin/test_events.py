@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, PATIENCE, AdminHarness, admin_harness_in
+from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 
 from e2e.harness import UnixConnection
 from lb.admin import events
@@ -46,12 +46,12 @@ class Frame:
 class Stream:
     """A reader of `/v1/events`."""
 
-    def __init__(self, office: AdminHarness, query: str = "", **headers: str) -> None:
+    def __init__(self, admin_api: AdminHarness, query: str = "", **headers: str) -> None:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         self._connection = (
-            UnixConnection(office.unix_path)
-            if office.unix_path
-            else HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+            UnixConnection(admin_api.unix_path)
+            if admin_api.unix_path
+            else HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)
         )
         self._connection.request("GET", f"/v1/events{query}", headers=named)
         self._response = self._connection.getresponse()
@@ -91,16 +91,16 @@ class Stream:
         return [frame.id for frame in frames]
 
 
-def write(office: AdminHarness, weight: int) -> None:
+def write(admin_api: AdminHarness, weight: int) -> None:
     """Create one revision."""
-    assert office.ask("PATCH", FIRST, {"weight": weight}).status == 200
+    assert admin_api.ask("PATCH", FIRST, {"weight": weight}).status == 200
 
 
 # --- Event contents ---------------------------------------------------------------------------
 
 
-def test_stream_starts_with_its_starting_revision(office: AdminHarness) -> None:
-    with Stream(office) as stream:
+def test_stream_starts_with_its_starting_revision(admin_api: AdminHarness) -> None:
+    with Stream(admin_api) as stream:
         created = stream.event()
 
     assert stream.headers["Content-Type"] == "text/event-stream"
@@ -109,17 +109,17 @@ def test_stream_starts_with_its_starting_revision(office: AdminHarness) -> None:
     assert created.plain == {"revision": 2, "from": 3}
 
 
-def test_event_has_the_change_time_author_and_new_state(office: AdminHarness) -> None:
-    with Stream(office) as stream:
+def test_event_has_the_change_time_author_and_new_state(admin_api: AdminHarness) -> None:
+    with Stream(admin_api) as stream:
         stream.event()
-        office.ask("PATCH", f"{FIRST}?note=ticket%2042", {"weight": 5})
+        admin_api.ask("PATCH", f"{FIRST}?note=ticket%2042", {"weight": 5})
         event = stream.event()
 
     assert (event.kind, event.id) == ("message", 3)
     plain = event.plain
     assert (plain["revision"], plain["kind"], plain["upstream"]) == (3, "patch-backend", "app")
     assert plain["by"] == {"token": "", "member": "a", "source": "api", "note": "ticket 42"}
-    assert plain["at"] == pytest.approx(office.backend("127.0.0.1:9001")["changed"]["at"])
+    assert plain["at"] == pytest.approx(admin_api.backend("127.0.0.1:9001")["changed"]["at"])
     [change] = plain["changes"]
     assert (change["upstream"], change["key"]) == ("app", "127.0.0.1:9001")
     assert (change["what"], change["fields"]) == ("changed", ["weight"])
@@ -127,12 +127,12 @@ def test_event_has_the_change_time_author_and_new_state(office: AdminHarness) ->
     assert "changed" not in change["backend"]
 
 
-def test_one_revision_is_one_event(office: AdminHarness) -> None:
-    with Stream(office) as stream:
+def test_one_revision_is_one_event(admin_api: AdminHarness) -> None:
+    with Stream(admin_api) as stream:
         stream.event()
         body = {"backends": {"127.0.0.1:9001": None, "127.0.0.1:9009": None}}
-        assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009").status == 201
-        assert office.ask("PATCH", APP, body).status == 200
+        assert admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009").status == 201
+        assert admin_api.ask("PATCH", APP, body).status == 200
         added, both = stream.event(), stream.event()
 
     assert [change["what"] for change in added.plain["changes"]] == ["added"]
@@ -145,11 +145,11 @@ def test_one_revision_is_one_event(office: AdminHarness) -> None:
     assert all("backend" not in each for each in both.plain["changes"])
 
 
-def test_no_op_write_produces_no_event(office: AdminHarness) -> None:
-    with Stream(office) as stream:
+def test_no_op_write_produces_no_event(admin_api: AdminHarness) -> None:
+    with Stream(admin_api) as stream:
         stream.event()
-        write(office, 1)
-        write(office, 2)
+        write(admin_api, 1)
+        write(admin_api, 2)
 
         assert stream.ids(1) == [3]
 
@@ -173,30 +173,30 @@ def test_membership_changes_produce_events() -> None:
 # --- Resuming ---------------------------------------------------------------------------------
 
 
-def test_events_resume_without_gaps_or_duplicates(office: AdminHarness) -> None:
+def test_events_resume_without_gaps_or_duplicates(admin_api: AdminHarness) -> None:
     for weight in range(2, 12):
-        write(office, weight)  # Revisions 3 to 12.
+        write(admin_api, weight)  # Revisions 3 to 12.
 
-    with Stream(office, "?from=5") as stream:
+    with Stream(admin_api, "?from=5") as stream:
         assert stream.event().plain == {"revision": 12, "from": 5}
         assert stream.ids(3) == [5, 6, 7]
-    with Stream(office, "?from=5", Last_Event_ID="7") as stream:
+    with Stream(admin_api, "?from=5", Last_Event_ID="7") as stream:
         assert stream.event().plain["from"] == 8
         assert stream.ids(5) == [8, 9, 10, 11, 12]
-        write(office, 99)
+        write(admin_api, 99)
         assert stream.ids(1) == [13]
-    with Stream(office, Last_Event_ID="13") as stream:
+    with Stream(admin_api, Last_Event_ID="13") as stream:
         stream.event()
-        write(office, 100)
+        write(admin_api, 100)
         assert stream.ids(1) == [14]
 
 
-def test_all_readers_see_the_same_events(office: AdminHarness) -> None:
-    streams = [Stream(office) for _ in range(20)]
+def test_all_readers_see_the_same_events(admin_api: AdminHarness) -> None:
+    streams = [Stream(admin_api) for _ in range(20)]
     for stream in streams:
         stream.event()
     for weight in range(2, 32):
-        write(office, weight)
+        write(admin_api, weight)
 
     for stream in streams:
         assert stream.ids(30) == list(range(3, 33))
@@ -204,28 +204,28 @@ def test_all_readers_see_the_same_events(office: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize("wanted", ["?from=0", "?from=1", "?from=2"])
-def test_revisions_before_this_controller_are_compacted(office: AdminHarness, wanted: str) -> None:
-    write(office, 2)
+def test_revisions_before_this_controller_are_compacted(admin_api: AdminHarness, wanted: str) -> None:
+    write(admin_api, 2)
 
-    answer = office.get(f"/v1/events{wanted}")
+    answer = admin_api.get(f"/v1/events{wanted}")
 
     assert (answer.status, answer.code) == (410, "compacted")
     plain = answer.plain
     assert (plain["compact_revision"], plain["current_revision"], plain["oldest"]) == (2, 3, 3)
 
 
-def test_reader_ahead_of_the_registry_gets_an_error(office: AdminHarness) -> None:
-    answer = office.get("/v1/events", Last_Event_ID="40")
+def test_reader_ahead_of_the_registry_gets_an_error(admin_api: AdminHarness) -> None:
+    answer = admin_api.get("/v1/events", Last_Event_ID="40")
 
     assert (answer.status, answer.code) == (410, "compacted")
     assert (answer.plain["compact_revision"], answer.plain["current_revision"]) == (2, 2)
-    assert office.instance.cluster.called == [("confirm",)], "another member may have a newer revision"
+    assert admin_api.instance.cluster.called == [("confirm",)], "another member may have a newer revision"
 
 
 def test_reader_ahead_of_a_lagging_member_gets_later_events(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    group, store = office.instance.cluster, office.instance.memory_store
+    group, store = admin_api.instance.cluster, admin_api.instance.memory_store
 
     async def catch_up() -> None:
         by = Actor(member="a")
@@ -234,27 +234,27 @@ def test_reader_ahead_of_a_lagging_member_gets_later_events(
 
     monkeypatch.setattr(group, "read_barrier", catch_up)
 
-    with Stream(office, Last_Event_ID="3") as stream:
+    with Stream(admin_api, Last_Event_ID="3") as stream:
         assert stream.event().plain == {"revision": 3, "from": 4}
     group.error = NoQuorum("nobody leads")
     monkeypatch.undo()
-    assert office.get("/v1/events", Last_Event_ID="40").code == "no-quorum"
+    assert admin_api.get("/v1/events", Last_Event_ID="40").code == "no-quorum"
 
 
 @pytest.mark.parametrize("query", ["?from=-1", "?from=x", "?from=", "?from=" + "9" * 30])
-def test_invalid_revision_is_rejected(office: AdminHarness, query: str) -> None:
-    assert office.get(f"/v1/events{query}").code == "bad-request"
-    assert office.get("/v1/events", Last_Event_ID="x").code == "bad-request"
+def test_invalid_revision_is_rejected(admin_api: AdminHarness, query: str) -> None:
+    assert admin_api.get(f"/v1/events{query}").code == "bad-request"
+    assert admin_api.get("/v1/events", Last_Event_ID="x").code == "bad-request"
 
 
 def test_bookmark_confirms_that_all_events_were_sent(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "BOOKMARK_S", 0.02)
-    with Stream(office) as stream:
+    with Stream(admin_api) as stream:
         stream.event()
         bookmark = stream.event()
-        write(office, 2)
+        write(admin_api, 2)
         while (event := stream.event()).kind == "bookmark":
             assert event.id == 2
         after = stream.event()
@@ -280,55 +280,55 @@ def end_of(stream: Stream) -> Frame:
 
 
 def test_stream_ends_with_a_reason_when_the_leader_is_lost(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "LEADER_LOST_S", 0.05)
     monkeypatch.setattr(events, "TICK_S", 0.01)
-    with Stream(office) as stream:
+    with Stream(admin_api) as stream:
         stream.event()
-        write(office, 2)
-        office.instance.cluster.leader = ""
+        write(admin_api, 2)
+        admin_api.instance.cluster.leader = ""
         end = end_of(stream)
 
     assert (end.plain["reason"], end.plain["revision"]) == ("no-leader", 3)
-    assert office.get("/v1/events").code == "no-quorum", "requests do not wait for a lost leader"
-    office.instance.cluster.leader = "b"
-    with Stream(office, Last_Event_ID="3") as stream:
+    assert admin_api.get("/v1/events").code == "no-quorum", "requests do not wait for a lost leader"
+    admin_api.instance.cluster.leader = "b"
+    with Stream(admin_api, Last_Event_ID="3") as stream:
         stream.event()
-        write(office, 3)
+        write(admin_api, 3)
         assert stream.ids(1) == [4]
 
 
 def test_stream_survives_a_brief_loss_of_the_leader(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "TICK_S", 0.01)
-    with Stream(office) as stream:
+    with Stream(admin_api) as stream:
         stream.event()
-        office.instance.cluster.leader = ""
+        admin_api.instance.cluster.leader = ""
         began = monotonic()
         while monotonic() - began < 0.1:
-            office.get("/v1/status")
-        office.instance.cluster.leader = "b"
-        write(office, 2)
+            admin_api.get("/v1/status")
+        admin_api.instance.cluster.leader = "b"
+        write(admin_api, 2)
         assert stream.ids(1) == [3]
 
 
 def test_stream_ends_with_a_reason_when_the_instance_stops(tmp_path: Path) -> None:
-    with admin_harness_in(tmp_path) as office:
-        stream = Stream(office)
+    with admin_harness_in(tmp_path) as admin_api:
+        stream = Stream(admin_api)
         stream.event()
 
     with stream:
         assert end_of(stream).plain["reason"] == "stopping"
 
 
-def clogged(office: AdminHarness) -> socket.socket:
+def clogged(admin_api: AdminHarness) -> socket.socket:
     """Open an event stream with a tiny receive buffer, and read nothing."""
     client = socket.socket()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    client.settimeout(PATIENCE)
-    client.connect(("127.0.0.1", office.port))
+    client.settimeout(WAIT_TIMEOUT_S)
+    client.connect(("127.0.0.1", admin_api.port))
     client.sendall(b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert client.recv(12) == b"HTTP/1.1 200"
     return client
@@ -346,84 +346,84 @@ def read_all(client: socket.socket) -> bytes:
 
 
 def test_slow_reader_is_disconnected_and_can_resume(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It delays no other reader, uses bounded memory and misses no event."""
     monkeypatch.setattr(events, "LAG_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(events, "CLOSE_TIMEOUT_S", 0.05)
     keys = [f"10.0.{number // 250}.{number % 250 + 1}:80" for number in range(1000)]
     said = tuple(FileBackend(key) for key in keys)
-    office.propose(SyncFile(upstream="app", by=Actor(), at=1.0, said=said))
-    with clogged(office) as slow, Stream(office) as quick:
+    admin_api.propose(SyncFile(upstream="app", by=Actor(), at=1.0, said=said))
+    with clogged(admin_api) as slow, Stream(admin_api) as quick:
         quick.event()
         written = 3
-        while office.run(watchers(office)) == 2:
+        while admin_api.run(watchers(admin_api)) == 2:
             written += 1
             body = {"backends": {key: {"weight": written} for key in keys}}
             assert written < 200, "no stream was closed"
-            assert office.ask("PATCH", APP, body).status == 200
+            assert admin_api.ask("PATCH", APP, body).status == 200
             assert quick.ids(1) == [written]
         got = read_all(slow)
 
     whole = re.findall(rb"(?<!closed)\nid: (\d+)\ndata: [^\n]*\n\n", got)
     seen = [int(number) for number in whole]
     assert seen == list(range(4, seen[-1] + 1))
-    with Stream(office, Last_Event_ID=str(seen[-1])) as resumed:
+    with Stream(admin_api, Last_Event_ID=str(seen[-1])) as resumed:
         assert resumed.event().plain["from"] == seen[-1] + 1
         assert resumed.ids(written - seen[-1]) == list(range(seen[-1] + 1, written + 1))
 
 
-async def watchers(office: AdminHarness) -> int:
+async def watchers(admin_api: AdminHarness) -> int:
     """Return the number of open streams."""
-    return len(office.admin.events.watchers)
+    return len(admin_api.admin.events.watchers)
 
 
-def test_number_of_streams_is_limited(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_streams_is_limited(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "WATCHERS_MAX", 1)
-    with Stream(office) as first:
+    with Stream(admin_api) as first:
         first.event()
-        answer = office.get("/v1/events")
+        answer = admin_api.get("/v1/events")
         assert (answer.status, answer.code) == (503, "busy")
-    deadline = monotonic() + PATIENCE
-    while office.run(watchers(office)):
+    deadline = monotonic() + WAIT_TIMEOUT_S
+    while admin_api.run(watchers(admin_api)):
         # A disconnected reader is detected on the next write.
-        write(office, random.randrange(1000))
+        write(admin_api, random.randrange(1000))
         assert monotonic() < deadline
-    with Stream(office) as again:
+    with Stream(admin_api) as again:
         again.event()
 
 
 def test_snapshot_ends_streams_that_would_miss_events(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "TICK_S", 0.01)
-    store = office.instance.memory_store
-    with Stream(office) as stream:
+    store = admin_api.instance.memory_store
+    with Stream(admin_api) as stream:
         stream.event()
         store.registry = replace(store.registry, revision=50)
         end = end_of(stream)
 
     assert (end.plain["reason"], end.plain["revision"]) == ("compacted", 2)
-    assert office.get("/v1/events", Last_Event_ID="2").plain["compact_revision"] == 50
-    with Stream(office, "?from=51") as stream:
+    assert admin_api.get("/v1/events", Last_Event_ID="2").plain["compact_revision"] == 50
+    with Stream(admin_api, "?from=51") as stream:
         assert stream.event().plain == {"revision": 50, "from": 51}
-        write(office, 9)
+        write(admin_api, 9)
         assert stream.ids(1) == [51]
 
 
 def test_registry_of_another_cluster_ends_streams(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member that was wiped and rejoined may see lower revisions."""
     monkeypatch.setattr(events, "TICK_S", 0.01)
-    store = office.instance.memory_store
-    with Stream(office) as stream:
+    store = admin_api.instance.memory_store
+    with Stream(admin_api) as stream:
         stream.event()
         store.registry = replace(store.registry, id="another", revision=1)
         end = end_of(stream)
 
     assert end.plain["reason"] == "reset"
-    assert office.get("/v1/events", Last_Event_ID="2").plain["current_revision"] == 1
+    assert admin_api.get("/v1/events", Last_Event_ID="2").plain["current_revision"] == 1
 
 
 # --- Event history ----------------------------------------------------------------------------

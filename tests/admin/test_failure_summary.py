@@ -54,8 +54,8 @@ def test_failures_are_reported_with_their_location(
     assert format_failures(failures, 116, TRIES) == words
 
 
-def test_every_view_reports_the_same_failures(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def test_every_view_reports_the_same_failures(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     for _ in range(2):
         asked = meters.counter(
             "lb_requests_total", listener="web", route="r", upstream="u", method="GET", code="504"
@@ -64,11 +64,11 @@ def test_every_view_reports_the_same_failures(office: AdminHarness) -> None:
         labels = dict(zip(LABELS, ("u", "b", *TIMEOUT), strict=True))
         meters.view[meters.counter("lb_failures_total", **labels)] += 1
 
-    told = office.get("/v1/status").plain["traffic"]["failures"]
+    told = admin_api.get("/v1/status").plain["traffic"]["failures"]
 
     assert told == "2 of 2 recent requests failed: 2 backend_timeout, all at b (2 of its 2)"
-    assert office.get("/v1/overview").plain["traffic"]["failures"] == told
-    assert told in run("status", office=office).stdout
+    assert admin_api.get("/v1/overview").plain["traffic"]["failures"] == told
+    assert told in run("status", admin_api=admin_api).stdout
 
 
 @pytest.mark.parametrize(
@@ -83,14 +83,14 @@ def test_every_view_reports_the_same_failures(office: AdminHarness) -> None:
     ],
 )
 def test_backend_with_all_timeouts_is_reported_from_three_on(
-    office: AdminHarness, ends: Mapping[str, tuple[int, int]], named: list[str]
+    admin_api: AdminHarness, ends: Mapping[str, tuple[int, int]], named: list[str]
 ) -> None:
-    meters, recent = office.instance.meters, RecentStats(office.instance)
+    meters, recent = admin_api.instance.meters, RecentStats(admin_api.instance)
     for backend, (well, late) in ends.items():
         place = {"upstream": "elsewhere", "backend": backend}
         meters.view[meters.counter("lb_backend_requests_total", **place, code="2xx")] += well
         meters.view[meters.counter("lb_backend_errors_total", **place, kind="timeout")] += late
 
-    found = recent.problem_summary(office.instance.read_counters())["backends_in_trouble"]
+    found = recent.problem_summary(admin_api.instance.read_counters())["backends_in_trouble"]
 
     assert [each["backend"] for each in found] == named

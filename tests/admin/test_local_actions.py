@@ -12,42 +12,42 @@ from lb.model import Health, State
 BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9001"
 
 
-def test_forcing_is_reported_and_needs_no_registry_write(office: AdminHarness) -> None:
-    answer = office.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
+def test_forcing_is_reported_and_needs_no_registry_write(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
     assert answer.status == 200
     assert answer.plain == {
         "upstream": "app", "backend": "127.0.0.1:9001", "forced": "down", "member": "a",
     }  # fmt: skip
-    assert office.ask("GET", BACKEND).plain["forced"] == "down"
+    assert admin_api.ask("GET", BACKEND).plain["forced"] == "down"
     said = [{"upstream": "app", "backend": "127.0.0.1:9001", "to": "down"}]
-    assert office.ask("GET", "/v1/status").plain["forced"] == said
+    assert admin_api.ask("GET", "/v1/status").plain["forced"] == said
     assert 'lb_backend_forced{backend="127.0.0.1:9001",to="down",upstream="app"} 1.0' in (
-        office.ask("GET", "/metrics").body.decode()
+        admin_api.ask("GET", "/metrics").body.decode()
     )
-    office.ask("POST", f"{BACKEND}/force", {"to": "auto"})
-    assert office.ask("GET", "/v1/status").plain["forced"] == []
+    admin_api.ask("POST", f"{BACKEND}/force", {"to": "auto"})
+    assert admin_api.ask("GET", "/v1/status").plain["forced"] == []
 
 
-def test_invalid_force_request_is_rejected(office: AdminHarness) -> None:
-    assert office.ask("POST", f"{BACKEND}/force", {"to": "sideways"}).status == 400
-    assert office.ask("POST", f"{BACKEND}/force", {"up": True}).status == 400
-    assert office.ask("POST", "/v1/upstreams/app/backends/1.1.1.1:1/force", {}).status == 404
-    assert office.ask("POST", "/v1/upstreams/no/backends/1.1.1.1:1/force", {}).status == 404
+def test_invalid_force_request_is_rejected(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("POST", f"{BACKEND}/force", {"to": "sideways"}).status == 400
+    assert admin_api.ask("POST", f"{BACKEND}/force", {"up": True}).status == 400
+    assert admin_api.ask("POST", "/v1/upstreams/app/backends/1.1.1.1:1/force", {}).status == 404
+    assert admin_api.ask("POST", "/v1/upstreams/no/backends/1.1.1.1:1/force", {}).status == 404
 
 
-def test_removal_aborts_requests_only_if_asked_to(office: AdminHarness) -> None:
-    assert office.ask("DELETE", BACKEND).status == 200
-    assert office.instance.cuts == []
+def test_removal_aborts_requests_only_if_asked_to(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("DELETE", BACKEND).status == 200
+    assert admin_api.instance.cuts == []
     other = "/v1/upstreams/app/backends/127.0.0.1:9002"
-    assert office.ask("DELETE", f"{other}?now=true&force=true").status == 200
-    assert office.instance.cuts == [("app", "127.0.0.1:9002")]
+    assert admin_api.ask("DELETE", f"{other}?now=true&force=true").status == 200
+    assert admin_api.instance.cuts == [("app", "127.0.0.1:9002")]
 
 
-def test_forced_state_overrides_everything_else(office: AdminHarness) -> None:
+def test_forced_state_overrides_everything_else(admin_api: AdminHarness) -> None:
     one, two = "127.0.0.1:9001", "127.0.0.1:9002"
     sources = SnapshotInputs(
-        office.instance.config,
-        office.instance.store.registry,
+        admin_api.instance.config,
+        admin_api.instance.store.registry,
         health={"app": {one: Health.UNHEALTHY, two: Health.HEALTHY}},
         ejections={"app": {one: Ejection(0.0, 9e9, 1, "status", 0)}},
     )

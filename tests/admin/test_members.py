@@ -38,40 +38,40 @@ class FailingStore:
 
 
 @pytest.mark.parametrize("path", ["/v1/upstreams", APP, FIRST])
-def test_a_consistent_read_is_confirmed_first(office: AdminHarness, path: str) -> None:
-    assert office.get(path).status == 200
-    assert office.instance.cluster.called == []
+def test_a_consistent_read_is_confirmed_first(admin_api: AdminHarness, path: str) -> None:
+    assert admin_api.get(path).status == 200
+    assert admin_api.instance.cluster.called == []
 
-    assert office.get(f"{path}?consistent=true").status == 200
-    assert office.instance.cluster.called == [("confirm",)]
+    assert admin_api.get(f"{path}?consistent=true").status == 200
+    assert admin_api.instance.cluster.called == [("confirm",)]
 
-    office.instance.cluster.error = NoQuorum("nobody leads")
-    answer = office.get(f"{path}?consistent=true")
+    admin_api.instance.cluster.error = NoQuorum("nobody leads")
+    answer = admin_api.get(f"{path}?consistent=true")
     assert (answer.status, answer.code) == (503, "no-quorum")
     assert answer.headers["Retry-After"] == "1"
-    assert office.get(path).status == 200, "what is known is shown without a quorum"
+    assert admin_api.get(path).status == 200, "what is known is shown without a quorum"
 
 
-def test_consistent_read_times_out(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consistent_read_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "CONFIRM_TIMEOUT_S", 0.05)
-    office.instance.cluster.hangs = True
+    admin_api.instance.cluster.hangs = True
 
-    assert office.get(f"{APP}?consistent=true").code == "no-quorum"
+    assert admin_api.get(f"{APP}?consistent=true").code == "no-quorum"
 
 
 def seen(health: str, in_flight: int = 0) -> dict[str, Any]:
     return {"health": health, "usable": True, "reason": "", "in_flight": in_flight}
 
 
-def test_cluster_view_shows_each_member(office: AdminHarness) -> None:
-    group = office.instance.cluster
+def test_cluster_view_shows_each_member(admin_api: AdminHarness) -> None:
+    group = admin_api.instance.cluster
     for name in ("b", "c", "d"):
         group.add_fake_member(name, live=name != "d")
     said = {"revision": 1, "backends": {"127.0.0.1:9001": seen("unhealthy", 3)}}
     group.said["view"] = {"b": said, "c": {"error": "it is slow"}}
-    office.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
+    admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
 
-    members = office.get(f"{APP}?view=cluster").plain["members"]
+    members = admin_api.get(f"{APP}?view=cluster").plain["members"]
 
     assert group.called == [("view", {"upstream": "app"})]
     assert members["a"] == {
@@ -83,87 +83,87 @@ def test_cluster_view_shows_each_member(office: AdminHarness) -> None:
     assert "error" in members["d"], "unreachable members are listed too"
 
 
-def test_cluster_view_covers_one_backend_or_all_upstreams(office: AdminHarness) -> None:
-    group = office.instance.cluster
+def test_cluster_view_covers_one_backend_or_all_upstreams(admin_api: AdminHarness) -> None:
+    group = admin_api.instance.cluster
     group.add_fake_member("b")
     one = {"127.0.0.1:9001": seen("unhealthy", 3)}
     group.said["view"] = {"b": {"revision": 1, "backends": one}}
 
-    assert office.get(f"{FIRST}?view=cluster").plain["members"] == {
+    assert admin_api.get(f"{FIRST}?view=cluster").plain["members"] == {
         "a": {"revision": 2, **seen("checking")},
         "b": {"revision": 1, **seen("unhealthy", 3)},
     }
-    second = office.get(f"{APP}/backends/127.0.0.1:9002?view=cluster").plain["members"]
+    second = admin_api.get(f"{APP}/backends/127.0.0.1:9002?view=cluster").plain["members"]
     assert second["b"] == {"revision": 1, "health": None, "in_flight": 0}
 
     group.said["view"] = {"b": {"revision": 1, "upstreams": {"app": one}}}
-    app, images = office.get("/v1/upstreams?view=cluster").plain["upstreams"]
+    app, images = admin_api.get("/v1/upstreams?view=cluster").plain["upstreams"]
     assert app["members"]["b"] == {"revision": 1, "backends": one}
     assert images["members"]["b"] == {"revision": 1, "backends": {}}
     assert images["members"]["a"]["backends"] == {"one": seen("unchecked")}
 
 
-def test_unknown_view_is_rejected(office: AdminHarness) -> None:
-    assert office.get(f"{APP}?view=all").code == "bad-request"
+def test_unknown_view_is_rejected(admin_api: AdminHarness) -> None:
+    assert admin_api.get(f"{APP}?view=all").code == "bad-request"
 
 
 # --- Calls between members --------------------------------------------------------------------
 
 
-def test_member_reports_its_view_of_the_backends(office: AdminHarness) -> None:
-    views = PeerCallHandlers(office.instance)
+def test_member_reports_its_view_of_the_backends(admin_api: AdminHarness) -> None:
+    views = PeerCallHandlers(admin_api.instance)
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
-    meters = office.instance.meters
+    meters = admin_api.instance.meters
     meters.view[meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
 
-    shown = office.run(views.get_backend_statuses(None, {"upstream": "app"}))
-    everything = office.run(views.get_backend_statuses(None, {"upstream": ""}))
+    shown = admin_api.run(views.get_backend_statuses(None, {"upstream": "app"}))
+    everything = admin_api.run(views.get_backend_statuses(None, {"upstream": ""}))
 
     assert shown["revision"] == 2
     assert shown["backends"]["127.0.0.1:9001"] == seen("checking", 4)
     assert everything["upstreams"]["app"] == shown["backends"]
-    assert office.run(views.get_backend_statuses(None, {"upstream": "nope"})) == {
+    assert admin_api.run(views.get_backend_statuses(None, {"upstream": "nope"})) == {
         "revision": 2,
         "backends": {},
     }
-    assert MetricsSnapshot([office.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
+    assert MetricsSnapshot([admin_api.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
 
 
-def test_member_reports_whether_its_workers_applied_a_revision(office: AdminHarness) -> None:
-    views = PeerCallHandlers(office.instance)
+def test_member_reports_whether_its_workers_applied_a_revision(admin_api: AdminHarness) -> None:
+    views = PeerCallHandlers(admin_api.instance)
 
-    assert office.run(views.wait_routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
-    assert office.run(views.wait_routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
+    assert admin_api.run(views.wait_routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
+    assert admin_api.run(views.wait_routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
 
 
 @pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
-def test_invalid_call_from_a_member_gets_an_error(office: AdminHarness, params: dict[str, Any]) -> None:
-    views = PeerCallHandlers(office.instance)
+def test_invalid_call_from_a_member_gets_an_error(admin_api: AdminHarness, params: dict[str, Any]) -> None:
+    views = PeerCallHandlers(admin_api.instance)
 
     with pytest.raises(ApiProblem):
-        office.run(views.wait_routed(None, params))
+        admin_api.run(views.wait_routed(None, params))
     with pytest.raises(ApiProblem):
-        office.run(views.get_backend_statuses(None, params))
+        admin_api.run(views.get_backend_statuses(None, params))
 
 
-def test_member_reports_what_it_runs(office: AdminHarness) -> None:
-    views = PeerCallHandlers(office.instance)
+def test_member_reports_what_it_runs(admin_api: AdminHarness) -> None:
+    views = PeerCallHandlers(admin_api.instance)
 
-    shown = office.run(views.get_status(None, {}))
+    shown = admin_api.run(views.get_status(None, {}))
 
     assert shown["version"] == __version__
     assert shown["uptime_s"] >= 0
     assert shown["upstreams"] == ["app", "images"]
-    assert shown["config_hash"] == config_hash(office.instance.config)
+    assert shown["config_hash"] == config_hash(admin_api.instance.config)
     assert {"routed", "view", "standing"} <= set(views.methods())
 
 
-def test_config_hash_ignores_per_instance_settings(office: AdminHarness) -> None:
+def test_config_hash_ignores_per_instance_settings(admin_api: AdminHarness) -> None:
     def named(text: str) -> str:
-        office.instance.path.write_text(text)
-        return config_hash(load(str(office.instance.path), {}).config)
+        admin_api.instance.path.write_text(text)
+        return config_hash(load(str(admin_api.instance.path), {}).config)
 
-    text = office.instance.path.read_text()
+    text = admin_api.instance.path.read_text()
 
     own = text.replace('name = "a"', 'name = "b"\ndata_dir = "elsewhere"')
     own = own.replace("127.0.0.1:8080", "127.0.0.2:8080")
@@ -172,9 +172,9 @@ def test_config_hash_ignores_per_instance_settings(office: AdminHarness) -> None
 
 
 def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:
-    def named(folder: str, plugins: str = "plugins") -> str:
-        path = tmp_path / folder / "lb.toml"
-        (tmp_path / folder / plugins).mkdir(parents=True, exist_ok=True)
+    def named(workdir: str, plugins: str = "plugins") -> str:
+        path = tmp_path / workdir / "lb.toml"
+        (tmp_path / workdir / plugins).mkdir(parents=True, exist_ok=True)
         path.write_text(
             f'[plugins]\ndirs = ["{plugins}"]\n'
             '[listener.web]\naddress = "127.0.0.1:1"\nupstream = "a"\n[upstream.a]\nbackends = []\n'
@@ -188,35 +188,35 @@ def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:
 # --- Writes -----------------------------------------------------------------------------------
 
 
-def test_write_that_waits_for_all_lists_lagging_members(office: AdminHarness) -> None:
-    group = office.instance.cluster
+def test_write_that_waits_for_all_lists_lagging_members(admin_api: AdminHarness) -> None:
+    group = admin_api.instance.cluster
     for name in ("b", "c", "d", "e"):
         group.add_fake_member(name)
     group.said["routed"] = {"b": {"routed": True}, "c": {"routed": False}, "d": {"error": "it is slow"}}
 
-    plain = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2}).plain
+    plain = admin_api.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2}).plain
 
     [(method, params)] = group.called
     assert (method, params["revision"]) == ("routed", 3)
     assert params["seconds"] <= peer_calls.WAIT_ALL_TIMEOUT_S
     assert (plain["behind"], plain["unreachable"]) == (["c"], ["d", "e"])
-    office.instance.routes_by_newest = False
-    assert office.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]
+    admin_api.instance.routes_by_newest = False
+    assert admin_api.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]
 
 
-def test_write_without_a_wait_queries_no_member(office: AdminHarness) -> None:
-    plain = office.ask("PATCH", FIRST, {"weight": 2}).plain
+def test_write_without_a_wait_queries_no_member(admin_api: AdminHarness) -> None:
+    plain = admin_api.ask("PATCH", FIRST, {"weight": 2}).plain
 
     assert "behind" not in plain
-    assert office.instance.cluster.called == []
+    assert admin_api.instance.cluster.called == []
 
 
-def test_every_write_has_an_idempotency_key(office: AdminHarness) -> None:
-    office.ask("PATCH", FIRST, {"weight": 2})
-    office.ask("PATCH", FIRST, {"weight": 3})
-    office.ask("PATCH", FIRST, {"weight": 4}, Idempotency_Key="mine")
+def test_every_write_has_an_idempotency_key(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", FIRST, {"weight": 2})
+    admin_api.ask("PATCH", FIRST, {"weight": 3})
+    admin_api.ask("PATCH", FIRST, {"weight": 4}, Idempotency_Key="mine")
 
-    one, two, mine = (each.idempotency_key for each in office.instance.memory_store.proposed[-3:])
+    one, two, mine = (each.idempotency_key for each in admin_api.instance.memory_store.proposed[-3:])
 
     assert one
     assert two
@@ -225,22 +225,22 @@ def test_every_write_has_an_idempotency_key(office: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize("own", [None, "mine"])
-def test_unknown_outcome_returns_the_key_for_a_retry(office: AdminHarness, own: str | None) -> None:
+def test_unknown_outcome_returns_the_key_for_a_retry(admin_api: AdminHarness, own: str | None) -> None:
     error = UnknownOutcome("the request was sent, but no reply arrived")
-    office.instance.store = FailingStore(office.instance.store.registry, error)
+    admin_api.instance.store = FailingStore(admin_api.instance.store.registry, error)
     headers: dict[str, Any] = {} if own is None else {"Idempotency_Key": own}
 
-    answer = office.ask("PATCH", FIRST, {"weight": 2}, **headers)
+    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, **headers)
 
     assert (answer.status, answer.code) == (504, "unknown-outcome")
     key = answer.plain["idempotency_key"]
     assert key == own if own else len(key) >= 16
 
 
-def test_missing_quorum_is_reported(office: AdminHarness) -> None:
-    office.instance.store = FailingStore(office.instance.store.registry, NoQuorum("nobody leads"))
+def test_missing_quorum_is_reported(admin_api: AdminHarness) -> None:
+    admin_api.instance.store = FailingStore(admin_api.instance.store.registry, NoQuorum("nobody leads"))
 
-    answer = office.ask("DELETE", FIRST)
+    answer = admin_api.ask("DELETE", FIRST)
 
     assert (answer.status, answer.code) == (503, "no-quorum")
     assert answer.headers["Retry-After"] == "1"
@@ -249,102 +249,102 @@ def test_missing_quorum_is_reported(office: AdminHarness) -> None:
 # --- Leases -----------------------------------------------------------------------------------
 
 
-def test_a_backend_may_be_leased(office: AdminHarness) -> None:
+def test_a_backend_may_be_leased(admin_api: AdminHarness) -> None:
     leased = f"{APP}/backends/127.0.0.1:9009"
 
-    answer = office.ask("PUT", leased, {"ttl": "15s"})
+    answer = admin_api.ask("PUT", leased, {"ttl": "15s"})
 
     assert (answer.status, answer.plain["backend"]["ttl"]) == (201, 15.0)
     assert answer.plain["backend"]["suspect"] is False
-    assert office.ask("PATCH", leased, {"ttl": "1m"}).plain["backend"]["ttl"] == 60.0
-    assert office.backend("127.0.0.1:9001")["ttl"] is None
+    assert admin_api.ask("PATCH", leased, {"ttl": "1m"}).plain["backend"]["ttl"] == 60.0
+    assert admin_api.backend("127.0.0.1:9001")["ttl"] is None
 
 
-def test_repeated_registration_keeps_operator_changes(office: AdminHarness) -> None:
+def test_repeated_registration_keeps_operator_changes(admin_api: AdminHarness) -> None:
     """Regression: `lb backend set --weight 0` lasted only until the container re-registered."""
     leased = f"{APP}/backends/127.0.0.1:9009"
-    office.ask("PUT", leased, {"ttl": "15s", "labels": {"rack": "7"}})
-    office.ask("PATCH", leased, {"weight": 0})
+    admin_api.ask("PUT", leased, {"ttl": "15s", "labels": {"rack": "7"}})
+    admin_api.ask("PATCH", leased, {"weight": 0})
 
-    again = office.ask("PUT", leased, {"ttl": "15s"})
+    again = admin_api.ask("PUT", leased, {"ttl": "15s"})
 
     told = again.plain["backend"]
     assert (again.status, told["weight"], told["labels"]) == (200, 0, {"rack": "7"})
-    assert office.ask("PUT", leased, {"ttl": "15s", "weight": 3}).plain["backend"]["labels"] == {}
-    office.ask("DELETE", leased)
-    assert office.ask("PUT", leased, {"ttl": "15s"}).status == 201
+    assert admin_api.ask("PUT", leased, {"ttl": "15s", "weight": 3}).plain["backend"]["labels"] == {}
+    admin_api.ask("DELETE", leased)
+    assert admin_api.ask("PUT", leased, {"ttl": "15s"}).status == 201
 
 
-def test_a_lease_is_renewed_without_a_revision(office: AdminHarness) -> None:
-    office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"ttl": "15s"})
+def test_a_lease_is_renewed_without_a_revision(admin_api: AdminHarness) -> None:
+    admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"ttl": "15s"})
 
-    answer = office.ask("POST", f"{APP}/backends/127.0.0.1:9009/renew")
+    answer = admin_api.ask("POST", f"{APP}/backends/127.0.0.1:9009/renew")
 
     assert answer.plain == {"ttl": 15.0, "suspect": False, "expires": answer.plain["expires"]}
-    assert office.instance.cluster.called == [("renew", "app", "127.0.0.1:9009")]
-    assert office.instance.store.registry.revision == 3
+    assert admin_api.instance.cluster.called == [("renew", "app", "127.0.0.1:9009")]
+    assert admin_api.instance.store.registry.revision == 3
 
 
-def test_expired_lease_must_be_registered_again(office: AdminHarness) -> None:
-    office.instance.cluster.error = RefusedError("not-found", "it has ended", "register the backend again")
+def test_expired_lease_must_be_registered_again(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.error = RefusedError("not-found", "it has ended", "register the backend again")
 
-    answer = office.ask("POST", f"{FIRST}/renew", {})
+    answer = admin_api.ask("POST", f"{FIRST}/renew", {})
 
     assert (answer.status, answer.code) == (404, "not-found")
     assert answer.plain["hint"] == "register the backend again"
-    assert office.ask("POST", "/v1/upstreams/nope/backends/x/renew").status == 404
-    assert office.ask("POST", FIRST).status in (404, 405)
+    assert admin_api.ask("POST", "/v1/upstreams/nope/backends/x/renew").status == 404
+    assert admin_api.ask("POST", FIRST).status in (404, 405)
 
 
 # --- Upstreams that a config may still use ----------------------------------------------------
 
 
-def drop_images(office: AdminHarness) -> None:
+def drop_images(admin_api: AdminHarness) -> None:
     """Remove the upstream `images` from this instance's config."""
-    text = office.instance.path.read_text()
+    text = admin_api.instance.path.read_text()
     before, _, _ = text.partition("[upstream.images]")
-    office.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
-    office.ask("POST", "/v1/config/reload", {})
+    admin_api.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
+    admin_api.ask("POST", "/v1/config/reload", {})
 
 
-def test_upstream_in_the_config_of_another_member_is_kept(office: AdminHarness) -> None:
-    drop_images(office)
-    office.instance.cluster.add_fake_member("b")
-    office.instance.cluster.said["standing"] = {"b": {"upstreams": ["images"]}}
+def test_upstream_in_the_config_of_another_member_is_kept(admin_api: AdminHarness) -> None:
+    drop_images(admin_api)
+    admin_api.instance.cluster.add_fake_member("b")
+    admin_api.instance.cluster.said["standing"] = {"b": {"upstreams": ["images"]}}
 
     for query in ("", "?force=true"):
-        answer = office.ask("DELETE", f"/v1/upstreams/images{query}")
+        answer = admin_api.ask("DELETE", f"/v1/upstreams/images{query}")
 
         assert (answer.status, answer.code) == (409, "upstream-in-use")
         assert "b" in answer.plain["detail"]
 
 
-def test_unreachable_member_may_still_use_the_upstream(office: AdminHarness) -> None:
-    drop_images(office)
+def test_unreachable_member_may_still_use_the_upstream(admin_api: AdminHarness) -> None:
+    drop_images(admin_api)
     for name in ("b", "c", "d"):
-        office.instance.cluster.add_fake_member(name)
-    office.instance.cluster.said["standing"] = {"b": {"upstreams": ["app"]}, "c": {"error": "slow"}}
+        admin_api.instance.cluster.add_fake_member(name)
+    admin_api.instance.cluster.said["standing"] = {"b": {"upstreams": ["app"]}, "c": {"error": "slow"}}
 
-    refused = office.ask("DELETE", "/v1/upstreams/images")
-    named = office.instance.memory_store.proposed[-1]
-    forced = office.ask("DELETE", "/v1/upstreams/images?force=true")
+    refused = admin_api.ask("DELETE", "/v1/upstreams/images")
+    named = admin_api.instance.memory_store.proposed[-1]
+    forced = admin_api.ask("DELETE", "/v1/upstreams/images?force=true")
 
     assert refused.code == "upstream-in-use"
     assert isinstance(named, RemoveUpstream)
     assert [each.split()[0] for each in named.named_by] == ["c", "d"]
     assert forced.status == 200
-    assert office.get("/v1/upstreams/images").status == 404
+    assert admin_api.get("/v1/upstreams/images").status == 404
 
 
-def test_removal_can_be_retried_by_key_whichever_members_respond(office: AdminHarness) -> None:
-    drop_images(office)
-    office.instance.cluster.add_fake_member("b")
-    office.instance.cluster.said["standing"] = {"b": {"upstreams": []}}
+def test_removal_can_be_retried_by_key_whichever_members_respond(admin_api: AdminHarness) -> None:
+    drop_images(admin_api)
+    admin_api.instance.cluster.add_fake_member("b")
+    admin_api.instance.cluster.said["standing"] = {"b": {"upstreams": []}}
     path = "/v1/upstreams/images"
 
-    first = office.ask("DELETE", path, Idempotency_Key="one")
-    office.instance.cluster.said.clear()
-    again = office.ask("DELETE", path, Idempotency_Key="one")
+    first = admin_api.ask("DELETE", path, Idempotency_Key="one")
+    admin_api.instance.cluster.said.clear()
+    again = admin_api.ask("DELETE", path, Idempotency_Key="one")
 
     assert (first.status, again.status) == (200, 200)
     assert first.plain["revision"] == again.plain["revision"]

@@ -31,11 +31,11 @@ from lb.telemetry.exposition import render_metrics, wants_openmetrics
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 
 
-def test_overview_has_everything_the_dashboard_needs(office: AdminHarness) -> None:
-    office.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
-    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "refused")
+def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
+    admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "refused")
 
-    told = office.get("/v1/overview").plain
+    told = admin_api.get("/v1/overview").plain
 
     app = next(each for each in told["upstreams"] if each["name"] == "app")
     assert (app["usable"], app["all"]) == (1, 2)
@@ -50,47 +50,47 @@ def test_overview_has_everything_the_dashboard_needs(office: AdminHarness) -> No
     for part in ("traffic", "listeners", "routes"):
         one, other = (each[part] if part == "traffic" else each[part][0] for each in (told, staged))
         assert other.keys() <= one.keys(), part
-    summary = office.get("/v1/overview?view=cluster").plain["members"]["a"]
+    summary = admin_api.get("/v1/overview?view=cluster").plain["members"]["a"]
     assert dashboard_fixture.instances()["members"]["lb-1"].keys() <= summary.keys()
     assert summary["troubled"] == {"app/127.0.0.1:9002": "refused"}
 
 
-def test_backends_are_searchable_and_failing_ones_come_first(office: AdminHarness) -> None:
-    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY)
+def test_backends_are_searchable_and_failing_ones_come_first(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY)
 
     def keys(query: str) -> list[str]:
-        plain = office.get(f"/v1/overview?{query}").plain
+        plain = admin_api.get(f"/v1/overview?{query}").plain
         return [each["key"] for upstream in plain["upstreams"] for each in upstream["backends"]]
 
     assert keys("find=ONE") == ["one"]
     assert keys("limit=0") == []
     assert keys("upstream=app&limit=1") == ["127.0.0.1:9002"]
-    assert office.get("/v1/overview?upstream=none").code == "not-found"
+    assert admin_api.get("/v1/overview?upstream=none").code == "not-found"
     for rows in ("x", "-1", "1000000"):
-        assert office.get(f"/v1/overview?limit={rows}").code == "bad-request"
-    assert office.get("/v1/overview?view=all").code == "bad-request"
+        assert admin_api.get(f"/v1/overview?limit={rows}").code == "bad-request"
+    assert admin_api.get("/v1/overview?view=all").code == "bad-request"
 
 
-def test_a_backend_that_returns_500_has_errors(office: AdminHarness) -> None:
-    meters, labels = office.instance.meters, {"upstream": "app", "backend": "127.0.0.1:9001"}
+def test_a_backend_that_returns_500_has_errors(admin_api: AdminHarness) -> None:
+    meters, labels = admin_api.instance.meters, {"upstream": "app", "backend": "127.0.0.1:9001"}
     for code in ("2xx", "5xx", "5xx"):
         meters.view[meters.counter("lb_backend_requests_total", **labels, code=code)] += 1
     meters.view[meters.counter("lb_backend_errors_total", **labels, kind="reset")] += 1
 
-    app = office.get("/v1/overview?upstream=app").plain["upstreams"][0]
+    app = admin_api.get("/v1/overview?upstream=app").plain["upstreams"][0]
 
     assert [each["errors"] for each in app["backends"]] == [3, 0]
     assert app["errors"] == 3
     assert app["backends"][0]["responses"] == {"2xx": 1, "3xx": 0, "4xx": 0, "5xx": 2}
 
 
-def test_route_row_follows_a_runtime_split(office: AdminHarness) -> None:
+def test_route_row_follows_a_runtime_split(admin_api: AdminHarness) -> None:
     def row() -> tuple[object, object]:
-        [found] = [each for each in office.get("/v1/overview").plain["routes"] if each["name"] == "images"]
+        [found] = [each for each in admin_api.get("/v1/overview").plain["routes"] if each["name"] == "images"]
         return found["to"], found["split"]
 
     def run(*words: str) -> None:
-        assert CliRunner().invoke(lb, ["split", *words], env={"LB_ADMIN": office.address}).exit_code == 0
+        assert CliRunner().invoke(lb, ["split", *words], env={"LB_ADMIN": admin_api.address}).exit_code == 0
 
     assert row() == (["images"], None)
     run("set", "images", "app=100%", "images=0%")
@@ -114,7 +114,7 @@ def test_match_rule_is_described_without_credentials() -> None:
 
 
 def test_callers_share_a_response_until_something_changes(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = 0
     written = OverviewHandlers._render_overview
@@ -128,16 +128,16 @@ def test_callers_share_a_response_until_something_changes(
     for name in ("FRESH_S", "SLOW_BUILD_S"):
         monkeypatch.setattr(f"lb.admin.overview.{name}", 60.0)
 
-    first = office.get("/v1/overview").body
-    assert [office.get("/v1/overview").body for _ in range(5)] == [first] * 5
+    first = admin_api.get("/v1/overview").body
+    assert [admin_api.get("/v1/overview").body for _ in range(5)] == [first] * 5
     assert made == 1
-    office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "draining"})
-    changed = office.get("/v1/overview").plain["upstreams"][0]["backends"][0]
+    admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "draining"})
+    changed = admin_api.get("/v1/overview").plain["upstreams"][0]["backends"][0]
     assert changed["state"] == "draining"
 
 
 def test_responses_are_built_one_at_a_time_despite_changes(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If backends change each second and a response takes as long, no time would be left."""
     begun, resume = threading.Semaphore(0), threading.Event()
@@ -153,12 +153,12 @@ def test_responses_are_built_one_at_a_time_despite_changes(
 
     monkeypatch.setattr(OverviewHandlers, "_render_overview", slow)
     with ThreadPoolExecutor(8) as pool:
-        answers = [pool.submit(office.get, "/v1/overview")]
+        answers = [pool.submit(admin_api.get, "/v1/overview")]
         assert begun.acquire(timeout=60)
         for weight in range(2, 6):
-            office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": weight})
-            answers.append(pool.submit(office.get, "/v1/overview"))
-        office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": 9})
+            admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": weight})
+            answers.append(pool.submit(admin_api.get, "/v1/overview"))
+        admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": 9})
         assert len(at_once) == 1
         resume.set()
         told = [each.result().plain["upstreams"][0]["backends"][0]["weight"] for each in answers]
@@ -215,7 +215,9 @@ def test_slow_steps_run_off_the_event_loop(
     assert not on_loop[-1]
 
 
-def test_concurrent_scrapes_share_a_response(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_scrapes_share_a_response(
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`admin.probe_address` is unauthenticated, and a response can take a second to build."""
     come, resume = threading.Semaphore(0), threading.Event()
     texts: list[tuple[bytes, str]] = []
@@ -232,7 +234,7 @@ def test_concurrent_scrapes_share_a_response(office: AdminHarness, monkeypatch: 
     monkeypatch.setattr(metrics, "render_metrics", slow)
     monkeypatch.setattr(metrics, "wants_openmetrics", asked)
     with ThreadPoolExecutor(5) as pool:
-        answers = [pool.submit(office.get, "/metrics") for _ in range(5)]
+        answers = [pool.submit(admin_api.get, "/metrics") for _ in range(5)]
         assert all(come.acquire(timeout=60) for _ in answers)
         resume.set()
         assert {each.result().body for each in answers} == {texts[0][0]}
@@ -240,8 +242,8 @@ def test_concurrent_scrapes_share_a_response(office: AdminHarness, monkeypatch: 
     assert len(texts) == 1
 
 
-def test_history_starts_with_its_first_second(office: AdminHarness) -> None:
-    history, reading = TrafficHistory(office.instance), office.instance.read_counters()
+def test_history_starts_with_its_first_second(admin_api: AdminHarness) -> None:
+    history, reading = TrafficHistory(admin_api.instance), admin_api.instance.read_counters()
     history.take_sample(reading)
     assert history.newest is not None
     soon = CounterSample(history.newest.at + 1.0, reading)
@@ -294,16 +296,16 @@ def test_cache_statistics_are_counted_by_route() -> None:
     os.close(memory)
 
 
-def test_history_holds_only_the_last_hour(office: AdminHarness) -> None:
-    history = TrafficHistory(office.instance)
+def test_history_holds_only_the_last_hour(admin_api: AdminHarness) -> None:
+    history = TrafficHistory(admin_api.instance)
     for _ in range(400):
-        history.take_sample(office.instance.read_counters())
+        history.take_sample(admin_api.instance.read_counters())
 
-    plain = history.to_dict(CounterSample(0.0, office.instance.read_counters()))
+    plain = history.to_dict(CounterSample(0.0, admin_api.instance.read_counters()))
 
     assert len(plain["points"]) == 360
     assert len(plain["points"][0]) == len(COLUMNS)
-    assert office.get("/v1/traffic").plain["columns"] == list(COLUMNS)
+    assert admin_api.get("/v1/traffic").plain["columns"] == list(COLUMNS)
 
 
 def test_one_exception_does_not_stop_the_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

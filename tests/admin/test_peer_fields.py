@@ -50,10 +50,10 @@ async def test_fields_are_translated_both_ways(method: str, public: JsonDict, se
     assert to_public_field_names(method, sent) == public
 
 
-def test_api_shows_public_names_for_another_member(office: AdminHarness) -> None:
-    office.instance.cluster.add_fake_member("b")
-    office.instance.cluster.said = {"summary": {"b": {"unready": "stopping"}}}
+def test_api_shows_public_names_for_another_member(admin_api: AdminHarness) -> None:
+    admin_api.instance.cluster.add_fake_member("b")
+    admin_api.instance.cluster.said = {"summary": {"b": {"unready": "stopping"}}}
 
-    members = office.get("/v1/overview?view=cluster").plain["members"]
+    members = admin_api.get("/v1/overview?view=cluster").plain["members"]
 
     assert members["b"] == {"not_ready_reason": "stopping"}

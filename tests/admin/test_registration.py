@@ -18,50 +18,50 @@ MINE = bearer("register")
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[AdminHarness]:
-    with admin_with_tokens(tmp_path) as office:
-        yield office
+def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
+    with admin_with_tokens(tmp_path) as admin_api:
+        yield admin_api
 
 
 @pytest.mark.parametrize(
     "ttl", ["0s", "0ms", "0m", "0h", "0.0s", "00s", "0", 0, 0.0, -0.0, None, False, "", []]
 )
-def test_zero_ttl_is_rejected_in_every_spelling(office: AdminHarness, ttl: object) -> None:
-    before = office.instance.store.registry
+def test_zero_ttl_is_rejected_in_every_spelling(admin_api: AdminHarness, ttl: object) -> None:
+    before = admin_api.instance.store.registry
 
-    answer = office.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
+    answer = admin_api.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
 
     assert answer.status in (400, 403)
-    assert office.instance.store.registry is before
+    assert admin_api.instance.store.registry is before
 
 
-def test_weight_is_limited(office: AdminHarness) -> None:
-    config = office.instance.config
+def test_weight_is_limited(admin_api: AdminHarness) -> None:
+    config = admin_api.instance.config
     tokens = [each.model_copy(update={"weight_max": 5}) for each in config.admin.tokens]
-    office.instance.config = with_admin(config, tokens=tokens)
+    admin_api.instance.config = with_admin(config, tokens=tokens)
 
-    refused = office.ask("PUT", BACKEND, {"ttl": "15s", "weight": 6}, **MINE)
-    taken = office.ask("PUT", BACKEND, {"ttl": "15s", "weight": 5}, **MINE)
-    by_others = office.ask("PUT", BACKEND, {"ttl": "15s", "weight": 6}, **bearer("write"))
+    refused = admin_api.ask("PUT", BACKEND, {"ttl": "15s", "weight": 6}, **MINE)
+    taken = admin_api.ask("PUT", BACKEND, {"ttl": "15s", "weight": 5}, **MINE)
+    by_others = admin_api.ask("PUT", BACKEND, {"ttl": "15s", "weight": 6}, **bearer("write"))
 
     assert (refused.status, taken.status, by_others.status) == (403, 201, 200)
     assert "at most 5" in refused.plain["detail"]
 
 
-def test_address_rejection_does_not_reveal_what_a_name_resolves_to(office: AdminHarness) -> None:
-    near = office.ask("PUT", "/v1/upstreams/app/backends/127.0.0.1:80", {"ttl": "15s"}, **MINE)
-    named = office.ask("PUT", "/v1/upstreams/app/backends/localhost:80", {"ttl": "15s"}, **MINE)
+def test_address_rejection_does_not_reveal_what_a_name_resolves_to(admin_api: AdminHarness) -> None:
+    near = admin_api.ask("PUT", "/v1/upstreams/app/backends/127.0.0.1:80", {"ttl": "15s"}, **MINE)
+    named = admin_api.ask("PUT", "/v1/upstreams/app/backends/localhost:80", {"ttl": "15s"}, **MINE)
 
     assert (near.status, near.plain["routed"]) == (201, False)
     assert "outside" in near.plain["backend"]["reason"]
     assert (named.plain["routed"], named.plain["backend"]["reason"]) == (True, None)
 
 
-def test_response_has_only_the_submitted_fields_and_the_expiry(office: AdminHarness) -> None:
+def test_response_has_only_the_submitted_fields_and_the_expiry(admin_api: AdminHarness) -> None:
     said: dict[str, Any] = {"ttl": "15s", "weight": 2, "labels": {"rack": "7"}}
 
-    put = office.ask("PUT", BACKEND, said, **MINE).plain
-    renewed = office.ask("POST", f"{BACKEND}/renew", **MINE).plain
+    put = admin_api.ask("PUT", BACKEND, said, **MINE).plain
+    renewed = admin_api.ask("POST", f"{BACKEND}/renew", **MINE).plain
 
     backend = put.pop("backend")
     assert backend.pop("expires") <= renewed.pop("expires")
@@ -78,13 +78,13 @@ def test_response_has_only_the_submitted_fields_and_the_expiry(office: AdminHarn
     assert renewed.keys() <= {"ttl", "suspect"}
 
 
-def test_token_can_remove_its_backend_even_if_it_is_the_last(office: AdminHarness) -> None:
-    others = dict.fromkeys(office.instance.store.registry.upstreams["app"].backends)
-    office.ask("PUT", BACKEND, {"ttl": "15s"}, **MINE)
-    office.ask("PATCH", "/v1/upstreams/app", {"backends": others}, **bearer("write"))
+def test_token_can_remove_its_backend_even_if_it_is_the_last(admin_api: AdminHarness) -> None:
+    others = dict.fromkeys(admin_api.instance.store.registry.upstreams["app"].backends)
+    admin_api.ask("PUT", BACKEND, {"ttl": "15s"}, **MINE)
+    admin_api.ask("PATCH", "/v1/upstreams/app", {"backends": others}, **bearer("write"))
 
-    assert office.ask("DELETE", BACKEND, **MINE).status == 200
-    assert not office.instance.store.registry.upstreams["app"].backends
+    assert admin_api.ask("DELETE", BACKEND, **MINE).status == 200
+    assert not admin_api.instance.store.registry.upstreams["app"].backends
 
 
 # --- Agents ---
@@ -99,34 +99,34 @@ def add_labelled(admin: AdminHarness, upstream: str, name: str, agent: str, ttl:
 
 @pytest.mark.parametrize(("method", "path"), [("GET", "/v1/agents/one"), ("POST", "/v1/agents/one/renew")])
 def test_agent_has_only_its_leased_backends_in_the_tokens_upstreams(
-    office: AdminHarness, method: str, path: str
+    admin_api: AdminHarness, method: str, path: str
 ) -> None:
-    add_labelled(office, "app", "own", "one")
-    add_labelled(office, "app", "other-agent", "two")
-    add_labelled(office, "app", "permanent", "one", ttl="0s")
-    add_labelled(office, "images", "other-upstream", "one")
+    add_labelled(admin_api, "app", "own", "one")
+    add_labelled(admin_api, "app", "other-agent", "two")
+    add_labelled(admin_api, "app", "permanent", "one", ttl="0s")
+    add_labelled(admin_api, "images", "other-upstream", "one")
 
-    upstreams = office.ask(method, path, **MINE).plain["upstreams"]
+    upstreams = admin_api.ask(method, path, **MINE).plain["upstreams"]
 
     assert list(upstreams) == ["app"]
     assert upstreams["app"]["has_health_check"]
     [backend] = upstreams["app"]["backends"]
     assert backend["name"] == "own"
     assert "health" not in backend
-    renewals = [call for call in office.instance.cluster.called if call[0] == "renew"]
+    renewals = [call for call in admin_api.instance.cluster.called if call[0] == "renew"]
     assert renewals == ([("renew", "app", "own")] if method == "POST" else [])
-    assert not office.ask(method, path, **bearer("write")).plain["upstreams"]["images"]["has_health_check"]
+    assert not admin_api.ask(method, path, **bearer("write")).plain["upstreams"]["images"]["has_health_check"]
 
 
 @pytest.mark.parametrize(
     ("error", "status"), [(RefusedError("not-found", "expired"), 200), (NoQuorum("none"), 503)]
 )
 def test_agent_renewal_skips_an_expired_lease_but_reports_other_failures(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int
 ) -> None:
     names = {f"backend{number}" for number in range(CONCURRENT_RENEWALS_MAX + 2)}
     for name in names:
-        add_labelled(office, "app", name, "one")
+        add_labelled(admin_api, "app", name, "one")
     renewed = set()
 
     async def renew(upstream: str, key: str, by: object) -> None:
@@ -134,7 +134,7 @@ def test_agent_renewal_skips_an_expired_lease_but_reports_other_failures(
             raise error
         renewed.add(key)
 
-    monkeypatch.setattr(office.instance.cluster, "renew", renew)
+    monkeypatch.setattr(admin_api.instance.cluster, "renew", renew)
 
-    assert office.ask("POST", "/v1/agents/one/renew", **MINE).status == status
+    assert admin_api.ask("POST", "/v1/agents/one/renew", **MINE).status == status
     assert status != 200 or renewed == names - {"backend0"}

@@ -16,43 +16,43 @@ from lb.cli.root import lb
 CONFIG = 'serial = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
 
 
-def offer(office: AdminHarness, config: object = CONFIG, **more: Any) -> AdminResponse:
-    return office.ask("POST", "/v1/rollouts", {"config": config, "name": "new.toml", **more})
+def offer(admin_api: AdminHarness, config: object = CONFIG, **more: Any) -> AdminResponse:
+    return admin_api.ask("POST", "/v1/rollouts", {"config": config, "name": "new.toml", **more})
 
 
-def test_config_is_rolled_out_shown_and_rolled_back(office: AdminHarness) -> None:
-    answer = offer(office, confirm_within="5m")
+def test_config_is_rolled_out_shown_and_rolled_back(admin_api: AdminHarness) -> None:
+    answer = offer(admin_api, confirm_within="5m")
     assert answer.status == 201
     rollout = answer.plain
     assert (rollout["state"], rollout["left_out"]) == ("unconfirmed", ["admin"])
     assert rollout["votes"] == {"a": {"vote": "yes"}, "b": {"vote": "yes"}}
     assert rollout["confirm_by"] == 1.0 + 300
     path = f"/v1/rollouts/{rollout['id']}"
-    assert office.ask("GET", path).plain["members"]["b"] == {"rollout": rollout["id"], "problem": ""}
-    assert office.ask("POST", f"{path}/detach").code == "rollout-finished"
-    assert office.ask("POST", f"{path}/confirm").plain["state"] == "active"
-    assert office.ask("POST", f"{path}/rollback").plain["state"] == "reverted"
-    shown = office.ask("GET", "/v1/rollouts").plain
+    assert admin_api.ask("GET", path).plain["members"]["b"] == {"rollout": rollout["id"], "problem": ""}
+    assert admin_api.ask("POST", f"{path}/detach").code == "rollout-finished"
+    assert admin_api.ask("POST", f"{path}/confirm").plain["state"] == "active"
+    assert admin_api.ask("POST", f"{path}/rollback").plain["state"] == "reverted"
+    shown = admin_api.ask("GET", "/v1/rollouts").plain
     assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "rolled back by an operator")
 
 
-def test_per_instance_settings_are_not_rolled_out(office: AdminHarness) -> None:
-    offer(office)
-    text = office.instance.store.registry.rollouts[0].config
+def test_per_instance_settings_are_not_rolled_out(admin_api: AdminHarness) -> None:
+    offer(admin_api)
+    text = admin_api.instance.store.registry.rollouts[0].config
     assert text == 'serial = 2\n\n\n[listener.web]\naddress = ":8080"\n'
 
 
-def test_one_veto_rejects_the_rollout_with_a_reason(office: AdminHarness) -> None:
-    office.instance.rollouts.no = "new.toml:4:8: web.pem: no such file"
-    answer = offer(office)
+def test_one_veto_rejects_the_rollout_with_a_reason(admin_api: AdminHarness) -> None:
+    admin_api.instance.rollouts.no = "new.toml:4:8: web.pem: no such file"
+    answer = offer(admin_api)
     assert answer.code == "rollout-aborted"
     assert answer.plain["detail"].startswith("nothing was changed: b: new.toml:4:8: web.pem")
     assert answer.plain["rollout"]["votes"]["b"]["vote"] == "no"
 
 
-def test_concurrent_rollout_is_rejected(office: AdminHarness) -> None:
-    first = offer(office, confirm_within="5m").plain
-    answer = offer(office)
+def test_concurrent_rollout_is_rejected(admin_api: AdminHarness) -> None:
+    first = offer(admin_api, confirm_within="5m").plain
+    answer = offer(admin_api)
     assert answer.code == "rollout-in-progress"
     assert f"rollout {first['id']} (new.toml, by a)" in answer.plain["detail"]
 
@@ -73,43 +73,45 @@ def test_concurrent_rollout_is_rejected(office: AdminHarness) -> None:
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_invalid_rollout_request_is_rejected(office: AdminHarness, body: dict[str, Any], code: str) -> None:
-    assert office.ask("POST", "/v1/rollouts", body).code == code
-    assert office.instance.store.registry.rollouts == ()
+def test_invalid_rollout_request_is_rejected(
+    admin_api: AdminHarness, body: dict[str, Any], code: str
+) -> None:
+    assert admin_api.ask("POST", "/v1/rollouts", body).code == code
+    assert admin_api.instance.store.registry.rollouts == ()
 
 
 @pytest.mark.parametrize("id_", ["3", "x", "0", "-1"])
-def test_unknown_rollout_is_not_found(office: AdminHarness, id_: str) -> None:
-    assert office.ask("GET", f"/v1/rollouts/{id_}").code == "not-found"
+def test_unknown_rollout_is_not_found(admin_api: AdminHarness, id_: str) -> None:
+    assert admin_api.ask("GET", f"/v1/rollouts/{id_}").code == "not-found"
 
 
 # CLI commands
 
 
-def run(office: AdminHarness, *words: str) -> Result:
-    return CliRunner().invoke(lb, ["rollout", *words], env={"LB_ADMIN": office.address})
+def run(admin_api: AdminHarness, *words: str) -> Result:
+    return CliRunner().invoke(lb, ["rollout", *words], env={"LB_ADMIN": admin_api.address})
 
 
-def test_rollout_commands_work(office: AdminHarness, tmp_path: Path) -> None:
+def test_rollout_commands_work(admin_api: AdminHarness, tmp_path: Path) -> None:
     file = tmp_path / "new.toml"
     file.write_text(CONFIG)
-    applied = run(office, "apply", "--confirm-within", "5m", str(file))
+    applied = run(admin_api, "apply", "--confirm-within", "5m", str(file))
     assert applied.exit_code == 0, applied.stderr
     assert "[admin] was not rolled out" in applied.stderr
     assert "unless you run `lb rollout confirm`" in applied.stderr
-    assert run(office, "apply", str(file)).exit_code == 5
-    shown = run(office, "status")
+    assert run(admin_api, "apply", str(file)).exit_code == 5
+    shown = run(admin_api, "status")
     assert shown.exit_code == 0
     assert "unconfirmed  new.toml, a" in shown.stdout
-    assert run(office, "confirm").exit_code == 0
-    assert run(office, "detach").exit_code == 0
-    assert run(office, "rollback").exit_code == 1
-    assert "detached" in run(office, "history").stdout
-    [plain] = json.loads(run(office, "history", "-o", "json").stdout)
+    assert run(admin_api, "confirm").exit_code == 0
+    assert run(admin_api, "detach").exit_code == 0
+    assert run(admin_api, "rollback").exit_code == 1
+    assert "detached" in run(admin_api, "history").stdout
+    [plain] = json.loads(run(admin_api, "history", "-o", "json").stdout)
     assert plain["state"] == "detached"
 
 
-def test_documented_commands_work_as_described(office: AdminHarness, tmp_path: Path) -> None:
+def test_documented_commands_work_as_described(admin_api: AdminHarness, tmp_path: Path) -> None:
     """They run in the documented order. `reload` is tested elsewhere."""
     (tmp_path / "new.toml").write_text(CONFIG)
     page = (Path(__file__).parents[2] / "docs/how-to/config-rollouts.md").read_text()
@@ -117,16 +119,16 @@ def test_documented_commands_work_as_described(office: AdminHarness, tmp_path: P
     ends = []
     for words in (line.replace("new.toml", f"{tmp_path}/new.toml").split() for line in lines):
         if words[0] == "detach":  # By then another config has been rolled out.
-            run(office, "apply", f"{tmp_path}/new.toml")
-        ends.append((words[0], run(office, *words).exit_code))
+            run(admin_api, "apply", f"{tmp_path}/new.toml")
+        ends.append((words[0], run(admin_api, *words).exit_code))
     names = ("apply", "status", "confirm", "rollback", "history", "detach")
     assert ends == [(name, 0) for name in names]
 
 
-def test_apply_prints_the_member_that_vetoed(office: AdminHarness, tmp_path: Path) -> None:
+def test_apply_prints_the_member_that_vetoed(admin_api: AdminHarness, tmp_path: Path) -> None:
     (tmp_path / "new.toml").write_text(CONFIG)
-    office.instance.rollouts.no = "no such file"
-    result = run(office, "apply", str(tmp_path / "new.toml"))
+    admin_api.instance.rollouts.no = "no such file"
+    result = run(admin_api, "apply", str(tmp_path / "new.toml"))
     assert result.exit_code == 5
     assert "  a: yes\n  b: no, no such file\n" in result.stderr
-    assert run(office, "apply", str(tmp_path / "gone.toml")).exit_code == 1
+    assert run(admin_api, "apply", str(tmp_path / "gone.toml")).exit_code == 1

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import APP, FIRST, PATIENCE, AdminHarness, AdminResponse
+from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -112,19 +112,19 @@ def may(role: str, operation: str) -> bool:
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[AdminHarness]:
+def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
     with admin_with_tokens(tmp_path) as opened:
         yield opened
 
 
 @pytest.fixture
-def open_office(tmp_path: Path) -> Iterator[AdminHarness]:
+def open_admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
     with AdminHarness(tmp_path) as opened:
         yield opened
 
 
-def lease(office: AdminHarness, key: str = "127.0.0.1:9100") -> None:
-    office.propose(PutBackend(upstream="app", by=Actor(), at=1.0, key=key, fields=BackendFields(ttl=15.0)))
+def lease(admin_api: AdminHarness, key: str = "127.0.0.1:9100") -> None:
+    admin_api.propose(PutBackend(upstream="app", by=Actor(), at=1.0, key=key, fields=BackendFields(ttl=15.0)))
 
 
 # --- Roles ------------------------------------------------------------------------------------
@@ -143,8 +143,8 @@ def test_every_operation_is_in_the_permission_table() -> None:
     assert {f"{method} {path}" for method, path in ASKED} == MAY.keys()
 
 
-def test_server_routes_exactly_the_declared_operations(office: AdminHarness) -> None:
-    server = AdminServer(office.instance)
+def test_server_routes_exactly_the_declared_operations(admin_api: AdminHarness) -> None:
+    server = AdminServer(admin_api.instance)
     served = {
         (route.method, resource.canonical)
         for resource in server._app.router.resources()
@@ -176,19 +176,19 @@ def concrete(path: str) -> str:
 
 
 @pytest.mark.parametrize(("method", "path"), ASKED)
-def test_server_enforces_the_permission_table(office: AdminHarness, method: str, path: str) -> None:
-    lease(office)
-    config = office.instance.config
+def test_server_enforces_the_permission_table(admin_api: AdminHarness, method: str, path: str) -> None:
+    lease(admin_api)
+    config = admin_api.instance.config
     body = {"ttl": "15s"} if method == "PUT" else {} if method in ("POST", "PATCH") else None
     allowed = {}
     for role in ROLES:
-        office.instance.config = config  # An earlier reload may have applied another config.
-        status, code = send_headers(office, method, concrete(path), body, bearer(role))
+        admin_api.instance.config = config  # An earlier reload may have applied another config.
+        status, code = send_headers(admin_api, method, concrete(path), body, bearer(role))
         if path.endswith("/session"):
             code = ""  # A session request is authenticated by the token in its body.
         allowed[role] = status < 400 or code not in DENIED
-    office.instance.config = config
-    status, _ = send_headers(office, method, concrete(path), body, {})
+    admin_api.instance.config = config
+    status, _ = send_headers(admin_api, method, concrete(path), body, {})
 
     assert allowed == {role: may(role, f"{method} {path}") for role in ROLES}
     assert (status == 401) is (MAY[f"{method} {path}"] != "*" or path == "/v1/session")
@@ -197,8 +197,8 @@ def test_server_enforces_the_permission_table(office: AdminHarness, method: str,
 # --- Authentication ---------------------------------------------------------------------------
 
 
-def test_missing_token_is_401_with_a_hint(office: AdminHarness) -> None:
-    answer = office.get("/v1/status")
+def test_missing_token_is_401_with_a_hint(admin_api: AdminHarness) -> None:
+    answer = admin_api.get("/v1/status")
 
     assert (answer.status, answer.code) == (401, "unauthorized")
     assert answer.headers["WWW-Authenticate"].startswith("Bearer")
@@ -208,77 +208,77 @@ def test_missing_token_is_401_with_a_hint(office: AdminHarness) -> None:
 @pytest.mark.parametrize(
     "header", ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", f"Bearer {TOKENS['admin']}x", "Bearer é"]
 )
-def test_a_wrong_token_is_401(office: AdminHarness, header: str) -> None:
-    answer = office.get("/v1/status", Authorization=header)
+def test_a_wrong_token_is_401(admin_api: AdminHarness, header: str) -> None:
+    answer = admin_api.get("/v1/status", Authorization=header)
 
     assert (answer.status, answer.code) == (401, "unauthorized")
     assert TOKENS["admin"] not in answer.body.decode()
 
 
-def test_unauthenticated_callers_cannot_tell_what_exists(office: AdminHarness) -> None:
-    assert office.get("/v1/nothing").status == 401
-    assert office.ask("POST", "/v1/status", {}).status == 401
-    assert office.get("/v1/nothing", **bearer("read")).status == 404
-    assert office.ask("POST", "/v1/status", {}, **bearer("read")).status == 405
+def test_unauthenticated_callers_cannot_tell_what_exists(admin_api: AdminHarness) -> None:
+    assert admin_api.get("/v1/nothing").status == 401
+    assert admin_api.ask("POST", "/v1/status", {}).status == 401
+    assert admin_api.get("/v1/nothing", **bearer("read")).status == 404
+    assert admin_api.ask("POST", "/v1/status", {}, **bearer("read")).status == 405
 
 
-def test_dashboard_assets_need_no_token(office: AdminHarness) -> None:
-    assert office.get("/").status == 200
-    assert office.get("/app.js").status == 200
-    assert office.get("/no-such-file").status == 404
+def test_dashboard_assets_need_no_token(admin_api: AdminHarness) -> None:
+    assert admin_api.get("/").status == 200
+    assert admin_api.get("/app.js").status == 200
+    assert admin_api.get("/no-such-file").status == 404
 
 
-def test_operation_outside_the_role_is_403(office: AdminHarness) -> None:
-    answer = office.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
+def test_operation_outside_the_role_is_403(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
 
     assert (answer.status, answer.code) == (403, "insufficient-role")
     assert "read" in answer.plain["detail"]
-    assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
+    assert admin_api.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_without_tokens_local_callers_have_full_access(open_office: AdminHarness) -> None:
-    assert open_office.ask("PATCH", FIRST, {"weight": 2}).status == 200
-    assert open_office.get("/v1/status", Authorization="Bearer whatever").status == 200
+def test_without_tokens_local_callers_have_full_access(open_admin_api: AdminHarness) -> None:
+    assert open_admin_api.ask("PATCH", FIRST, {"weight": 2}).status == 200
+    assert open_admin_api.get("/v1/status", Authorization="Bearer whatever").status == 200
 
 
-def test_pending_address_change_does_not_open_the_old_listener(open_office: AdminHarness) -> None:
+def test_pending_address_change_does_not_open_the_old_listener(open_admin_api: AdminHarness) -> None:
     """The new config has a loopback address and no tokens, but the old address is still bound."""
-    open_office.instance.config = with_admin(open_office.instance.config, address="0.0.0.0:9900")
+    open_admin_api.instance.config = with_admin(open_admin_api.instance.config, address="0.0.0.0:9900")
 
-    assert open_office.get("/v1/status").status == 401
+    assert open_admin_api.get("/v1/status").status == 401
 
 
 def test_unix_socket_has_full_access_and_is_named_by_its_token(tmp_path: Path) -> None:
-    with AdminHarness(tmp_path, unix=True) as office:
-        office.instance.config = with_admin(office.instance.config, tokens=tokens())
+    with AdminHarness(tmp_path, unix=True) as admin_api:
+        admin_api.instance.config = with_admin(admin_api.instance.config, tokens=tokens())
 
-        assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
-        assert author_of(office)["token"] == ""
-        assert office.ask("PATCH", FIRST, {"weight": 3}, **bearer("read")).status == 200
-        assert author_of(office)["token"] == "read"
-        stale = office.ask("PATCH", FIRST, {"weight": 4}, Authorization="Bearer old")
+        assert admin_api.ask("PATCH", FIRST, {"weight": 2}).status == 200
+        assert author_of(admin_api)["token"] == ""
+        assert admin_api.ask("PATCH", FIRST, {"weight": 3}, **bearer("read")).status == 200
+        assert author_of(admin_api)["token"] == "read"
+        stale = admin_api.ask("PATCH", FIRST, {"weight": 4}, Authorization="Bearer old")
         assert stale.status == 200
 
 
-def test_token_name_is_recorded_in_the_change(office: AdminHarness) -> None:
-    office.ask("PATCH", f"{FIRST}?note=why", {"weight": 2}, **bearer("write"))
+def test_token_name_is_recorded_in_the_change(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", f"{FIRST}?note=why", {"weight": 2}, **bearer("write"))
 
-    assert author_of(office) == {"token": "write", "member": "a", "source": "api", "note": "why"}
+    assert author_of(admin_api) == {"token": "write", "member": "a", "source": "api", "note": "why"}
 
 
-def test_new_tokens_apply_from_the_next_request(office: AdminHarness) -> None:
-    office.instance.config = with_admin(
-        office.instance.config, tokens=[Token(name="new", token="another-token", role="read")]
+def test_new_tokens_apply_from_the_next_request(admin_api: AdminHarness) -> None:
+    admin_api.instance.config = with_admin(
+        admin_api.instance.config, tokens=[Token(name="new", token="another-token", role="read")]
     )
 
-    assert office.get("/v1/status", **bearer("admin")).status == 401
-    assert office.get("/v1/status", Authorization="Bearer another-token").status == 200
+    assert admin_api.get("/v1/status", **bearer("admin")).status == 401
+    assert admin_api.get("/v1/status", Authorization="Bearer another-token").status == 200
 
 
-def test_probe_address_needs_no_token_and_exposes_little(office: AdminHarness) -> None:
-    assert office.ask("GET", "/livez", port=office.probe_port).status == 200
-    assert office.ask("GET", "/metrics", port=office.probe_port).status == 200
-    assert office.ask("GET", "/v1/status", port=office.probe_port).status == 404
+def test_probe_address_needs_no_token_and_exposes_little(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("GET", "/livez", port=admin_api.probe_port).status == 200
+    assert admin_api.ask("GET", "/metrics", port=admin_api.probe_port).status == 200
+    assert admin_api.ask("GET", "/v1/status", port=admin_api.probe_port).status == 404
 
 
 def test_token_is_stored_only_as_a_digest() -> None:
@@ -295,13 +295,13 @@ def test_token_is_stored_only_as_a_digest() -> None:
 # --- Register tokens --------------------------------------------------------------------------
 
 
-def test_register_token_is_limited_to_leases_in_its_upstreams(office: AdminHarness) -> None:
+def test_register_token_is_limited_to_leases_in_its_upstreams(admin_api: AdminHarness) -> None:
     mine = bearer("register")
 
-    created = office.ask("PUT", LEASED, {"ttl": "15s"}, **mine)
-    again = office.ask("PUT", LEASED, {"ttl": "15s", "weight": 2}, **mine)
-    renewed = office.ask("POST", f"{LEASED}/renew", **mine)
-    removed = office.ask("DELETE", LEASED, **mine)
+    created = admin_api.ask("PUT", LEASED, {"ttl": "15s"}, **mine)
+    again = admin_api.ask("PUT", LEASED, {"ttl": "15s", "weight": 2}, **mine)
+    renewed = admin_api.ask("POST", f"{LEASED}/renew", **mine)
+    removed = admin_api.ask("DELETE", LEASED, **mine)
 
     assert [each.status for each in (created, again, renewed, removed)] == [201, 200, 200, 200]
 
@@ -322,24 +322,24 @@ def test_register_token_is_limited_to_leases_in_its_upstreams(office: AdminHarne
     ],
 )
 def test_register_token_is_denied_other_operations(
-    office: AdminHarness, method: str, path: str, body: object, words: str
+    admin_api: AdminHarness, method: str, path: str, body: object, words: str
 ) -> None:
-    lease(office)
-    before = office.instance.store.registry
+    lease(admin_api)
+    before = admin_api.instance.store.registry
 
-    answer = office.ask(method, path, body, **bearer("register"))
+    answer = admin_api.ask(method, path, body, **bearer("register"))
 
     assert (answer.status, answer.code) == (403, "insufficient-role")
     assert words in answer.plain["detail"]
-    assert office.instance.store.registry is before
+    assert admin_api.instance.store.registry is before
 
 
-def test_another_spelling_of_an_address_is_the_same_backend(office: AdminHarness) -> None:
+def test_another_spelling_of_an_address_is_the_same_backend(admin_api: AdminHarness) -> None:
     for spelling in ("127.0.0.1:09001", "127.0.0.1%3A9001"):
         path = f"{APP}/backends/{spelling}"
-        answer = office.ask("PUT", path, {"ttl": "15s"}, **bearer("register"))
+        answer = admin_api.ask("PUT", path, {"ttl": "15s"}, **bearer("register"))
         assert answer.status in (400, 403)
-    assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].ttl is None
+    assert admin_api.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].ttl is None
 
 
 # --- Hostile input ----------------------------------------------------------------------------
@@ -368,37 +368,39 @@ def sound(answer: AdminResponse) -> bool:
     body=plain | st.dictionaries(st.sampled_from(FIELDS), plain, max_size=4),
 )
 def test_any_json_gets_a_valid_response(
-    office: AdminHarness, operation: tuple[str, str], body: object
+    admin_api: AdminHarness, operation: tuple[str, str], body: object
 ) -> None:
     method, path = operation
-    assert sound(office.ask(method, concrete(path), body, **bearer("admin")))
+    assert sound(admin_api.ask(method, concrete(path), body, **bearer("admin")))
 
 
 @hostile
 @given(operation=st.sampled_from(WRITES), data=st.binary(min_size=1, max_size=200))
 def test_any_bytes_get_a_valid_response(
-    office: AdminHarness, operation: tuple[str, str], data: bytes
+    admin_api: AdminHarness, operation: tuple[str, str], data: bytes
 ) -> None:
     method, path = operation
-    answer = office.ask(method, concrete(path), data=data, Content_Type="application/json", **bearer("admin"))
+    answer = admin_api.ask(
+        method, concrete(path), data=data, Content_Type="application/json", **bearer("admin")
+    )
     assert sound(answer)
 
 
 @hostile
 @given(segment=st.text(min_size=1, max_size=60), query=printable)
-def test_any_path_gets_a_valid_response(office: AdminHarness, segment: str, query: str) -> None:
+def test_any_path_gets_a_valid_response(admin_api: AdminHarness, segment: str, query: str) -> None:
     quoted = "".join(f"%{octet:02X}" for octet in segment.encode("utf-8", "surrogatepass"))
     query = "".join(f"%{octet:02X}" for octet in query.encode())
     for method in ("GET", "PUT", "DELETE"):
         path = f"{APP}/backends/{quoted}?note={query}"
-        assert sound(office.ask(method, path, **bearer("admin")))
+        assert sound(admin_api.ask(method, path, **bearer("admin")))
 
 
 @hostile
 @given(header=st.binary(max_size=60))
-def test_any_authorization_is_401_or_400(office: AdminHarness, header: bytes) -> None:
+def test_any_authorization_is_401_or_400(admin_api: AdminHarness, header: bytes) -> None:
     clean = header.translate(None, b"\r\n\0")
-    with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+    with socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock:
         sock.sendall(
             b"GET /v1/status HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n"
             b"Authorization: Bearer " + clean + b"\r\n\r\n"
@@ -407,8 +409,8 @@ def test_any_authorization_is_401_or_400(office: AdminHarness, header: bytes) ->
     assert status in (400, 401, 429)
 
 
-def test_a_body_that_is_too_large_is_413(office: AdminHarness) -> None:
-    answer = office.ask(
+def test_a_body_that_is_too_large_is_413(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask(
         "PUT",
         LEASED,
         data=b" " * (middleware.BODY_BYTES_MAX + 1),
@@ -419,14 +421,14 @@ def test_a_body_that_is_too_large_is_413(office: AdminHarness) -> None:
     assert (answer.status, answer.code) == (413, "too-large")
 
 
-def test_a_body_that_is_too_slow_is_408(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_body_that_is_too_slow_is_408(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(middleware, "BODY_TIMEOUT_S", 0.2)
     monkeypatch.setattr(connections, "LINGER_S", 0.0)
     head = (
         f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
         f"Content-Length: 100\r\nAuthorization: Bearer {TOKENS['register']}\r\n\r\n{{"
     )
-    with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+    with socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock:
         sock.sendall(head.encode())
         assert sock.recv(65536).startswith(b"HTTP/1.1 408 ")
         read_all(sock)
@@ -444,25 +446,25 @@ def test_a_body_that_is_too_slow_is_408(office: AdminHarness, monkeypatch: pytes
     ],
 )
 def test_forged_browser_requests_are_rejected(
-    office: AdminHarness, headers: dict[str, Any], status: int, code: str
+    admin_api: AdminHarness, headers: dict[str, Any], status: int, code: str
 ) -> None:
     """This holds even with a valid token, because a page may have obtained a session."""
     named = {"Content_Type": "application/json", **headers, **bearer("admin")}
 
-    answer = office.ask("PATCH", FIRST, data=b'{"weight": 9}', **named)
+    answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 9}', **named)
 
     assert (answer.status, answer.code) == (status, code)
-    assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
+    assert admin_api.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_unauthenticated_body_is_not_read(office: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unauthenticated_body_is_not_read(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """401 is sent first, so that a caller without a token cannot exhaust memory."""
     monkeypatch.setattr(connections, "LINGER_S", 0.0)
     head = (
         f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
         "Content-Length: 1000000\r\n\r\n"
     )
-    with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+    with socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock:
         sock.sendall(head.encode())
         assert sock.recv(65536).startswith(b"HTTP/1.1 401 ")
         read_all(sock)

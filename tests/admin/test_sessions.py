@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
+from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 
 from admin.conftest import (
     TOKENS,
@@ -30,7 +30,7 @@ from lb.config.admin import Token
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[AdminHarness]:
+def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
     with admin_with_tokens(tmp_path) as opened:
         yield opened
 
@@ -38,38 +38,38 @@ def office(tmp_path: Path) -> Iterator[AdminHarness]:
 # --- Token guessing ---------------------------------------------------------------------------
 
 
-def test_caller_with_many_wrong_tokens_is_locked_out(office: AdminHarness) -> None:
+def test_caller_with_many_wrong_tokens_is_locked_out(admin_api: AdminHarness) -> None:
     for guess in range(INVALID_TOKENS_MAX):
-        assert office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status == 401
+        assert admin_api.get("/v1/status", Authorization=f"Bearer guess-{guess}").status == 401
 
-    refused = office.get("/v1/status", **bearer("admin"))
+    refused = admin_api.get("/v1/status", **bearer("admin"))
 
     assert (refused.status, refused.code) == (429, "too-many-attempts")
     assert refused.headers["Retry-After"] == "60"
-    assert office.ask("POST", "/v1/session", {"token": TOKENS["admin"]}).status == 429
+    assert admin_api.ask("POST", "/v1/session", {"token": TOKENS["admin"]}).status == 429
 
 
-def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: AdminHarness) -> None:
-    assert office.get("/v1/status", **bearer("read")).status == 200
+def test_recently_authenticated_caller_is_exempt_from_the_lockout(admin_api: AdminHarness) -> None:
+    assert admin_api.get("/v1/status", **bearer("read")).status == 200
     said = [
-        office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status
+        admin_api.get("/v1/status", Authorization=f"Bearer guess-{guess}").status
         for guess in range(INVALID_TOKENS_MAX + 1)
     ]
 
     assert said[-1] == 429
-    assert office.get("/v1/status", **bearer("read")).status == 200
-    assert office.get("/v1/status", **bearer("write")).status == 429, (
+    assert admin_api.get("/v1/status", **bearer("read")).status == 200
+    assert admin_api.get("/v1/status", **bearer("write")).status == 429, (
         "the token is not known from this address"
     )
     path = "/v1/upstreams/app/backends/192.0.2.1:80"
-    assert office.ask("PUT", path, {"ttl": "15s"}, **bearer("register")).status != 429
+    assert admin_api.ask("PUT", path, {"ttl": "15s"}, **bearer("register")).status != 429
 
 
-def test_one_outdated_token_causes_no_lockout(office: AdminHarness) -> None:
+def test_one_outdated_token_causes_no_lockout(admin_api: AdminHarness) -> None:
     for _ in range(INVALID_TOKENS_MAX * 2):
-        assert office.get("/v1/status", Authorization="Bearer out-of-date").status == 401
+        assert admin_api.get("/v1/status", Authorization="Bearer out-of-date").status == 401
 
-    assert office.get("/v1/status", **bearer("admin")).status == 200
+    assert admin_api.get("/v1/status", **bearer("admin")).status == 200
 
 
 def test_failed_attempts_expire() -> None:
@@ -129,14 +129,14 @@ def cookie_of(answer: AdminResponse) -> str:
     return found
 
 
-def sign_in(office: AdminHarness, role: str) -> dict[str, Any]:
+def sign_in(admin_api: AdminHarness, role: str) -> dict[str, Any]:
     """Return the headers that the dashboard sends after signing in."""
-    answer = office.ask("POST", "/v1/session", {"token": TOKENS[role]})
+    answer = admin_api.ask("POST", "/v1/session", {"token": TOKENS[role]})
     return {"Cookie": cookie_of(answer), KEY_HEADER: answer.plain["key"]}
 
 
-def test_browser_exchanges_its_token_for_a_cookie(office: AdminHarness) -> None:
-    answer = office.ask("POST", "/v1/session", {"token": TOKENS["write"]})
+def test_browser_exchanges_its_token_for_a_cookie(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("POST", "/v1/session", {"token": TOKENS["write"]})
     session = {"Cookie": cookie_of(answer), KEY_HEADER: answer.plain["key"]}
     attributes = {each.strip() for each in answer.headers["Set-Cookie"].split(";")[1:]}
 
@@ -145,85 +145,85 @@ def test_browser_exchanges_its_token_for_a_cookie(office: AdminHarness) -> None:
     assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= attributes
     assert "Secure" not in attributes  # This listener has no TLS.
     assert TOKENS["write"] not in str(answer.headers)
-    assert office.get("/v1/status", **session).status == 200
-    assert office.ask("PATCH", FIRST, {"weight": 2}, **session).status == 200
-    assert author_of(office)["token"] == "write"
-    assert office.ask("POST", "/v1/stop", {}, **session).status == 403
+    assert admin_api.get("/v1/status", **session).status == 200
+    assert admin_api.ask("PATCH", FIRST, {"weight": 2}, **session).status == 200
+    assert author_of(admin_api)["token"] == "write"
+    assert admin_api.ask("POST", "/v1/stop", {}, **session).status == 403
 
 
-def test_instances_on_one_host_have_a_cookie_each(office: AdminHarness) -> None:
+def test_instances_on_one_host_have_a_cookie_each(admin_api: AdminHarness) -> None:
     """Cookies ignore the port, so signing in to one instance used to sign out of the others."""
-    token, session = {"token": TOKENS["write"]}, sign_in(office, "write")
-    other = cookie_of(office.ask("POST", "/v1/session", token, Host="127.0.0.1:1"))
-    odd = office.ask("POST", "/v1/session", token, Host="[::1]:a b").headers["Set-Cookie"]
+    token, session = {"token": TOKENS["write"]}, sign_in(admin_api, "write")
+    other = cookie_of(admin_api.ask("POST", "/v1/session", token, Host="127.0.0.1:1"))
+    odd = admin_api.ask("POST", "/v1/session", token, Host="[::1]:a b").headers["Set-Cookie"]
 
     assert other.startswith(f"{COOKIE}_1=")
     assert odd.startswith(f"{COOKIE}=")
     both = session | {"Cookie": f"{session['Cookie']}; {other}"}
-    assert office.get("/v1/status", **both).status == 200
+    assert admin_api.get("/v1/status", **both).status == 200
 
 
-def test_sign_in_body_size_is_limited(office: AdminHarness) -> None:
-    large = office.ask("POST", "/v1/session", {"token": "x" * 16_384})
+def test_sign_in_body_size_is_limited(admin_api: AdminHarness) -> None:
+    large = admin_api.ask("POST", "/v1/session", {"token": "x" * 16_384})
 
     assert (large.status, large.code) == (413, "too-large")
 
 
-def test_a_session_ends_when_it_is_closed(office: AdminHarness) -> None:
-    session = sign_in(office, "read")
+def test_a_session_ends_when_it_is_closed(admin_api: AdminHarness) -> None:
+    session = sign_in(admin_api, "read")
 
-    closed = office.ask("DELETE", "/v1/session", **session)
+    closed = admin_api.ask("DELETE", "/v1/session", **session)
 
     assert closed.status == 200
     assert "Max-Age=0" in closed.headers["Set-Cookie"]
-    gone = office.get("/v1/status", **session)
+    gone = admin_api.get("/v1/status", **session)
     assert (gone.status, gone.plain["detail"]) == (401, "the session has expired")
 
 
 @pytest.mark.parametrize("key", ["", "0" * 64, "\xff", "another session's"])
-def test_cookie_alone_grants_no_access(office: AdminHarness, key: str) -> None:
+def test_cookie_alone_grants_no_access(admin_api: AdminHarness, key: str) -> None:
     """Browsers send it to all ports of the host, so proxied sites receive it too."""
-    another, session = sign_in(office, "admin"), sign_in(office, "admin")
+    another, session = sign_in(admin_api, "admin"), sign_in(admin_api, "admin")
     stolen = {"Cookie": session["Cookie"], KEY_HEADER: another[KEY_HEADER] if " " in key else key}
 
     for method, path in (("GET", "/v1/status"), ("GET", "/v1/events"), ("PATCH", FIRST)):
         body = {"weight": 2} if method == "PATCH" else None
-        assert send_headers(office, method, path, body, stolen)[0] == 401
+        assert send_headers(admin_api, method, path, body, stolen)[0] == 401
     # It only reveals its owner.
-    assert office.get("/v1/session", **stolen).plain["role"] == "admin"
-    assert office.get("/v1/status", **session).status == 200
+    assert admin_api.get("/v1/session", **stolen).plain["role"] == "admin"
+    assert admin_api.get("/v1/status", **session).status == 200
 
 
-def test_session_has_the_rights_of_its_token(office: AdminHarness) -> None:
-    session = sign_in(office, "admin")
+def test_session_has_the_rights_of_its_token(admin_api: AdminHarness) -> None:
+    session = sign_in(admin_api, "admin")
     kept = [each for each in tokens() if each.name != "admin"]
     changed = Token(name="admin", token="a-new-one", role="admin")
 
-    office.instance.config = with_admin(office.instance.config, tokens=kept)
-    assert office.get("/v1/status", **session).status == 401
-    office.instance.config = with_admin(office.instance.config, tokens=[*kept, changed])
-    assert office.get("/v1/status", **session).status == 401
+    admin_api.instance.config = with_admin(admin_api.instance.config, tokens=kept)
+    assert admin_api.get("/v1/status", **session).status == 401
+    admin_api.instance.config = with_admin(admin_api.instance.config, tokens=[*kept, changed])
+    assert admin_api.get("/v1/status", **session).status == 401
 
 
-def test_cross_site_page_cannot_use_the_cookie(office: AdminHarness) -> None:
-    session = sign_in(office, "admin")
+def test_cross_site_page_cannot_use_the_cookie(admin_api: AdminHarness) -> None:
+    session = sign_in(admin_api, "admin")
 
-    answer = office.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
+    answer = admin_api.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
 
     assert (answer.status, answer.code) == (403, "origin-not-allowed")
 
 
 @pytest.mark.parametrize("body", [{}, {"token": ""}, {"token": 7}, {"token": "wrong"}])
-def test_no_session_without_a_token(office: AdminHarness, body: object) -> None:
-    answer = office.ask("POST", "/v1/session", body)
+def test_no_session_without_a_token(admin_api: AdminHarness, body: object) -> None:
+    answer = admin_api.ask("POST", "/v1/session", body)
 
     assert (answer.status, answer.code) == (401, "unauthorized")
     assert "Set-Cookie" not in answer.headers
 
 
 def test_no_cookie_is_set_if_no_token_is_required(tmp_path: Path) -> None:
-    with AdminHarness(tmp_path) as open_office:
-        answer = open_office.ask("POST", "/v1/session", {})
+    with AdminHarness(tmp_path) as open_admin_api:
+        answer = open_admin_api.ask("POST", "/v1/session", {})
 
     assert answer.plain == {"name": "", "role": "admin", "ttl": None}
     assert "Set-Cookie" not in answer.headers
@@ -247,52 +247,52 @@ def test_sessions_are_limited_and_expire() -> None:
     assert len(sessions) == 1
 
 
-def test_event_stream_accepts_a_key_in_the_query(office: AdminHarness) -> None:
+def test_event_stream_accepts_a_key_in_the_query(admin_api: AdminHarness) -> None:
     """EventSource cannot send headers."""
-    session = sign_in(office, "read")
+    session = sign_in(admin_api, "read")
     headers = {"Cookie": session["Cookie"]}
 
     path = f"/v1/events?{KEY_PARAM}={session[KEY_HEADER]}"
-    status, code = send_headers(office, "GET", path, None, headers)
+    status, code = send_headers(admin_api, "GET", path, None, headers)
 
     assert (status, code) == (200, "")
 
 
 @pytest.mark.parametrize("by", ["token", "cookie", "closed session", "lesser role"])
-def test_event_stream_ends_when_its_token_is_revoked(office: AdminHarness, by: str) -> None:
+def test_event_stream_ends_when_its_token_is_revoked(admin_api: AdminHarness, by: str) -> None:
     headers: dict[str, Any] = bearer("read")
     if by in ("cookie", "closed session"):
-        headers = sign_in(office, "read")
-    connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+        headers = sign_in(admin_api, "read")
+    connection = http.client.HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)
     with contextlib.closing(connection):
         connection.request("GET", "/v1/events", headers=headers)
         with contextlib.closing(connection.getresponse()) as response:
             assert response.status == 200
             if by == "closed session":
-                office.ask("DELETE", "/v1/session", **headers)
+                admin_api.ask("DELETE", "/v1/session", **headers)
             else:
                 left = [each for each in tokens() if each.name != "read"]
                 if by == "lesser role":
                     register = Token(name="read", token=TOKENS["read"], role="register", upstreams=["app"])
                     left.append(register)
-                office.instance.config = with_admin(office.instance.config, tokens=left)
+                admin_api.instance.config = with_admin(admin_api.instance.config, tokens=left)
             rest = response.read().decode()
 
     assert rest.rstrip().splitlines()[-3] == "event: closed"
     assert '"reason":"unauthorized"' in rest
 
 
-def test_event_stream_survives_changes_to_other_tokens(office: AdminHarness) -> None:
-    connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+def test_event_stream_survives_changes_to_other_tokens(admin_api: AdminHarness) -> None:
+    connection = http.client.HTTPConnection("127.0.0.1", admin_api.port, timeout=WAIT_TIMEOUT_S)
     with contextlib.closing(connection):
         connection.request("GET", "/v1/events", headers=bearer("read"))
         with contextlib.closing(connection.getresponse()) as response:
             left = [each for each in tokens() if each.name in ("read", "write")]
-            office.instance.config = with_admin(office.instance.config, tokens=left)
+            admin_api.instance.config = with_admin(admin_api.instance.config, tokens=left)
             began = time.monotonic()
             weight = 1
             while time.monotonic() < began + 2 * TICK_S:
                 weight += 1
-                office.ask("PATCH", FIRST, {"weight": weight}, **bearer("write"))
+                admin_api.ask("PATCH", FIRST, {"weight": weight}, **bearer("write"))
                 while not response.readline().startswith(b"data: "):
                     pass

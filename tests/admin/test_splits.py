@@ -16,93 +16,93 @@ from lb.registry import Actor, PutBackend
 
 
 @pytest.fixture
-def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:
+def admin_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:
     monkeypatch.chdir(tmp_path)
-    with admin_harness_in(tmp_path) as office:
-        yield office
+    with admin_harness_in(tmp_path) as admin_api:
+        yield admin_api
 
 
-def run(office: AdminHarness, *words: str) -> Result:
-    env = {"LB_ADMIN": office.address}
+def run(admin_api: AdminHarness, *words: str) -> Result:
+    env = {"LB_ADMIN": admin_api.address}
     return CliRunner().invoke(lb, ["split", *words], env=env, prog_name="lb")
 
 
-def routed(office: AdminHarness, name: str = "images") -> tuple[Any, Any]:
+def routed(admin_api: AdminHarness, name: str = "images") -> tuple[Any, Any]:
     """Return the split that workers receive for a route."""
-    plans = decode_config(office.instance.snapshot.parts[CONFIG])
+    plans = decode_config(admin_api.instance.snapshot.parts[CONFIG])
     [route] = [each for each in plans.routes if each.name == name]
     return route.upstream, route.split
 
 
-def test_a_split_is_set_live_and_reset(office: AdminHarness) -> None:
-    assert routed(office) == ("images", ())
+def test_a_split_is_set_live_and_reset(admin_api: AdminHarness) -> None:
+    assert routed(admin_api) == ("images", ())
 
     # The configured upstream comes first, so that its clients stay on it.
-    assert run(office, "set", "images", "app=1%", "images=99%").exit_code == 0
-    assert routed(office) == (None, (("images", 0.99), ("app", 0.01)))
-    assert "images=99% app=1%" in run(office, "list").stdout
+    assert run(admin_api, "set", "images", "app=1%", "images=99%").exit_code == 0
+    assert routed(admin_api) == (None, (("images", 0.99), ("app", 0.01)))
+    assert "images=99% app=1%" in run(admin_api, "list").stdout
 
-    assert run(office, "reset", "images").exit_code == 0
-    assert routed(office) == ("images", ())
+    assert run(admin_api, "reset", "images").exit_code == 0
+    assert routed(admin_api) == ("images", ())
 
 
-def test_several_routes_are_switched_and_reset_in_one_revision(office: AdminHarness) -> None:
-    config = office.instance.config
+def test_several_routes_are_switched_and_reset_in_one_revision(admin_api: AdminHarness) -> None:
+    config = admin_api.instance.config
     routes = {**config.route, "api": config.route["images"].model_copy(update={"path": ["/api"]})}
-    office.instance.config = config.model_copy(update={"route": routes})
-    revision = office.instance.store.registry.revision
+    admin_api.instance.config = config.model_copy(update={"route": routes})
+    revision = admin_api.instance.store.registry.revision
 
-    assert run(office, "set", "images", "app=100%", "api", "app=10%", "images=80%").exit_code == 2
-    assert run(office, "set", "images", "app=100%", "api", "app=10%", "images=90%").exit_code == 0
-    assert routed(office) == (None, (("app", 1.0),))
-    assert routed(office, "api") == (None, (("images", 0.9), ("app", 0.1)))
+    assert run(admin_api, "set", "images", "app=100%", "api", "app=10%", "images=80%").exit_code == 2
+    assert run(admin_api, "set", "images", "app=100%", "api", "app=10%", "images=90%").exit_code == 0
+    assert routed(admin_api) == (None, (("app", 1.0),))
+    assert routed(admin_api, "api") == (None, (("images", 0.9), ("app", 0.1)))
 
-    assert run(office, "set", "images", "api", "images=100%").exit_code == 0
-    assert routed(office) == routed(office, "api") == (None, (("images", 1.0),))
+    assert run(admin_api, "set", "images", "api", "images=100%").exit_code == 0
+    assert routed(admin_api) == routed(admin_api, "api") == (None, (("images", 1.0),))
 
-    assert run(office, "reset", "images", "api").exit_code == 0
-    assert routed(office) == routed(office, "api") == ("images", ())
-    assert office.instance.store.registry.revision == revision + 3
+    assert run(admin_api, "reset", "images", "api").exit_code == 0
+    assert routed(admin_api) == routed(admin_api, "api") == ("images", ())
+    assert admin_api.instance.store.registry.revision == revision + 3
 
 
 @pytest.mark.parametrize(
     "splits", [None, {}, [], {"images": {}}, {"images": "app"}, {"images": {"app": None}}]
 )
-def test_malformed_change_of_several_routes_is_rejected(office: AdminHarness, splits: object) -> None:
-    assert office.ask("PATCH", "/v1/splits", {"splits": splits}).status in (400, 422)
+def test_malformed_change_of_several_routes_is_rejected(admin_api: AdminHarness, splits: object) -> None:
+    assert admin_api.ask("PATCH", "/v1/splits", {"splits": splits}).status in (400, 422)
 
 
-def test_instance_that_lacks_an_upstream_uses_its_config_file(office: AdminHarness) -> None:
-    run(office, "set", "images", "app=50%", "images=50%")
-    config = office.instance.config
+def test_instance_that_lacks_an_upstream_uses_its_config_file(admin_api: AdminHarness) -> None:
+    run(admin_api, "set", "images", "app=50%", "images=50%")
+    config = admin_api.instance.config
     upstreams = {"images": config.upstream["images"]}
-    office.instance.config = config.model_copy(update={"upstream": upstreams})
+    admin_api.instance.config = config.model_copy(update={"upstream": upstreams})
 
-    assert routed(office) == ("images", ())
+    assert routed(admin_api) == ("images", ())
 
 
-def test_split_of_a_removed_route_is_listed_and_can_be_deleted(office: AdminHarness) -> None:
-    run(office, "set", "images", "app=50%", "images=50%")
-    config = office.instance.config
+def test_split_of_a_removed_route_is_listed_and_can_be_deleted(admin_api: AdminHarness) -> None:
+    run(admin_api, "set", "images", "app=50%", "images=50%")
+    config = admin_api.instance.config
     routes = {name: each for name, each in config.route.items() if name != "images"}
-    office.instance.config = config.model_copy(update={"route": routes})
+    admin_api.instance.config = config.model_copy(update={"route": routes})
 
-    assert "images=50% app=50%" in run(office, "list").stdout
-    assert run(office, "reset", "images").exit_code == 0
-    assert office.instance.store.registry.splits == {}
+    assert "images=50% app=50%" in run(admin_api, "list").stdout
+    assert run(admin_api, "reset", "images").exit_code == 0
+    assert admin_api.instance.store.registry.splits == {}
 
 
-def test_split_update_is_conditional_on_the_version_read(office: AdminHarness) -> None:
+def test_split_update_is_conditional_on_the_version_read(admin_api: AdminHarness) -> None:
     path, body = "/v1/splits/images", {"shares": {"app": "100%"}}
-    assert office.ask("PUT", path, body, If_Match="*").code == "precondition-failed"
-    etag = office.ask("PUT", path, body).headers["ETag"]
-    office.propose(PutBackend(upstream="app", key="127.0.0.1:1", by=Actor(), at=1.0))
-    assert office.ask("PUT", path, body).headers["ETag"] == etag, "nothing has changed"
+    assert admin_api.ask("PUT", path, body, If_Match="*").code == "precondition-failed"
+    etag = admin_api.ask("PUT", path, body).headers["ETag"]
+    admin_api.propose(PutBackend(upstream="app", key="127.0.0.1:1", by=Actor(), at=1.0))
+    assert admin_api.ask("PUT", path, body).headers["ETag"] == etag, "nothing has changed"
 
     other = {"shares": {"images": "100%"}}
-    assert office.ask("PUT", path, other, If_Match='"1"').code == "precondition-failed"
-    assert office.ask("PUT", path, other, If_Match=etag).status == 200
-    assert office.ask("DELETE", path, If_Match=etag).code == "precondition-failed"
+    assert admin_api.ask("PUT", path, other, If_Match='"1"').code == "precondition-failed"
+    assert admin_api.ask("PUT", path, other, If_Match=etag).status == 200
+    assert admin_api.ask("DELETE", path, If_Match=etag).code == "precondition-failed"
 
 
 @pytest.mark.parametrize(
@@ -120,8 +120,8 @@ def test_split_update_is_conditional_on_the_version_read(office: AdminHarness) -
         (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
     ],
 )
-def test_invalid_split_is_rejected(office: AdminHarness, words: list[str], status: int, says: str) -> None:
-    result = run(office, *words)
+def test_invalid_split_is_rejected(admin_api: AdminHarness, words: list[str], status: int, says: str) -> None:
+    result = run(admin_api, *words)
 
     assert (result.exit_code, says in result.stderr) == (status, True), result.stderr
-    assert office.instance.store.registry.splits == {}
+    assert admin_api.instance.store.registry.splits == {}

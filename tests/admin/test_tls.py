@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import trustme
-from admin_harness import FIRST, PATIENCE, AdminHarness, AdminResponse
+from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 from click.testing import CliRunner, Result
 
 from admin.conftest import TOKENS, author_of, bearer, read_all, tokens, with_admin
@@ -24,15 +24,15 @@ from lb.config.admin import AdminTls
 from lb.control.certificates import CertificateStore
 
 
-class TlsOffice(AdminHarness):
+class TlsAdminApi(AdminHarness):
     """An admin API that uses the TLS files in its config."""
 
-    def __init__(self, folder: Path, tls: AdminTls, **more: str) -> None:
-        super().__init__(folder)
+    def __init__(self, workdir: Path, tls: AdminTls, **more: str) -> None:
+        super().__init__(workdir)
         self.instance.config = with_admin(self.instance.config, tokens=tokens(), tls=tls, **more)
         self.certificates = CertificateStore(time.time, lambda: None)
 
-    def __enter__(self) -> TlsOffice:
+    def __enter__(self) -> TlsAdminApi:
         super().__enter__()
         return self
 
@@ -54,7 +54,9 @@ class TlsOffice(AdminHarness):
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if data is not None:
             named["Content-Type"] = "application/json"
-        connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=PATIENCE, context=context)
+        connection = http.client.HTTPSConnection(
+            "127.0.0.1", self.port, timeout=WAIT_TIMEOUT_S, context=context
+        )
         with contextlib.closing(connection):
             connection.request(method, path, body=data, headers=named)
             with contextlib.closing(connection.getresponse()) as response:
@@ -65,11 +67,11 @@ CA = trustme.CA()
 OTHERS = trustme.CA()
 
 
-def put(folder: Path, cert: trustme.LeafCert) -> AdminTls:
-    (folder / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
-    (folder / "a.key").write_bytes(cert.private_key_pem.bytes())
-    (folder / "ca.pem").write_bytes(CA.cert_pem.bytes())
-    return AdminTls(cert=str(folder / "a.pem"), key=str(folder / "a.key"))
+def put(workdir: Path, cert: trustme.LeafCert) -> AdminTls:
+    (workdir / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
+    (workdir / "a.key").write_bytes(cert.private_key_pem.bytes())
+    (workdir / "ca.pem").write_bytes(CA.cert_pem.bytes())
+    return AdminTls(cert=str(workdir / "a.pem"), key=str(workdir / "a.key"))
 
 
 def client(authority: trustme.CA = CA, shows: trustme.LeafCert | None = None) -> ssl.SSLContext:
@@ -81,77 +83,77 @@ def client(authority: trustme.CA = CA, shows: trustme.LeafCert | None = None) ->
 
 
 def test_admin_serves_tls_and_the_cookie_is_secure(tmp_path: Path) -> None:
-    with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
-        assert office.securely(client(), "GET", "/v1/status").status == 401
-        assert office.securely(client(), "GET", "/v1/status", **bearer("read")).status == 200
-        session = office.securely(client(), "POST", "/v1/session", {"token": TOKENS["read"]})
+    with TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api:
+        assert admin_api.securely(client(), "GET", "/v1/status").status == 401
+        assert admin_api.securely(client(), "GET", "/v1/status", **bearer("read")).status == 200
+        session = admin_api.securely(client(), "POST", "/v1/session", {"token": TOKENS["read"]})
         assert "Secure" in session.headers["Set-Cookie"]
         with pytest.raises(ssl.SSLCertVerificationError):
-            office.securely(client(OTHERS), "GET", "/")
+            admin_api.securely(client(OTHERS), "GET", "/")
 
 
 def test_plain_http_on_the_tls_port_is_closed_silently(tmp_path: Path) -> None:
     with (
-        TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office,
-        socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock,
+        TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api,
+        socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock,
     ):
         sock.sendall(b"GET /v1/status HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
         assert b"HTTP" not in read_all(sock)
-        assert office.securely(client(), "GET", "/").status == 200
+        assert admin_api.securely(client(), "GET", "/").status == 200
 
 
 def test_failed_handshakes_use_no_connection_slots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 3)
-    with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
+    with TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api:
         for _ in range(4):
-            with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+            with socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock:
                 sock.sendall(b"GET /v1/status HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
                 assert b"HTTP" not in read_all(sock)
 
-        assert office.securely(client(), "GET", "/").status == 200
+        assert admin_api.securely(client(), "GET", "/").status == 200
 
 
 def test_stalled_handshake_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connections.TLS_TIMEOUTS, "ssl_handshake_timeout", 0.2)
     with (
-        TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office,
-        socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock,
+        TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api,
+        socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S) as sock,
     ):
         assert read_all(sock) == b""
-        assert office.securely(client(), "GET", "/").status == 200
+        assert admin_api.securely(client(), "GET", "/").status == 200
 
 
 def test_replaced_files_apply_from_the_next_handshake(tmp_path: Path) -> None:
-    with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
+    with TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api:
         put(tmp_path, OTHERS.issue_cert("127.0.0.1"))
-        office.run(office.certificates.poll_files())
+        admin_api.run(admin_api.certificates.poll_files())
 
-        assert office.securely(client(OTHERS), "GET", "/").status == 200
+        assert admin_api.securely(client(OTHERS), "GET", "/").status == 200
         (tmp_path / "a.key").write_bytes(CA.issue_cert("x").private_key_pem.bytes())
-        office.run(office.certificates.poll_files())
-        assert office.securely(client(OTHERS), "GET", "/").status == 200
+        admin_api.run(admin_api.certificates.poll_files())
+        assert admin_api.securely(client(OTHERS), "GET", "/").status == 200
 
 
 def test_client_certificate_is_required_and_identifies_the_client(tmp_path: Path) -> None:
     tls = put(tmp_path, CA.issue_cert("127.0.0.1"))
     alice = CA.issue_cert("alice@example.org", common_name="alice")
     stranger = OTHERS.issue_cert("mallory@example.org", common_name="alice")
-    with TlsOffice(tmp_path, tls, client_ca=str(tmp_path / "ca.pem")) as office:
+    with TlsAdminApi(tmp_path, tls, client_ca=str(tmp_path / "ca.pem")) as admin_api:
         for shows in (None, stranger):
             with pytest.raises((ssl.SSLError, ConnectionError)):
-                office.securely(client(shows=shows), "GET", "/")
+                admin_api.securely(client(shows=shows), "GET", "/")
         context = client(shows=alice)
-        assert office.securely(context, "GET", "/v1/status").status == 401
-        answer = office.securely(context, "PATCH", FIRST, {"weight": 2}, **bearer("write"))
+        assert admin_api.securely(context, "GET", "/v1/status").status == 401
+        answer = admin_api.securely(context, "PATCH", FIRST, {"weight": 2}, **bearer("write"))
 
         assert answer.status == 200
-        token = author_of(office)["token"]
+        token = author_of(admin_api)["token"]
         assert token.startswith("write (CN=alice,")
 
 
 def test_admin_key_never_reaches_workers(tmp_path: Path) -> None:
-    with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
-        store = office.certificates
+    with TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api:
+        store = admin_api.certificates
         assert store.current.parts == {}
         assert store.current.pairs == {}
         assert [each["used_by"] for each in store.status()] == [["admin"]]
@@ -160,16 +162,16 @@ def test_admin_key_never_reaches_workers(tmp_path: Path) -> None:
         again = CertificateStore(time.time, lambda: None)
         again.restore({"control/certificates": store.serialize()})
         (tmp_path / "a.pem").write_text("broken")
-        office.run(again.preload(office.instance.config, lenient=True))
-        again.activate(office.instance.config)
-        assert again.admin_tls_context(office.instance.config) is not None
+        admin_api.run(again.preload(admin_api.instance.config, lenient=True))
+        again.activate(admin_api.instance.config)
+        assert again.admin_tls_context(admin_api.instance.config) is not None
 
 
 # --- CLI --------------------------------------------------------------------------------------
 
 
-def lb_says(office: TlsOffice, *words: str, **env: str) -> Result:
-    named = {"LB_ADMIN": f"https://127.0.0.1:{office.port}", **env}
+def lb_says(admin_api: TlsAdminApi, *words: str, **env: str) -> Result:
+    named = {"LB_ADMIN": f"https://127.0.0.1:{admin_api.port}", **env}
     return CliRunner().invoke(lb, words, env=named, prog_name="lb")
 
 
@@ -183,17 +185,17 @@ def nothing_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("nothing_set")
 def test_cli_sends_its_token(tmp_path: Path) -> None:
-    with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
+    with TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as admin_api:
         (tmp_path / "my.token").write_text(f"{TOKENS['read']}\n")
         ca = ("--ca", "ca.pem")
 
-        assert lb_says(office, "status").exit_code == 4
-        assert lb_says(office, "status", *ca).exit_code == 4
-        assert lb_says(office, "status", *ca, LB_TOKEN=TOKENS["read"]).exit_code == 0
-        assert lb_says(office, "status", LB_CA="ca.pem", LB_TOKEN_FILE="my.token").exit_code == 0
-        waiting = lb_says(office, "status", "--wait", "ready", "60s", *ca)
+        assert lb_says(admin_api, "status").exit_code == 4
+        assert lb_says(admin_api, "status", *ca).exit_code == 4
+        assert lb_says(admin_api, "status", *ca, LB_TOKEN=TOKENS["read"]).exit_code == 0
+        assert lb_says(admin_api, "status", LB_CA="ca.pem", LB_TOKEN_FILE="my.token").exit_code == 0
+        waiting = lb_says(admin_api, "status", "--wait", "ready", "60s", *ca)
         drain = ("backend", "drain", "app", "127.0.0.1:9001", *ca)
-        refused = lb_says(office, *drain, LB_TOKEN=TOKENS["read"])
+        refused = lb_says(admin_api, *drain, LB_TOKEN=TOKENS["read"])
 
         assert waiting.exit_code == 4
         assert "this request requires a token" in waiting.stderr
@@ -208,13 +210,13 @@ def test_cli_presents_its_certificate(tmp_path: Path) -> None:
     alice.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "alice.pem"))
     env = {"LB_TOKEN": TOKENS["write"], "LB_CA": "ca.pem"}
     drain = ("backend", "drain", "app", "127.0.0.1:9001")
-    with TlsOffice(tmp_path, tls, client_ca=str(tmp_path / "ca.pem")) as office:
+    with TlsAdminApi(tmp_path, tls, client_ca=str(tmp_path / "ca.pem")) as admin_api:
         for words in (("status",), drain):
-            anonymous = lb_says(office, *words, **env)
+            anonymous = lb_says(admin_api, *words, **env)
             assert anonymous.exit_code == 4
             assert "LB_CERT" in anonymous.stderr
-        assert lb_says(office, *drain, **env, LB_CERT="alice.pem").exit_code == 0
-        assert author_of(office)["token"].startswith("write (CN=alice,")
+        assert lb_says(admin_api, *drain, **env, LB_CERT="alice.pem").exit_code == 0
+        assert author_of(admin_api)["token"].startswith("write (CN=alice,")
 
 
 def test_stalled_handshake_is_evicted_for_new_connections(
@@ -222,13 +224,13 @@ def test_stalled_handshake_is_evicted_for_new_connections(
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)
     with contextlib.ExitStack() as stack:
-        office = stack.enter_context(TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))))
+        admin_api = stack.enter_context(TlsAdminApi(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))))
         silent = [
             stack.enter_context(
-                socket.create_connection(("127.0.0.1", office.port), PATIENCE, ("127.0.0.9", 0))
+                socket.create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S, ("127.0.0.9", 0))
             )
             for _ in range(20)
         ]
-        answer = office.securely(client(), "GET", "/v1/status", **bearer("read"))
+        answer = admin_api.securely(client(), "GET", "/v1/status", **bearer("read"))
         assert answer.status == 200
         assert silent[0].recv(1) == b"", "the oldest went at once"

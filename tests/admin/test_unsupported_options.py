@@ -27,16 +27,16 @@ PURGES = "/v1/cache/purges"
     ],
 )
 def test_write_with_an_unsupported_option_changes_nothing(
-    office: AdminHarness, method: str, path: str, headers: dict[str, str]
+    admin_api: AdminHarness, method: str, path: str, headers: dict[str, str]
 ) -> None:
-    revision = office.instance.store.registry.revision
+    revision = admin_api.instance.store.registry.revision
     body = {"tag": "a"} if path.startswith(PURGES) else None
 
-    response = office.ask(method, path, body, **headers)  # type: ignore[arg-type]
+    response = admin_api.ask(method, path, body, **headers)  # type: ignore[arg-type]
 
     assert response.status == 400
     assert response.plain["hint"].startswith("remove ")
-    assert office.instance.store.registry.revision == revision
+    assert admin_api.instance.store.registry.revision == revision
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from lb.renames import public_name
 from lb.telemetry.metrics import MetricsSnapshot
 
 
-def test_put_adds_a_backend(office: AdminHarness) -> None:
-    answer = office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
+def test_put_adds_a_backend(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
     plain = answer.plain
 
     assert answer.status == 201
@@ -29,112 +29,112 @@ def test_put_adds_a_backend(office: AdminHarness) -> None:
     assert plain["backend"]["weight"] == 3
     assert plain["backend"]["source"] == "api"
     assert answer.headers["ETag"] == '"3"'
-    assert office.backend("127.0.0.1:9009")["changed"]["by"]["member"] == "a"
+    assert admin_api.backend("127.0.0.1:9009")["changed"]["by"]["member"] == "a"
 
 
-def test_first_write_waits_for_the_config_file_to_be_applied(office: AdminHarness) -> None:
+def test_first_write_waits_for_the_config_file_to_be_applied(admin_api: AdminHarness) -> None:
     """A newly bootstrapped cluster learns the configured upstreams a moment later."""
-    store = office.instance.memory_store
+    store = admin_api.instance.memory_store
     known, registry = store.registry, replace(store.registry, upstreams={})
     store.registry = registry
     threading.Timer(0.2, lambda: setattr(store, "registry", known)).start()
 
-    assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 201
+    assert admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 201
 
-    store.registry, office.instance.cluster.quorum = registry, False
-    assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 404
+    store.registry, admin_api.instance.cluster.quorum = registry, False
+    assert admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 404
 
 
-def test_put_of_a_named_backend_needs_an_address(office: AdminHarness) -> None:
+def test_put_of_a_named_backend_needs_an_address(admin_api: AdminHarness) -> None:
     named = f"{APP}/backends/two"
 
-    answer = office.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
+    answer = admin_api.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
 
     assert answer.status == 201
     assert answer.plain["backend"]["name"] == "two"
-    assert office.get(named).plain["address"] == "127.0.0.1:9009"
-    assert office.ask("PUT", f"{APP}/backends/three", {}).status == 400
+    assert admin_api.get(named).plain["address"] == "127.0.0.1:9009"
+    assert admin_api.ask("PUT", f"{APP}/backends/three", {}).status == 400
 
 
-def test_put_of_an_existing_backend_keeps_its_state(office: AdminHarness) -> None:
-    office.ask("PATCH", FIRST, {"state": "draining"})
+def test_put_of_an_existing_backend_keeps_its_state(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", FIRST, {"state": "draining"})
 
-    answer = office.ask("PUT", FIRST, {"weight": 2})
+    answer = admin_api.ask("PUT", FIRST, {"weight": 2})
 
     assert answer.status == 200
     assert answer.plain["backend"]["state"] == "draining"
     assert answer.plain["backend"]["source"] == "api"
 
 
-def test_patch_changes_only_the_given_fields(office: AdminHarness) -> None:
-    answer = office.ask("PATCH", FIRST, {"weight": 9})
+def test_patch_changes_only_the_given_fields(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("PATCH", FIRST, {"weight": 9})
 
     assert answer.status == 200
     backend = answer.plain["backend"]
     assert (backend["weight"], backend["state"], backend["source"]) == (9, "active", "file")
 
 
-def test_no_op_write_returns_the_current_revision(office: AdminHarness) -> None:
-    answer = office.ask("PATCH", FIRST, {"weight": 1})
+def test_no_op_write_returns_the_current_revision(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("PATCH", FIRST, {"weight": 1})
 
     assert (answer.status, answer.plain["revision"]) == (200, 2)
 
 
-def test_delete_removes_a_backend(office: AdminHarness) -> None:
-    answer = office.ask("DELETE", FIRST)
+def test_delete_removes_a_backend(admin_api: AdminHarness) -> None:
+    answer = admin_api.ask("DELETE", FIRST)
 
     assert (answer.status, answer.plain["revision"]) == (200, 3)
-    assert office.get(FIRST).code == "not-found"
-    assert office.ask("DELETE", FIRST).code == "not-found"
+    assert admin_api.get(FIRST).code == "not-found"
+    assert admin_api.ask("DELETE", FIRST).code == "not-found"
 
 
-def test_the_last_active_backend_stays_unless_forced(office: AdminHarness) -> None:
-    office.ask("DELETE", FIRST)
+def test_the_last_active_backend_stays_unless_forced(admin_api: AdminHarness) -> None:
+    admin_api.ask("DELETE", FIRST)
 
-    refused = office.ask("DELETE", SECOND)
+    refused = admin_api.ask("DELETE", SECOND)
 
     assert (refused.status, refused.code) == (409, "would-empty")
-    assert office.ask("DELETE", f"{SECOND}?force=true").status == 200
+    assert admin_api.ask("DELETE", f"{SECOND}?force=true").status == 200
 
 
-def test_one_patch_changes_several_backends_in_one_revision(office: AdminHarness) -> None:
+def test_one_patch_changes_several_backends_in_one_revision(admin_api: AdminHarness) -> None:
     body = {"backends": {"127.0.0.1:9001": {"weight": 5}, "127.0.0.1:9002": None}}
 
-    answer = office.ask("PATCH", APP, body)
+    answer = admin_api.ask("PATCH", APP, body)
 
     assert (answer.status, answer.plain["revision"]) == (200, 3)
     left = answer.plain["upstream"]["backends"]
     assert [(each["address"], each["weight"]) for each in left] == [("127.0.0.1:9001", 5)]
 
 
-def test_patch_accepts_the_list_that_get_returns(office: AdminHarness) -> None:
+def test_patch_accepts_the_list_that_get_returns(admin_api: AdminHarness) -> None:
     body = {"backends": [{"address": "127.0.0.1:9001", "state": "disabled"}]}
 
-    assert office.ask("PATCH", APP, body).status == 200
-    assert office.backend("127.0.0.1:9001")["state"] == "disabled"
+    assert admin_api.ask("PATCH", APP, body).status == 200
+    assert admin_api.backend("127.0.0.1:9001")["state"] == "disabled"
 
 
-def test_configured_upstream_cannot_be_removed(office: AdminHarness) -> None:
-    assert office.ask("DELETE", "/v1/upstreams/images").code == "upstream-in-use"
+def test_configured_upstream_cannot_be_removed(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("DELETE", "/v1/upstreams/images").code == "upstream-in-use"
 
-    text = office.instance.path.read_text()
+    text = admin_api.instance.path.read_text()
     before, _, _ = text.partition("[upstream.images]")
-    office.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
-    office.ask("POST", "/v1/config/reload", {})
+    admin_api.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
+    admin_api.ask("POST", "/v1/config/reload", {})
 
-    assert office.ask("DELETE", "/v1/upstreams/images").status == 200
-    assert office.get("/v1/upstreams/images").status == 404
+    assert admin_api.ask("DELETE", "/v1/upstreams/images").status == 200
+    assert admin_api.get("/v1/upstreams/images").status == 404
 
 
-def test_if_match_rejects_a_stale_write(office: AdminHarness) -> None:
-    etag = office.get(FIRST).headers["ETag"]
-    office.ask("PATCH", FIRST, {"weight": 2})
+def test_if_match_rejects_a_stale_write(admin_api: AdminHarness) -> None:
+    etag = admin_api.get(FIRST).headers["ETag"]
+    admin_api.ask("PATCH", FIRST, {"weight": 2})
 
-    late = office.ask("PATCH", FIRST, {"weight": 3}, If_Match=etag)
+    late = admin_api.ask("PATCH", FIRST, {"weight": 3}, If_Match=etag)
 
     assert (late.status, late.code) == (412, "precondition-failed")
-    now = office.get(FIRST).headers["ETag"]
-    assert office.ask("PATCH", FIRST, {"weight": 3}, If_Match=now).status == 200
+    now = admin_api.get(FIRST).headers["ETag"]
+    assert admin_api.ask("PATCH", FIRST, {"weight": 3}, If_Match=now).status == 200
 
 
 @pytest.mark.parametrize(
@@ -154,31 +154,31 @@ def test_if_match_is_parsed(header: str | None, revisions: object) -> None:
     assert parse_if_match(header) == revisions
 
 
-def test_if_none_match_creates_only(office: AdminHarness) -> None:
-    there = office.ask("PUT", FIRST, {"weight": 3}, If_None_Match="*")
+def test_if_none_match_creates_only(admin_api: AdminHarness) -> None:
+    there = admin_api.ask("PUT", FIRST, {"weight": 3}, If_None_Match="*")
 
     assert there.code == "precondition-failed"
-    new = office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {}, If_None_Match="*")
+    new = admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {}, If_None_Match="*")
     assert new.status == 201
 
 
-def test_repeated_write_is_applied_once(office: AdminHarness) -> None:
+def test_repeated_write_is_applied_once(admin_api: AdminHarness) -> None:
     new = f"{APP}/backends/127.0.0.1:9009"
-    first = office.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
-    office.ask("DELETE", new)
+    first = admin_api.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
+    admin_api.ask("DELETE", new)
 
-    again = office.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
-    other = office.ask("PUT", new, {"weight": 3}, Idempotency_Key="k")
+    again = admin_api.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
+    other = admin_api.ask("PUT", new, {"weight": 3}, Idempotency_Key="k")
 
     assert again.plain["revision"] == first.plain["revision"]
-    assert office.get(new).status == 404
+    assert admin_api.get(new).status == 404
     assert (other.status, other.code) == (422, "key-reused")
 
 
-def test_write_reports_when_not_all_workers_applied_it(office: AdminHarness) -> None:
-    office.instance.routes_by_newest = False
+def test_write_reports_when_not_all_workers_applied_it(admin_api: AdminHarness) -> None:
+    admin_api.instance.routes_by_newest = False
 
-    answer = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
+    answer = admin_api.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
 
     assert answer.plain["routed"] is False
     assert answer.plain["behind"] == ["a"]
@@ -186,23 +186,23 @@ def test_write_reports_when_not_all_workers_applied_it(office: AdminHarness) -> 
 
 
 @pytest.mark.parametrize("spelling", ["unix:%2Frun%2Fapp.sock", "unix:/run/app.sock"])
-def test_address_with_slashes_can_be_used_in_the_path(office: AdminHarness, spelling: str) -> None:
+def test_address_with_slashes_can_be_used_in_the_path(admin_api: AdminHarness, spelling: str) -> None:
     path = f"{APP}/backends/{spelling}"
 
-    assert office.ask("PUT", path, {}).status == 201
-    assert office.get(path).plain["address"] == "unix:/run/app.sock"
-    assert office.ask("DELETE", path).status == 200
+    assert admin_api.ask("PUT", path, {}).status == 201
+    assert admin_api.get(path).plain["address"] == "unix:/run/app.sock"
+    assert admin_api.ask("DELETE", path).status == 200
 
 
-def test_address_is_normalized(office: AdminHarness) -> None:
-    office.ask("PUT", f"{APP}/backends/App.Example:80", {})
+def test_address_is_normalized(admin_api: AdminHarness) -> None:
+    admin_api.ask("PUT", f"{APP}/backends/App.Example:80", {})
 
-    assert office.get(f"{APP}/backends/app.example:80").status == 200
-    assert office.get(f"{APP}/backends/APP.example:80").status == 200
+    assert admin_api.get(f"{APP}/backends/app.example:80").status == 200
+    assert admin_api.get(f"{APP}/backends/APP.example:80").status == 200
 
 
-def test_weight_may_be_an_integral_float(office: AdminHarness) -> None:
-    assert office.ask("PATCH", FIRST, {"weight": 3.0}).plain["backend"]["weight"] == 3
+def test_weight_may_be_an_integral_float(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("PATCH", FIRST, {"weight": 3.0}).plain["backend"]["weight"] == 3
 
 
 @pytest.mark.parametrize(
@@ -230,18 +230,18 @@ def test_weight_may_be_an_integral_float(office: AdminHarness) -> None:
     ],
 )
 def test_invalid_write_is_rejected_with_a_message(
-    office: AdminHarness, path: str, body: dict[str, Any], code: str, says: str
+    admin_api: AdminHarness, path: str, body: dict[str, Any], code: str, says: str
 ) -> None:
-    answer = office.ask("PUT", path, body)
+    answer = admin_api.ask("PUT", path, body)
 
     assert answer.code == code
     assert says in answer.plain["detail"] + answer.plain["hint"]
-    assert office.instance.store.registry.revision == 2
+    assert admin_api.instance.store.registry.revision == 2
 
 
 @pytest.mark.parametrize("body", [[], {"backends": 3}, {"backends": [3]}, {"x": 1}, {}])
-def test_a_bad_patch_of_an_upstream_is_refused(office: AdminHarness, body: object) -> None:
-    assert office.ask("PATCH", APP, body).code == "bad-request"
+def test_a_bad_patch_of_an_upstream_is_refused(admin_api: AdminHarness, body: object) -> None:
+    assert admin_api.ask("PATCH", APP, body).code == "bad-request"
 
 
 class FailingStore:
@@ -266,10 +266,10 @@ class FailingStore:
         (WriteNotStored("the disk is full", "make room"), 503, "not-applied"),
     ],
 )
-def test_failed_commit_is_reported(office: AdminHarness, error: Exception, status: int, code: str) -> None:
-    office.instance.store = FailingStore(office.instance.store.registry, error)
+def test_failed_commit_is_reported(admin_api: AdminHarness, error: Exception, status: int, code: str) -> None:
+    admin_api.instance.store = FailingStore(admin_api.instance.store.registry, error)
 
-    answer = office.ask("PATCH", FIRST, {"weight": 2}, Idempotency_Key="k")
+    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, Idempotency_Key="k")
 
     assert (answer.status, answer.code) == (status, code)
     assert answer.plain.get("idempotency_key") == ("k" if status == 504 else None)
@@ -280,23 +280,23 @@ def test_every_registry_rejection_maps_to_a_problem() -> None:
 
 
 def test_frequent_writes_reuse_counters_that_are_slow_to_read(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Summing the counters of thousands of backends is expensive for the controller."""
     asked: list[float] = []
     now = [100.0]
-    quick = office.instance.read_counters
+    quick = admin_api.instance.read_counters
 
     def reading() -> MetricsSnapshot:
         asked.append(now[0])
         now[0] += 0.2
         return quick()
 
-    monkeypatch.setattr(office.instance, "read_counters", reading)
+    monkeypatch.setattr(admin_api.instance, "read_counters", reading)
     monkeypatch.setattr(writes, "time", SimpleNamespace(monotonic=lambda: now[0]))
     for later in (0.0, writes.COUNTERS_TTL_S, 14.0, 2.0):
         now[0] += later
-        assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
+        assert admin_api.ask("PATCH", FIRST, {"weight": 2}).status == 200
 
     assert asked == pytest.approx([100.0, 100.2 + writes.COUNTERS_TTL_S + 16.0])
 
@@ -304,39 +304,39 @@ def test_frequent_writes_reuse_counters_that_are_slow_to_read(
 LEASED = f"{APP}/backends/127.0.0.1:9009"
 
 
-def leave_only_a_lease(office: AdminHarness) -> None:
-    office.ask("PUT", LEASED, {"ttl": "30s"})
-    assert office.ask("DELETE", FIRST).status == office.ask("DELETE", SECOND).status == 200
+def leave_only_a_lease(admin_api: AdminHarness) -> None:
+    admin_api.ask("PUT", LEASED, {"ttl": "30s"})
+    assert admin_api.ask("DELETE", FIRST).status == admin_api.ask("DELETE", SECOND).status == 200
 
 
 @pytest.mark.parametrize(
     "removal", [("DELETE", LEASED, None), ("PATCH", APP, {"backends": {"127.0.0.1:9009": None}})]
 )
 def test_the_last_leased_backend_can_be_removed_and_the_removal_retried(
-    office: AdminHarness, removal: tuple[str, str, Any]
+    admin_api: AdminHarness, removal: tuple[str, str, Any]
 ) -> None:
-    leave_only_a_lease(office)
+    leave_only_a_lease(admin_api)
     key: dict[str, Any] = {"Idempotency-Key": "once"}
 
-    first, again = office.ask(*removal, **key), office.ask(*removal, **key)
+    first, again = admin_api.ask(*removal, **key), admin_api.ask(*removal, **key)
 
     assert (first.status, again.status) == (200, 200)
-    assert not office.instance.store.registry.upstreams["app"].backends
+    assert not admin_api.instance.store.registry.upstreams["app"].backends
 
 
-def test_a_lease_does_not_help_to_remove_a_permanent_backend(office: AdminHarness) -> None:
-    office.ask("PUT", LEASED, {"ttl": "30s"})
+def test_a_lease_does_not_help_to_remove_a_permanent_backend(admin_api: AdminHarness) -> None:
+    admin_api.ask("PUT", LEASED, {"ttl": "30s"})
     everything = dict.fromkeys(f"127.0.0.1:{port}" for port in (9001, 9002, 9009))
 
-    assert office.ask("PATCH", APP, {"backends": everything}).code == "would-empty"
+    assert admin_api.ask("PATCH", APP, {"backends": everything}).code == "would-empty"
 
 
 def test_a_lease_that_this_member_has_not_applied_yet_can_be_removed(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = office.instance.memory_store
+    store = admin_api.instance.memory_store
     behind = store.registry
-    leave_only_a_lease(office)
+    leave_only_a_lease(admin_api)
     current, store.registry = store.registry, behind
 
     async def catch_up(_: object) -> None:
@@ -344,4 +344,4 @@ def test_a_lease_that_this_member_has_not_applied_yet_can_be_removed(
 
     monkeypatch.setattr(writes, "linearize_read", catch_up)
 
-    assert office.ask("DELETE", LEASED).status == 200
+    assert admin_api.ask("DELETE", LEASED).status == 200

@@ -21,7 +21,7 @@ CALLS_OF_A_KEY_MAX = 250  # The most that the search can handle.
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class ReportedRevision:
     """One revision as reported to a watcher: its call and the keys that it changed."""
 
     revision: int
@@ -30,21 +30,21 @@ class Told:
 
 
 @dataclass(slots=True)
-class Watched:
+class WatcherLog:
     """The events that one watcher received, in order."""
 
     name: str
     start: int  # The first revision that it asked for.
-    told: list[Told] = field(default_factory=list)
+    told: list[ReportedRevision] = field(default_factory=list)
     skipped: range = range(0)  # Revisions that no instance retained after all of them restarted.
 
 
 def find_violations(
-    history: History, watched: Sequence[Watched], newest: int, steps_max: int = STEPS_MAX
+    history: History, watched: Sequence[WatcherLog], newest: int, steps_max: int = STEPS_MAX
 ) -> list[str]:
     """Return all violations. `newest` is the cluster's final revision."""
     wrong = [text for each in watched for text in _check_watched(each, newest)]
-    told: dict[int, Told] = {}
+    told: dict[int, ReportedRevision] = {}
     for each in watched:
         wrong += [
             f"told in two ways: {told[one.revision]} and {one}"
@@ -84,7 +84,7 @@ def step_unseen(value: Value, call: Call) -> tuple[bool, Value]:
     return step_key(value, call)
 
 
-def _check_watched(watched: Watched, newest: int) -> Iterator[str]:
+def _check_watched(watched: WatcherLog, newest: int) -> Iterator[str]:
     """Check that a watcher saw every revision exactly once and in order, up to the newest."""
     due = watched.start
     for told in watched.told:
@@ -97,7 +97,7 @@ def _check_watched(watched: Watched, newest: int) -> Iterator[str]:
         yield f"{watched.name} received events up to {due - 1}; the newest revision is {newest}"
 
 
-def _check_keys(told: Iterable[Told], calls: Mapping[str, Call]) -> Iterator[str]:
+def _check_keys(told: Iterable[ReportedRevision], calls: Mapping[str, Call]) -> Iterator[str]:
     """Check that no event attributes a change to a call that did not request it."""
     for one in told:
         call = calls.get(one.call)

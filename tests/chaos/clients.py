@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from chaos.checkers import CALLS_OF_A_KEY_MAX, Told, Watched, note_of
+from chaos.checkers import CALLS_OF_A_KEY_MAX, ReportedRevision, WatcherLog, note_of
 from e2e.harness import connection_to
 from simulator.histories import NEVER, Call, End, History, Kind
 
@@ -30,13 +30,13 @@ TRY_SECONDS = (2.5, 7.0)
 KINDS = (Kind.READ, Kind.PUT, Kind.CAS, Kind.CAS)
 PAUSE_SECONDS = 0.05  # Delay after a refused attempt.
 REST_SECONDS = 0.02  # Maximum delay between a client's calls.
-PATIENCE = (2.0, 6.0, 6.0, 20.0)
+WAIT_TIMEOUT_S = (2.0, 6.0, 6.0, 20.0)
 WATCH_SECONDS = 3.0  # A watcher switches instance after this long without data.
 
 Desk = tuple[str, int | str]  # An instance's name and admin API address.
 
 
-class Notes:
+class SharedClientState:
     """State shared by all clients: the history, and the last seen values for CAS writes."""
 
     def __init__(self, seed: int, calls_max: int) -> None:
@@ -97,7 +97,7 @@ class Notes:
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class ApiResponse:
     """One response from an instance."""
 
     status: int
@@ -116,7 +116,7 @@ class Client(threading.Thread):
         self,
         number: int,
         desks: Sequence[Desk],
-        notes: Notes,
+        notes: SharedClientState,
         *,
         consistent: bool = True,
         rest: float = REST_SECONDS,
@@ -127,7 +127,7 @@ class Client(threading.Thread):
         self._notes = notes
         self._consistent = consistent
         self._kinds = KINDS if consistent or number % 2 else (Kind.READ,)
-        self._patience = TRY_SECONDS[number % len(TRY_SECONDS)]
+        self._wait_timeout_s = TRY_SECONDS[number % len(TRY_SECONDS)]
         self._rng = random.Random(number)
         self._at = number % len(desks)
         self._connection: http.client.HTTPConnection | None = None
@@ -145,7 +145,7 @@ class Client(threading.Thread):
 
     def _make(self, call: Call, revision: int) -> None:
         notes = self._notes
-        give_up = time.monotonic() + self._rng.choice(PATIENCE)
+        give_up = time.monotonic() + self._rng.choice(WAIT_TIMEOUT_S)
         unsure = False
         while True:
             try:
@@ -172,7 +172,7 @@ class Client(threading.Thread):
                 notes.told(call, End.UNKNOWN if unsure and wrote else End.FAILED)
                 return
 
-    def _take(self, call: Call, said: Said) -> None:
+    def _take(self, call: Call, said: ApiResponse) -> None:
         """Record a response that determines the call's outcome."""
         notes = self._notes
         seen: tuple[int, int] | None = None
@@ -196,7 +196,7 @@ class Client(threading.Thread):
             return
         notes.told(call, End.OK, seen)
 
-    def _ask(self, call: Call, revision: int) -> Said:
+    def _ask(self, call: Call, revision: int) -> ApiResponse:
         upstream, _, backend = call.key.partition("/")
         path = f"/v1/upstreams/{upstream}"
         if call.kind is Kind.READ:
@@ -210,12 +210,12 @@ class Client(threading.Thread):
 
     def _exchange(
         self, method: str, path: str, body: str | None = None, fields: dict[str, str] | None = None
-    ) -> Said:
+    ) -> ApiResponse:
         if self._connection is None:
-            self._connection = connection_to(self._desks[self._at][1], self._patience)
+            self._connection = connection_to(self._desks[self._at][1], self._wait_timeout_s)
         self._connection.request(method, path, body, fields or {})
         answer = self._connection.getresponse()
-        return Said(answer.status, json.loads(answer.read()), answer.headers.get("ETag", ""))
+        return ApiResponse(answer.status, json.loads(answer.read()), answer.headers.get("ETag", ""))
 
     def _leave(self) -> None:
         if self._connection is not None:
@@ -229,7 +229,7 @@ class Watcher(threading.Thread):
 
     def __init__(self, number: int, desks: Sequence[Desk], start: int) -> None:
         super().__init__(name=f"watcher {number}", daemon=True)
-        self.watched = Watched(f"watcher {number}", start)
+        self.watched = WatcherLog(f"watcher {number}", start)
         self.resumed: Counter[str] = Counter()
         self.surprises: list[str] = []
         self.may_skip = False  # Set after all instances have restarted and lost their events.
@@ -296,14 +296,14 @@ class Watcher(threading.Thread):
             self.watched.told.append(told)
 
 
-def told_in(frame: dict[str, str]) -> Told | None:
+def told_in(frame: dict[str, str]) -> ReportedRevision | None:
     """Return the change that an event reports, or None for a bookmark or other control event."""
     if "id" not in frame or frame.get("event") in ("bookmark", "created", "closed"):
         return None
     data = json.loads(frame["data"])
     by = data.get("by") or {}
     keys = tuple(f"{change['upstream']}/{change['key']}" for change in data["changes"])
-    return Told(int(frame["id"]), by.get("note") or "", keys)
+    return ReportedRevision(int(frame["id"]), by.get("note") or "", keys)
 
 
 def read_frame(readline: Callable[[], bytes]) -> dict[str, str] | None:

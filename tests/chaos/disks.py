@@ -17,13 +17,13 @@ from e2e.harness import ROOT
 RECORD = struct.Struct("!QIH")
 
 
-class Power:
+class PowerCutDisk:
     """The disk of one instance."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self._notes = folder
-        self._lies = folder / "lies"
+    def __init__(self, workdir: Path) -> None:
+        workdir.mkdir(parents=True, exist_ok=True)
+        self._notes = workdir
+        self._lies = workdir / "lies"
 
     def environ(self) -> dict[str, str]:
         """Return the environment variables that the instance needs."""

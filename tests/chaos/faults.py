@@ -21,10 +21,10 @@ from typing import Protocol
 from chaos.proxy import Link, Proxy
 from e2e.cluster_harness import Cluster, Instance, suspended
 
-Strike = Callable[["Scene"], AbstractContextManager[None]]
+Strike = Callable[["FaultTargets"], AbstractContextManager[None]]
 
 
-class Wires(Protocol):
+class PartitionableNetwork(Protocol):
     """A network between members that can be partitioned: `Proxy`, or real interfaces."""
 
     def cut(self, frm: str, to: str) -> None:
@@ -38,11 +38,11 @@ class Wires(Protocol):
 
 
 @dataclass(slots=True)
-class Scene:
+class FaultTargets:
     """The targets of faults. `fired` counts the faults that found a target."""
 
     group: Cluster
-    proxy: Wires
+    proxy: PartitionableNetwork
     rng: random.Random
     fired: Counter[str]
 
@@ -72,43 +72,43 @@ class Scene:
 
 
 @contextlib.contextmanager
-def cut_off_the_leader(scene: Scene) -> Iterator[None]:
+def cut_off_the_leader(fault_targets: FaultTargets) -> Iterator[None]:
     """Isolate the leader in both directions. It must not return stale data."""
-    leader = scene.leader()
-    scene.proxy.isolate(leader.name, [each.name for each in scene.others(leader)])
+    leader = fault_targets.leader()
+    fault_targets.proxy.isolate(leader.name, [each.name for each in fault_targets.others(leader)])
     yield
 
 
 @contextlib.contextmanager
-def cut_off_anyone(scene: Scene) -> Iterator[None]:
+def cut_off_anyone(fault_targets: FaultTargets) -> Iterator[None]:
     """Cut one member off, both ways."""
-    victim = scene.anyone()
-    scene.proxy.isolate(victim.name, [each.name for each in scene.others(victim)])
+    victim = fault_targets.anyone()
+    fault_targets.proxy.isolate(victim.name, [each.name for each in fault_targets.others(victim)])
     yield
 
 
 @contextlib.contextmanager
-def cut_a_pair(scene: Scene) -> Iterator[None]:
+def cut_a_pair(fault_targets: FaultTargets) -> Iterator[None]:
     """Cut two members off from each other; a third still reaches both."""
-    a, b = scene.rng.choice(scene.pairs())
-    scene.proxy.cut(a, b)
-    scene.proxy.cut(b, a)
+    a, b = fault_targets.rng.choice(fault_targets.pairs())
+    fault_targets.proxy.cut(a, b)
+    fault_targets.proxy.cut(b, a)
     yield
 
 
 @contextlib.contextmanager
-def cut_one_way(scene: Scene) -> Iterator[None]:
+def cut_one_way(fault_targets: FaultTargets) -> Iterator[None]:
     """Cut one direction of the link between two members."""
-    scene.proxy.cut(*scene.rng.choice(scene.pairs()))
+    fault_targets.proxy.cut(*fault_targets.rng.choice(fault_targets.pairs()))
     yield
 
 
 @contextlib.contextmanager
-def deafen_the_leader(scene: Scene) -> Iterator[None]:
+def deafen_the_leader(fault_targets: FaultTargets) -> Iterator[None]:
     """Block all traffic to the leader, but not from it."""
-    leader = scene.leader()
-    for other in scene.others(leader):
-        scene.proxy.cut(other.name, leader.name)
+    leader = fault_targets.leader()
+    for other in fault_targets.others(leader):
+        fault_targets.proxy.cut(other.name, leader.name)
     yield
 
 
@@ -116,11 +116,11 @@ def weather(change: Callable[[random.Random, Link], None]) -> Strike:
     """Return a fault that applies `change` to most links, with a random strength for each."""
 
     @contextlib.contextmanager
-    def strike(scene: Scene) -> Iterator[None]:
-        assert isinstance(scene.proxy, Proxy)
-        pairs = scene.pairs()
-        for frm, to in scene.rng.sample(pairs, len(pairs) - 1):
-            scene.proxy.set(frm, to, lambda link: change(scene.rng, link))
+    def strike(fault_targets: FaultTargets) -> Iterator[None]:
+        assert isinstance(fault_targets.proxy, Proxy)
+        pairs = fault_targets.pairs()
+        for frm, to in fault_targets.rng.sample(pairs, len(pairs) - 1):
+            fault_targets.proxy.set(frm, to, lambda link: change(fault_targets.rng, link))
         yield
 
     return strike
@@ -147,12 +147,12 @@ def spoil(rng: random.Random, link: Link) -> None:
 
 
 @contextlib.contextmanager
-def reset(scene: Scene) -> Iterator[None]:
+def reset(fault_targets: FaultTargets) -> Iterator[None]:
     """Reset connections, some from each side."""
-    assert isinstance(scene.proxy, Proxy)
-    for frm, to in scene.proxy.connections():
-        if scene.rng.random() < 0.7:
-            scene.proxy.reset(frm, to)
+    assert isinstance(fault_targets.proxy, Proxy)
+    for frm, to in fault_targets.proxy.connections():
+        if fault_targets.rng.random() < 0.7:
+            fault_targets.proxy.reset(frm, to)
     yield
 
 
@@ -160,16 +160,16 @@ def reset(scene: Scene) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def kill_the_leader(scene: Scene) -> Iterator[None]:
+def kill_the_leader(fault_targets: FaultTargets) -> Iterator[None]:
     """Kill the leader's whole instance, and start it again."""
-    with _killed(scene.leader()):
+    with _killed(fault_targets.leader()):
         yield
 
 
 @contextlib.contextmanager
-def kill_anyone(scene: Scene) -> Iterator[None]:
+def kill_anyone(fault_targets: FaultTargets) -> Iterator[None]:
     """Kill a whole instance, and start it again."""
-    with _killed(scene.anyone()):
+    with _killed(fault_targets.anyone()):
         yield
 
 
@@ -181,52 +181,52 @@ def _killed(victim: Instance) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def kill_a_controller(scene: Scene) -> Iterator[None]:
+def kill_a_controller(fault_targets: FaultTargets) -> Iterator[None]:
     """Kill a controller; its supervisor starts another."""
-    for pid in scene.leader().children("controller"):
+    for pid in fault_targets.leader().children("controller"):
         os.kill(pid, signal.SIGKILL)
     yield
 
 
 @contextlib.contextmanager
-def hold_the_leader(scene: Scene) -> Iterator[None]:
+def hold_the_leader(fault_targets: FaultTargets) -> Iterator[None]:
     """Pause the leader, so that it resumes with outdated state."""
     with contextlib.ExitStack() as stack:
-        for pid in scene.leader().children("controller"):
+        for pid in fault_targets.leader().children("controller"):
             stack.enter_context(suspended(pid))
         yield
 
 
 @contextlib.contextmanager
-def hold_anyone(scene: Scene) -> Iterator[None]:
+def hold_anyone(fault_targets: FaultTargets) -> Iterator[None]:
     """Pause a random controller."""
     with contextlib.ExitStack() as stack:
-        for pid in scene.anyone().children("controller"):
+        for pid in fault_targets.anyone().children("controller"):
             stack.enter_context(suspended(pid))
         yield
 
 
 @contextlib.contextmanager
-def stop_the_leader(scene: Scene) -> Iterator[None]:
+def stop_the_leader(fault_targets: FaultTargets) -> Iterator[None]:
     """Stop the leader gracefully, and start it again."""
-    leader = scene.leader()
+    leader = fault_targets.leader()
     leader.stop()
     yield
     leader.launch()
 
 
 @contextlib.contextmanager
-def hand_over(scene: Scene) -> Iterator[None]:
+def hand_over(fault_targets: FaultTargets) -> Iterator[None]:
     """Request a leadership transfer."""
     with contextlib.suppress(OSError, http.client.HTTPException):
-        scene.leader().admin("/v1/cluster/transfer-leader", "POST", body={}, timeout=5.0)
+        fault_targets.leader().admin("/v1/cluster/transfer-leader", "POST", body={}, timeout=5.0)
     yield
 
 
 @contextlib.contextmanager
-def kill_two(scene: Scene) -> Iterator[None]:
+def kill_two(fault_targets: FaultTargets) -> Iterator[None]:
     """Kill two instances: nothing can be written until one is back."""
-    two = scene.rng.sample([each for each in scene.group if each.is_running], 2)
+    two = fault_targets.rng.sample([each for each in fault_targets.group if each.is_running], 2)
     with _killed(two[0]), _killed(two[1]):
         yield
 
@@ -258,7 +258,7 @@ PROCESSES: dict[str, Strike] = {
 ON_THE_WIRE = ("cut", "delayed", "slowed", "reordered", "repeated", "spoilt", "reset")
 
 
-class Deck:
+class FaultSchedule:
     """Deals the faults in shuffled order, and reshuffles once all have been used."""
 
     def __init__(self, strikes: dict[str, Strike], rng: random.Random) -> None:

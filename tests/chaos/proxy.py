@@ -33,7 +33,7 @@ HELD_BYTES_MAX = 4 << 20  # Buffer limit per connection and direction; reading t
 CHUNK_BYTES = 64 << 10
 SWAP_WITHIN = 1.0  # Seconds that a record waits for another to overtake it.
 UNKNOWN_PEER = "*"  # A connecting process that exited before it was identified.
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 T = TypeVar("T")
 
@@ -65,14 +65,14 @@ class Proxy:
     `expect` before the instances start, since it returns the addresses for their configs.
     """
 
-    def __init__(self, folder: Path, seed: int = 0) -> None:
+    def __init__(self, workdir: Path, seed: int = 0) -> None:
         self.fired: Counter[str] = Counter()
         self.dialled: Counter[tuple[str, str]] = Counter()  # Connections per member pair.
-        self.directory = folder
+        self.directory = workdir
         self._rng = random.Random(seed)
         self._closing = False
         self._links: dict[tuple[str, str], Link] = {}
-        self._passages: set[_Passage] = set()
+        self._passages: set[_ProxiedConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._servers: list[asyncio.Server] = []
         self._loop = asyncio.new_event_loop()
@@ -171,14 +171,14 @@ class Proxy:
 
         self._do(end)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
         self._loop.close()
 
     def _do(self, work: Callable[[], Awaitable[T]]) -> T:
         async def call() -> T:
             return await work()
 
-        return asyncio.run_coroutine_threadsafe(call(), self._loop).result(PATIENCE)
+        return asyncio.run_coroutine_threadsafe(call(), self._loop).result(WAIT_TIMEOUT_S)
 
     # --- In the thread ------------------------------------------------------------------------
 
@@ -202,7 +202,7 @@ class Proxy:
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
-        passage = _Passage(self, name, target, _End(reader, writer))
+        passage = _ProxiedConnection(self, name, target, _End(reader, writer))
         self._passages.add(passage)
         try:
             await passage.run()
@@ -250,8 +250,8 @@ class _End:
         self.writer.transport.abort()
 
 
-class _Passage:
-    """One proxied connection: its two members and a `_Way` for each direction."""
+class _ProxiedConnection:
+    """One proxied connection: its two members and a `_Direction` for each direction."""
 
     def __init__(self, proxy: Proxy, to: str, target: tuple[str, int], dialer: _End) -> None:
         self.frm = UNKNOWN_PEER
@@ -277,8 +277,10 @@ class _Passage:
         except OSError:
             return  # The target is not listening, so the source sees a reset.
         self._ends.append(answerer)
-        there = _Way(self._proxy, out, self._dialer.reader, answerer.writer)
-        back = _Way(self._proxy, self._proxy.link(self.to, self.frm), answerer.reader, self._dialer.writer)
+        there = _Direction(self._proxy, out, self._dialer.reader, answerer.writer)
+        back = _Direction(
+            self._proxy, self._proxy.link(self.to, self.frm), answerer.reader, self._dialer.writer
+        )
         works = [asyncio.ensure_future(work) for way in (there, back) for work in way.works()]
         try:
             # EOF is delayed like data. The connection ends once either EOF has been forwarded.
@@ -294,7 +296,7 @@ class _Passage:
             end.abort()
 
 
-class _Way:
+class _Direction:
     """One direction of a connection, with its queue of data to forward."""
 
     def __init__(
@@ -398,21 +400,21 @@ async def read_record(reader: asyncio.StreamReader) -> bytes:
         return error.partial
 
 
-def who_dialled(port: int, at: int, folder: Path) -> str:
+def who_dialled(port: int, at: int, workdir: Path) -> str:
     """Return the member that connected from `port` to `at`, by its working directory."""
     sought = f"socket:[{inode_of(port, at)}]"
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # The process has exited.
             own = (process / "cwd").readlink()
-            if own.parent == folder and sought in links_in(process / "fd"):
+            if own.parent == workdir and sought in links_in(process / "fd"):
                 return own.name
     return UNKNOWN_PEER
 
 
-def links_in(folder: Path) -> set[str]:
+def links_in(workdir: Path) -> set[str]:
     """Return the targets of the symlinks in a directory that may change concurrently."""
     found = set()
-    for each in folder.iterdir():
+    for each in workdir.iterdir():
         with contextlib.suppress(OSError):
             found.add(os.readlink(each))
     return found

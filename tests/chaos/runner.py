@@ -14,8 +14,8 @@ from itertools import takewhile
 from pathlib import Path
 
 from chaos.checkers import find_violations
-from chaos.clients import REST_SECONDS, UPSTREAMS, Client, Notes, Watcher
-from chaos.faults import NETWORK, ON_THE_WIRE, PROCESSES, Deck, Scene
+from chaos.clients import REST_SECONDS, UPSTREAMS, Client, SharedClientState, Watcher
+from chaos.faults import NETWORK, ON_THE_WIRE, PROCESSES, FaultSchedule, FaultTargets
 from chaos.proxy import Proxy
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import until
@@ -61,7 +61,7 @@ class Outcome:
         return "\n".join(lines)
 
 
-class Crowd:
+class ClientPool:
     """Clients and watchers on all instances of a group."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Crowd:
         rest: float = REST_SECONDS,
     ) -> None:
         desks = [(each.name, each.admin_endpoint) for each in group]
-        self.notes = Notes(seed, calls_max)
+        self.notes = SharedClientState(seed, calls_max)
         self._group = group
         group.wait_on_all(knows_its_upstreams, "what the files say has been decided")
         start = group.leader().status()["revision"] + 1
@@ -123,7 +123,7 @@ class Crowd:
         return wrong + self.notes.surprises
 
 
-class Lookout(threading.Thread):
+class LeaderPoller(threading.Thread):
     """Continuously polls all instances for the current leader."""
 
     def __init__(self, group: Cluster) -> None:
@@ -163,7 +163,7 @@ class Goal:
     seconds_max: float
 
 
-def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outcome:
+def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Outcome:
     """
     Inject every kind of fault into a cluster under load, and check the history.
 
@@ -171,37 +171,43 @@ def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outc
     """
     rng = random.Random(seed)
     started = time.monotonic()
-    with behind_a_bad_network(folder, seed, before) as (group, proxy):
-        scene = Scene(group, proxy, rng, proxy.fired)
-        crowd, lookout = Crowd(group, seed), Lookout(group)
-        crowd.start()
-        lookout.start()
+    with behind_a_bad_network(workdir, seed, before) as (group, proxy):
+        fault_targets = FaultTargets(group, proxy, rng, proxy.fired)
+        client_pool, leader_poller = ClientPool(group, seed), LeaderPoller(group)
+        client_pool.start()
+        leader_poller.start()
         try:
-            _strike(scene, crowd.notes, lookout, goal)
+            _strike(fault_targets, client_pool.notes, leader_poller, goal)
             restart_the_ended(group)
             group.wait_formed()
             group.leader()
-            wrong = crowd.finish()
+            wrong = client_pool.finish()
         finally:
-            lookout.finish()
-            crowd.stop()
-        wrong += lookout.wrong
+            leader_poller.finish()
+            client_pool.stop()
+        wrong += leader_poller.wrong
         wrong += [f"{each.name} says: {line}" for each in group for line in alarms(each.log())]
         seconds = time.monotonic() - started
         return Outcome(
-            seed, crowd.notes.completed, seconds, wrong, lookout.leaders, proxy.fired, crowd.notes.counts
+            seed,
+            client_pool.notes.completed,
+            seconds,
+            wrong,
+            leader_poller.leaders,
+            proxy.fired,
+            client_pool.notes.counts,
         )
 
 
 @contextlib.contextmanager
 def behind_a_bad_network(
-    folder: Path, seed: int, before: Path | None = None
+    workdir: Path, seed: int, before: Path | None = None
 ) -> Iterator[tuple[Cluster, Proxy]]:
     """Run a group of three whose members reach each other through a proxy only."""
     with contextlib.ExitStack() as stack:
-        proxy = Proxy(folder, seed)
+        proxy = Proxy(workdir, seed)
         stack.callback(proxy.close)
-        group = Cluster(folder, CONFIG, network=proxy)
+        group = Cluster(workdir, CONFIG, network=proxy)
         if before is not None:
             group["b"].environ = {"PYTHONPATH": str(before)}
         stack.callback(group.end)
@@ -219,28 +225,33 @@ def alarms(log: str) -> list[str]:
     ]
 
 
-def _strike(scene: Scene, notes: Notes, lookout: Lookout, goal: Goal) -> None:
-    network, processes = Deck(NETWORK, scene.rng), Deck(PROCESSES, scene.rng)
+def _strike(
+    fault_targets: FaultTargets, notes: SharedClientState, leader_poller: LeaderPoller, goal: Goal
+) -> None:
+    network, processes = (
+        FaultSchedule(NETWORK, fault_targets.rng),
+        FaultSchedule(PROCESSES, fault_targets.rng),
+    )
     deadline = time.monotonic() + goal.seconds_max
     rounds = 0
     pause = threading.Event().wait
     while time.monotonic() < deadline:
         if (
             notes.completed >= goal.completed
-            and len(lookout.leaders) > goal.leader_changes
-            and all(scene.fired[fault] for fault in FAULTS)
+            and len(leader_poller.leaders) > goal.leader_changes
+            and all(fault_targets.fired[fault] for fault in FAULTS)
         ):
             return
         rounds += 1
-        restart_the_ended(scene.group)
+        restart_the_ended(fault_targets.group)
         with contextlib.ExitStack() as stack:
-            stack.callback(scene.proxy.heal)
-            for deck in (network, processes) if rounds % 3 else (network,):
-                name, strike = deck.draw()
-                stack.enter_context(strike(scene))
-                scene.fired[name] += 1
-            pause(scene.rng.uniform(*ROUND_SECONDS))
-        pause(scene.rng.uniform(*BETWEEN_SECONDS))
+            stack.callback(fault_targets.proxy.heal)
+            for fault_schedule in (network, processes) if rounds % 3 else (network,):
+                name, strike = fault_schedule.draw()
+                stack.enter_context(strike(fault_targets))
+                fault_targets.fired[name] += 1
+            pause(fault_targets.rng.uniform(*ROUND_SECONDS))
+        pause(fault_targets.rng.uniform(*BETWEEN_SECONDS))
 
 
 def knows_its_upstreams(instance: Instance) -> bool:

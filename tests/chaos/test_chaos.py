@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from chaos.disks import Power
+from chaos.disks import PowerCutDisk
 from chaos.proxy import Proxy
-from chaos.runner import CONFIG, FAULTS, Crowd, Goal, Outcome, behind_a_bad_network, run
+from chaos.runner import CONFIG, FAULTS, ClientPool, Goal, Outcome, behind_a_bad_network, run
 from e2e.cluster_harness import Cluster
 from e2e.harness import until
 from versions.record import archives, unpacked
@@ -58,12 +58,12 @@ def check(outcome: Outcome) -> None:
 # --- Deliberately broken setups -----------------------------------------------------------------
 
 
-class Rack:
+class SharedPowerCluster:
     """Three instances that lose power together, on disks whose syncs can be disabled."""
 
-    def __init__(self, folder: Path) -> None:
-        self.power = {name: Power(folder / f"power-{name}") for name in "abc"}
-        self.group = Cluster(folder, CONFIG)
+    def __init__(self, workdir: Path) -> None:
+        self.power = {name: PowerCutDisk(workdir / f"power-{name}") for name in "abc"}
+        self.group = Cluster(workdir, CONFIG)
         for instance in self.group:
             instance.environ = self.power[instance.name].environ()
         self.lies = False
@@ -84,39 +84,39 @@ class Rack:
 
 
 @pytest.fixture
-def rack(tmp_path: Path) -> Iterator[Rack]:
-    made = Rack(tmp_path)
+def rack(tmp_path: Path) -> Iterator[SharedPowerCluster]:
+    made = SharedPowerCluster(tmp_path)
     yield made
     made.group.end()
 
 
-def use_and_cut(rack: Rack) -> list[str]:
+def use_and_cut(rack: SharedPowerCluster) -> list[str]:
     """Cut the power under load, restart, continue, and return the violations."""
-    crowd = Crowd(rack.group, 1, calls_max=3 * LIARS_CALLS)
-    crowd.start()
+    client_pool = ClientPool(rack.group, 1, calls_max=3 * LIARS_CALLS)
+    client_pool.start()
     try:
-        until(lambda: crowd.notes.completed >= LIARS_CALLS, "clients at work")
+        until(lambda: client_pool.notes.completed >= LIARS_CALLS, "clients at work")
         rack.cut()
         if not rack.lies:
-            crowd.allow_event_gap()
+            client_pool.allow_event_gap()
         rack.group.start()
-        more = crowd.notes.completed + LIARS_CALLS // 4
+        more = client_pool.notes.completed + LIARS_CALLS // 4
         until(
-            lambda: crowd.notes.completed >= more,
-            lambda: f"clients at work again: {crowd.notes.counts}\n{rack.group.log()}",
+            lambda: client_pool.notes.completed >= more,
+            lambda: f"clients at work again: {client_pool.notes.counts}\n{rack.group.log()}",
             AGAIN_SECONDS,
         )
-        return crowd.finish()
+        return client_pool.finish()
     finally:
-        crowd.stop()
+        client_pool.stop()
 
 
-def test_acknowledged_writes_survive_a_power_cut(rack: Rack) -> None:
+def test_acknowledged_writes_survive_a_power_cut(rack: SharedPowerCluster) -> None:
     rack.group.start()
     assert use_and_cut(rack) == []
 
 
-def test_data_loss_from_ignored_syncs_is_detected(rack: Rack) -> None:
+def test_data_loss_from_ignored_syncs_is_detected(rack: SharedPowerCluster) -> None:
     rack.group.start()
     rack.lie()
     wrong = "\n".join(use_and_cut(rack))
@@ -128,16 +128,16 @@ def test_data_loss_from_ignored_syncs_is_detected(rack: Rack) -> None:
 
 def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
     with behind_a_bad_network(tmp_path, 3) as (group, proxy):
-        crowd = Crowd(group, 3, calls_max=3 * LIARS_CALLS, consistent=False)
-        crowd.start()
+        client_pool = ClientPool(group, 3, calls_max=3 * LIARS_CALLS, consistent=False)
+        client_pool.start()
         with contextlib.ExitStack() as stack:
-            stack.callback(crowd.stop)
-            until(lambda: crowd.notes.completed >= LIARS_CALLS, "clients at work")
+            stack.callback(client_pool.stop)
+            until(lambda: client_pool.notes.completed >= LIARS_CALLS, "clients at work")
             cut_off(group, proxy)
-            more = crowd.notes.completed + LIARS_CALLS
-            until(lambda: crowd.notes.completed >= more, "client progress during the partition")
+            more = client_pool.notes.completed + LIARS_CALLS
+            until(lambda: client_pool.notes.completed >= more, "client progress during the partition")
             proxy.heal()
-            wrong = "\n".join(crowd.finish())
+            wrong = "\n".join(client_pool.finish())
     assert "went back in time" in wrong
     assert "not linearizable" in wrong
 

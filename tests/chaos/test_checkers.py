@@ -6,21 +6,21 @@ from collections.abc import Callable
 
 import pytest
 
-from chaos.checkers import Told, Watched, find_violations, note_of
+from chaos.checkers import ReportedRevision, WatcherLog, find_violations, note_of
 from chaos.clients import read_frame
 from simulator.histories import NEVER, Call, End, History, Kind
 
 FIRST = 11  # The cluster already has earlier revisions.
 
 
-class Group:
+class ModelCluster:
     """A model of a correct cluster that handles one call at a time."""
 
     def __init__(self) -> None:
         self.now = 0
         self.revision = FIRST - 1
         self.history = History()
-        self.told: list[Told] = []
+        self.told: list[ReportedRevision] = []
         self.values: dict[str, int] = {}
         self.of_upstream: dict[str, int] = {}
 
@@ -39,7 +39,7 @@ class Group:
             self.revision += 1
             self.values[key], call.revision = call.put, self.revision
             self.of_upstream[upstream] = self.revision
-            self.told.append(Told(self.revision, note_of(call), (key,)))
+            self.told.append(ReportedRevision(self.revision, note_of(call), (key,)))
         if end is not End.OK:
             call.returned = NEVER
         self.history.calls.append(call)
@@ -47,18 +47,18 @@ class Group:
 
     def member_joins(self) -> None:
         self.revision += 1
-        self.told.append(Told(self.revision, "", ()))
+        self.told.append(ReportedRevision(self.revision, "", ()))
 
-    def watched(self, count: int = 2) -> list[Watched]:
-        return [Watched(f"w{number}", FIRST, list(self.told)) for number in range(count)]
+    def watched(self, count: int = 2) -> list[WatcherLog]:
+        return [WatcherLog(f"w{number}", FIRST, list(self.told)) for number in range(count)]
 
     def violations(self) -> list[str]:
         return find_violations(self.history, self.watched(), self.revision)
 
 
 @pytest.fixture
-def group() -> Group:
-    made = Group()
+def group() -> ModelCluster:
+    made = ModelCluster()
     for number in range(30):
         key = f"u{number % 2}/10.9.0.{number % 5}:80"
         made.call(Kind.PUT, key)
@@ -69,11 +69,11 @@ def group() -> Group:
     return made
 
 
-def test_correct_history_passes(group: Group) -> None:
+def test_correct_history_passes(group: ModelCluster) -> None:
     assert group.violations() == []
 
 
-def test_write_with_unknown_outcome_may_or_may_not_be_applied(group: Group) -> None:
+def test_write_with_unknown_outcome_may_or_may_not_be_applied(group: ModelCluster) -> None:
     group.call(Kind.PUT, "u0/10.9.0.0:80", end=End.UNKNOWN)
     group.call(Kind.READ, "u0/10.9.0.0:80")
     never = Call(9, 999, Kind.PUT, "u0/10.9.0.0:80", group.now + 1, 999)
@@ -82,7 +82,7 @@ def test_write_with_unknown_outcome_may_or_may_not_be_applied(group: Group) -> N
     assert group.violations() == []
 
 
-def test_stale_read_is_reported(group: Group) -> None:
+def test_stale_read_is_reported(group: ModelCluster) -> None:
     key = "u0/10.9.0.0:80"
     before = group.call(Kind.READ, key)
     group.call(Kind.PUT, key)
@@ -93,7 +93,7 @@ def test_stale_read_is_reported(group: Group) -> None:
     assert f"{key}: " in wrong  # The search without revisions also detects it.
 
 
-def test_lost_write_is_reported(group: Group) -> None:
+def test_lost_write_is_reported(group: ModelCluster) -> None:
     key = "u1/10.9.0.1:80"
     kept = group.values[key]
     group.call(Kind.PUT, key)
@@ -106,26 +106,26 @@ def test_lost_write_is_reported(group: Group) -> None:
     assert "not linearizable" in wrong
 
 
-def _twice(group: Group) -> None:
+def _twice(group: ModelCluster) -> None:
     group.revision += 1
-    group.told.append(Told(group.revision, group.told[-1].call, group.told[-1].keys))
+    group.told.append(ReportedRevision(group.revision, group.told[-1].call, group.told[-1].keys))
 
 
-def _failed_and_yet_done(group: Group) -> None:
+def _failed_and_yet_done(group: ModelCluster) -> None:
     group.history.calls[0].end = End.FAILED
 
 
-def _told_no_and_yet_done(group: Group) -> None:
+def _told_no_and_yet_done(group: ModelCluster) -> None:
     cas = next(call for call in group.history.calls if call.kind is Kind.CAS and call.done)
     cas.done = False
 
 
-def _another_key(group: Group) -> None:
+def _another_key(group: ModelCluster) -> None:
     first = group.told[0]
-    group.told[0] = Told(first.revision, first.call, ("u0/10.0.0.1:80",))
+    group.told[0] = ReportedRevision(first.revision, first.call, ("u0/10.0.0.1:80",))
 
 
-def _revisions_go_back(group: Group) -> None:
+def _revisions_go_back(group: ModelCluster) -> None:
     writes = [call for call in group.history.calls if call.kind is Kind.PUT]
     writes[-1].revision, writes[0].revision = writes[0].revision, writes[-1].revision
 
@@ -140,12 +140,14 @@ def _revisions_go_back(group: Group) -> None:
         (_revisions_go_back, "went back in time"),
     ],
 )
-def test_corrupted_history_is_reported(group: Group, spoil: Callable[[Group], None], says: str) -> None:
+def test_corrupted_history_is_reported(
+    group: ModelCluster, spoil: Callable[[ModelCluster], None], says: str
+) -> None:
     spoil(group)
     assert says in "\n".join(group.violations())
 
 
-def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> None:
+def test_missing_repeated_and_conflicting_events_are_reported(group: ModelCluster) -> None:
     good, bad = group.watched()
     told = bad.told
     bad.told = told[:5] + told[6:]
@@ -156,11 +158,11 @@ def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> N
     assert "received revision" in "\n".join(find_violations(group.history, [good, bad], group.revision))
     bad.told = told[:-1]
     assert "received events up to" in "\n".join(find_violations(group.history, [good, bad], group.revision))
-    bad.told = [*told[:-1], Told(told[-1].revision, "c9.9", ("u0/x",))]
+    bad.told = [*told[:-1], ReportedRevision(told[-1].revision, "c9.9", ("u0/x",))]
     assert "told in two ways" in "\n".join(find_violations(group.history, [good, bad], group.revision))
 
 
-def test_search_that_exceeds_its_limit_is_not_a_pass(group: Group) -> None:
+def test_search_that_exceeds_its_limit_is_not_a_pass(group: ModelCluster) -> None:
     wrong = find_violations(group.history, group.watched(), group.revision, steps_max=3)
     assert "too many steps" in "\n".join(wrong)
 
@@ -172,7 +174,7 @@ def test_server_sent_events_are_parsed_as_in_browsers() -> None:
     assert read_frame(lambda: next(lines)) is None
 
 
-def test_watcher_may_miss_only_the_revisions_that_it_had_to_skip(group: Group) -> None:
+def test_watcher_may_miss_only_the_revisions_that_it_had_to_skip(group: ModelCluster) -> None:
     [watched] = group.watched(1)
     del watched.told[5:7]
     watched.skipped = range(FIRST + 5, FIRST + 7)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chaos.proxy import Link, Proxy
-from e2e.harness import PATIENCE, until
+from e2e.harness import WAIT_TIMEOUT_S, until
 
 HELLO = b"hello"
 
@@ -28,12 +28,12 @@ class Ends:
     def __init__(self, proxy: Proxy) -> None:
         self.proxy = proxy
         self.listener = socket.create_server(("127.0.0.1", 0))
-        self.listener.settimeout(PATIENCE)
+        self.listener.settimeout(WAIT_TIMEOUT_S)
         host, port = proxy.expect("b", self.listener.getsockname()).split(":")
-        self.dialer = socket.create_connection((host, int(port)), timeout=PATIENCE)
+        self.dialer = socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT_S)
         self.dialer.sendall(record(HELLO))
         self.answerer, _ = self.listener.accept()
-        self.answerer.settimeout(PATIENCE)
+        self.answerer.settimeout(WAIT_TIMEOUT_S)
         assert read(self.answerer) == HELLO
 
     def close(self) -> None:
@@ -64,7 +64,7 @@ def nothing_comes(sock: socket.socket, within: float = 0.3) -> bool:
     except TimeoutError:
         return True
     finally:
-        sock.settimeout(PATIENCE)
+        sock.settimeout(WAIT_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_fragmented_records_are_forwarded_intact(ends: Ends) -> None:
     sender = threading.Thread(target=ends.dialer.sendall, args=(said,))
     sender.start()
     assert all(read(ends.answerer) == large for _ in range(64))
-    sender.join(PATIENCE)
+    sender.join(WAIT_TIMEOUT_S)
 
 
 def test_cut_blocks_only_one_direction(ends: Ends) -> None:
@@ -114,12 +114,12 @@ def test_cut_blocks_only_one_direction(ends: Ends) -> None:
 def test_cut_blocks_new_connections(ends: Ends) -> None:
     ends.proxy.cut("a", "b")
     address = ends.dialer.getpeername()
-    with socket.create_connection(address, timeout=PATIENCE) as other:
+    with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as other:
         other.sendall(record(HELLO))
         ends.listener.settimeout(0.3)
         with pytest.raises(TimeoutError):
             ends.listener.accept()
-        ends.listener.settimeout(PATIENCE)
+        ends.listener.settimeout(WAIT_TIMEOUT_S)
         ends.proxy.heal()
         accepted, _ = ends.listener.accept()
         with accepted:
@@ -135,7 +135,7 @@ def test_delayed_records_stay_in_order(ends: Ends) -> None:
     for number in range(20):
         ends.dialer.sendall(record(b"%d" % number))
     assert [read(ends.answerer) for _ in range(20)] == [b"%d" % number for number in range(20)]
-    assert 0.1 <= time.monotonic() - began < PATIENCE
+    assert 0.1 <= time.monotonic() - began < WAIT_TIMEOUT_S
     assert ends.proxy.fired["delayed"] == 20
 
 
@@ -207,7 +207,7 @@ def test_eof_is_subject_to_the_same_faults_as_data(ends: Ends) -> None:
 
 def test_connection_ends_if_the_target_is_not_listening(proxy: Proxy) -> None:
     host, port = proxy.expect("b", ("127.0.0.1", 1)).split(":")
-    with socket.create_connection((host, int(port)), timeout=PATIENCE) as dialer:
+    with socket.create_connection((host, int(port)), timeout=WAIT_TIMEOUT_S) as dialer:
         dialer.sendall(record(HELLO))
         with pytest.raises((ConnectionResetError, EOFError)):
             exactly(dialer, 1)

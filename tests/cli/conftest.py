@@ -18,6 +18,6 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Iterator[AdminHarness]:
+def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
     with admin_harness_in(tmp_path) as opened:
         yield opened

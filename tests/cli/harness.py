@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 from lb.cli.root import lb
 
 
-def run(*words: str, office: AdminHarness | None = None, **env: str) -> Result:
-    if office is not None:
-        env["LB_ADMIN"] = office.address
+def run(*words: str, admin_api: AdminHarness | None = None, **env: str) -> Result:
+    if admin_api is not None:
+        env["LB_ADMIN"] = admin_api.address
     return CliRunner().invoke(lb, list(words), env=env, prog_name="lb")
 
 

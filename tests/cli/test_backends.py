@@ -14,32 +14,32 @@ from cli.harness import json_of, run
 from lb.cli import backends
 
 
-def test_upstreams_are_listed_and_shown(office: AdminHarness) -> None:
-    listed = run("upstream", "list", office=office).stdout.splitlines()
-    shown = run("upstream", "show", "app", office=office).stdout.splitlines()
+def test_upstreams_are_listed_and_shown(admin_api: AdminHarness) -> None:
+    listed = run("upstream", "list", admin_api=admin_api).stdout.splitlines()
+    shown = run("upstream", "show", "app", admin_api=admin_api).stdout.splitlines()
 
     assert listed[0].split()[0] == "UPSTREAM"
     assert [line.split()[0] for line in listed[1:]] == ["app", "images"]
     assert [line.split()[0] for line in shown[1:]] == ["127.0.0.1:9001", "127.0.0.1:9002"]
-    assert run("backend", "list", "app", office=office).stdout.splitlines() == shown
-    assert run("backend", "list", office=office).stdout.splitlines()[:4] == ["app:", *shown]
+    assert run("backend", "list", "app", admin_api=admin_api).stdout.splitlines() == shown
+    assert run("backend", "list", admin_api=admin_api).stdout.splitlines()[:4] == ["app:", *shown]
     for view in ([], ["--view", "cluster"]):
-        assert "images:" in run("backend", "list", *view, office=office).stdout
-    assert json_of(run("upstream", "show", "app", "-o", "json", office=office))["name"] == "app"
+        assert "images:" in run("backend", "list", *view, admin_api=admin_api).stdout
+    assert json_of(run("upstream", "show", "app", "-o", "json", admin_api=admin_api))["name"] == "app"
 
 
-def test_unknown_resource_is_exit_status_1(office: AdminHarness) -> None:
+def test_unknown_resource_is_exit_status_1(admin_api: AdminHarness) -> None:
     for words in (["upstream", "show", "no"], ["backend", "drain", "app", "10.0.0.1:1"]):
-        result = run(*words, office=office)
+        result = run(*words, admin_api=admin_api)
         assert result.exit_code == 1
         assert result.stdout == ""
 
 
-def test_export_is_valid_config(office: AdminHarness) -> None:
-    run("backend", "add", "images", "unix:/run/x.sock", "--weight", "3", "--backup", office=office)
-    run("backend", "drain", "images", "one", office=office)
+def test_export_is_valid_config(admin_api: AdminHarness) -> None:
+    run("backend", "add", "images", "unix:/run/x.sock", "--weight", "3", "--backup", admin_api=admin_api)
+    run("backend", "drain", "images", "one", admin_api=admin_api)
 
-    result = run("upstream", "export", "images", office=office)
+    result = run("upstream", "export", "images", admin_api=admin_api)
 
     assert tomllib.loads(result.stdout)["upstream"]["images"]["backends"] == [
         {"address": "127.0.0.1:9003", "name": "one", "weight": 3},
@@ -48,66 +48,66 @@ def test_export_is_valid_config(office: AdminHarness) -> None:
     assert "one is draining" in result.stderr
 
 
-def test_backend_lifecycle(office: AdminHarness) -> None:
+def test_backend_lifecycle(admin_api: AdminHarness) -> None:
     address = "127.0.0.1:9009"
 
     def backend(word: str, *words: str) -> Result:
-        return run("backend", word, "app", address, *words, office=office)
+        return run("backend", word, "app", address, *words, admin_api=admin_api)
 
     added = backend("add", "--weight", "3", "--label", "zone=b", "--note", "more load")
     assert added.exit_code == 0
     assert added.stderr == f"added {address} (revision 3)\n"
-    now = office.backend(address)
+    now = admin_api.backend(address)
     assert (now["weight"], now["labels"]) == (3, {"zone": "b"})
     assert now["changed"]["by"]["note"] == "more load"
     assert "updated existing backend" in backend("add", "--weight", "4").stderr
     assert backend("add", "--new").exit_code == 5
     assert backend("set", "--weight", "5", "--label", "zone=").exit_code == 0
-    assert office.backend(address)["labels"] == {}
+    assert admin_api.backend(address)["labels"] == {}
     for word, state in (("drain", "draining"), ("disable", "disabled"), ("enable", "active")):
         assert backend(word).exit_code == 0
-        assert office.backend(address)["state"] == state
+        assert admin_api.backend(address)["state"] == state
     assert json_of(backend("remove", "-o", "json"))["routed"] is True
     assert backend("remove").exit_code == 1
 
 
-def test_a_named_backend_can_move(office: AdminHarness) -> None:
-    run("backend", "add", "app", "127.0.0.1:9009", "--name", "two", office=office)
-    run("backend", "set", "app", "two", "--address", "127.0.0.1:9010", office=office)
+def test_a_named_backend_can_move(admin_api: AdminHarness) -> None:
+    run("backend", "add", "app", "127.0.0.1:9009", "--name", "two", admin_api=admin_api)
+    run("backend", "set", "app", "two", "--address", "127.0.0.1:9010", admin_api=admin_api)
 
-    assert office.backend("two")["address"] == "127.0.0.1:9010"
+    assert admin_api.backend("two")["address"] == "127.0.0.1:9010"
 
 
-def test_the_last_backend_is_kept_unless_forced(office: AdminHarness) -> None:
-    run("backend", "remove", "app", "127.0.0.1:9001", office=office)
+def test_the_last_backend_is_kept_unless_forced(admin_api: AdminHarness) -> None:
+    run("backend", "remove", "app", "127.0.0.1:9001", admin_api=admin_api)
 
-    refused = run("backend", "drain", "app", "127.0.0.1:9002", office=office)
+    refused = run("backend", "drain", "app", "127.0.0.1:9002", admin_api=admin_api)
 
     assert refused.exit_code == 5
     assert "without an active backend" in refused.stderr
-    forced = run("backend", "drain", "app", "127.0.0.1:9002", "--force", office=office)
+    forced = run("backend", "drain", "app", "127.0.0.1:9002", "--force", admin_api=admin_api)
     assert forced.exit_code == 0
 
 
-def test_a_write_can_be_conditional_and_repeated(office: AdminHarness) -> None:
+def test_a_write_can_be_conditional_and_repeated(admin_api: AdminHarness) -> None:
     words = ("backend", "set", "app", "127.0.0.1:9001", "--weight", "3")
-    assert run(*words, "--if-match", "99", office=office).exit_code == 5
-    assert run(*words, "--if-match", "1", "--idempotency-key", "k", office=office).exit_code == 0
-    assert run(*words, "--if-match", "1", "--idempotency-key", "k", office=office).exit_code == 0
-    reused = run(*words[:-1], "4", "--idempotency-key", "k", office=office)
+    assert run(*words, "--if-match", "99", admin_api=admin_api).exit_code == 5
+    assert run(*words, "--if-match", "1", "--idempotency-key", "k", admin_api=admin_api).exit_code == 0
+    assert run(*words, "--if-match", "1", "--idempotency-key", "k", admin_api=admin_api).exit_code == 0
+    reused = run(*words[:-1], "4", "--idempotency-key", "k", admin_api=admin_api)
     assert reused.exit_code == 3
 
 
-def test_a_drain_waits_for_the_last_request(office: AdminHarness) -> None:
-    meters = office.instance.meters
+def test_a_drain_waits_for_the_last_request(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     slot = meters.gauge("lb_backend_requests_in_flight", **labels)
     meters.view[slot] = 2
     words = ("backend", "drain", "app", "127.0.0.1:9001", "--wait")
 
-    late = run(*words, "50ms", office=office)
+    late = run(*words, "50ms", admin_api=admin_api)
     meters.view[slot] = 0
-    done = run(*words, "5s", office=office)
+    done = run(*words, "5s", admin_api=admin_api)
 
     assert late.exit_code == 1
     assert "is not drained after 0.05 s: 2 requests on a" in late.stderr
@@ -159,10 +159,10 @@ def test_drain_without_a_quorum_suggests_an_alternative() -> None:
     assert "lb backend force down app x:1" in result.stderr
 
 
-def test_write_reports_when_workers_have_not_applied_it_yet(office: AdminHarness) -> None:
-    office.instance.routes_by_newest = False
+def test_write_reports_when_workers_have_not_applied_it_yet(admin_api: AdminHarness) -> None:
+    admin_api.instance.routes_by_newest = False
 
-    result = run("backend", "drain", "app", "127.0.0.1:9001", office=office)
+    result = run("backend", "drain", "app", "127.0.0.1:9001", admin_api=admin_api)
 
     assert result.exit_code == 0
     assert "not yet applied by all workers" in result.stderr

@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 import pytest
-from admin_harness import PATIENCE, AdminHarness, admin_harness_in
+from admin_harness import WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 from fake_admin import Page, fake_admin
 
 from admin.dashboard_fixture import exchange
@@ -172,9 +172,9 @@ def test_unreachable_instance_is_exit_status_4(tmp_path: Path) -> None:
 
 
 def test_admin_api_is_reached_over_a_unix_socket(tmp_path: Path) -> None:
-    with admin_harness_in(tmp_path, unix=True) as office:
-        assert json_of(run("status", "-o", "json", office=office))["name"] == "a"
-        assert run("backend", "drain", "app", "127.0.0.1:9001", office=office).exit_code == 0
+    with admin_harness_in(tmp_path, unix=True) as admin_api:
+        assert json_of(run("status", "-o", "json", admin_api=admin_api))["name"] == "a"
+        assert run("backend", "drain", "app", "127.0.0.1:9001", admin_api=admin_api).exit_code == 0
 
 
 @pytest.mark.parametrize(
@@ -201,15 +201,15 @@ def test_http_status_maps_to_an_exit_status(status: int, exit_status: int) -> No
 # --- The instance -----------------------------------------------------------------------------
 
 
-def test_status_reports_the_instance_state(office: AdminHarness) -> None:
-    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
-    meters = office.instance.meters
+def test_status_reports_the_instance_state(admin_api: AdminHarness) -> None:
+    admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
+    meters = admin_api.instance.meters
     meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 1
 
     failing = {"upstream": "app", "backend": "127.0.0.1:9001", "code": "5xx"}
     meters.view[meters.counter("lb_backend_requests_total", **failing)] += 7
 
-    result = run("status", office=office)
+    result = run("status", admin_api=admin_api)
 
     assert result.exit_code == 0
     assert "127.0.0.1:9001  in use, but 7 of its last 7 requests failed" in result.stdout
@@ -221,44 +221,44 @@ def test_status_reports_the_instance_state(office: AdminHarness) -> None:
     assert "\x1b" not in result.stdout
 
 
-def test_the_instance_may_be_named_before_the_command(office: AdminHarness) -> None:
+def test_the_instance_may_be_named_before_the_command(admin_api: AdminHarness) -> None:
     for words in (["status"], ["upstream", "list"], ["backend", "list", "app"]):
-        first = run("--admin", office.address, *words)
+        first = run("--admin", admin_api.address, *words)
         assert (first.exit_code, first.stderr) == (0, ""), words
-        assert run(f"--admin={office.address}", *words).exit_code == 0
-    file = str(office.instance.path)
+        assert run(f"--admin={admin_api.address}", *words).exit_code == 0
+    file = str(admin_api.instance.path)
     assert run("-c", file, "check").exit_code == 0
-    wrong = run("--admin", office.address, "version")
+    wrong = run("--admin", admin_api.address, "version")
     assert wrong.exit_code == 2
     assert "--admin" in wrong.stderr
 
 
-def test_not_ready_is_exit_status_1(office: AdminHarness) -> None:
-    office.instance.why_unready = "health checks are pending"
-    office.instance.error = "lb.toml:1:1: error: no"
+def test_not_ready_is_exit_status_1(admin_api: AdminHarness) -> None:
+    admin_api.instance.why_unready = "health checks are pending"
+    admin_api.instance.error = "lb.toml:1:1: error: no"
 
-    result = run("status", office=office)
+    result = run("status", admin_api=admin_api)
 
     assert result.exit_code == 1
     assert "not ready: health checks are pending" in result.stdout
     assert "lb.toml:1:1: error: no" in result.stdout
-    waited = run("status", "--wait", "ready", "50ms", office=office)
+    waited = run("status", "--wait", "ready", "50ms", admin_api=admin_api)
     assert waited.exit_code == 1
     assert "not ready after 0.05 s: health checks are pending" in waited.stderr
 
 
-def test_waiting_ends_with_readiness(office: AdminHarness) -> None:
-    assert run("status", "--wait", "ready", "5s", office=office).exit_code == 0
+def test_waiting_ends_with_readiness(admin_api: AdminHarness) -> None:
+    assert run("status", "--wait", "ready", "5s", admin_api=admin_api).exit_code == 0
     unreachable = run("status", "--wait", "ready", "50ms", "--admin", "127.0.0.1:1")
     assert unreachable.exit_code == 4
 
 
-def test_reload_prints_what_changed(office: AdminHarness) -> None:
-    path = office.instance.path
+def test_reload_prints_what_changed(admin_api: AdminHarness) -> None:
+    path = admin_api.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
-    dry = run("reload", "--dry-run", office=office)
-    wet = run("reload", office=office)
+    dry = run("reload", "--dry-run", admin_api=admin_api)
+    wet = run("reload", admin_api=admin_api)
 
     assert dry.exit_code == wet.exit_code == 0
     assert dry.stdout == wet.stdout
@@ -266,14 +266,14 @@ def test_reload_prints_what_changed(office: AdminHarness) -> None:
     assert "dry run" in dry.stderr
 
 
-def test_reload_reports_when_it_leaves_no_usable_backend(office: AdminHarness) -> None:
-    path = office.instance.path
+def test_reload_reports_when_it_leaves_no_usable_backend(admin_api: AdminHarness) -> None:
+    path = admin_api.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
-    office.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY, "connection refused")
-    assert "no usable backend" not in run("reload", office=office).stderr
+    admin_api.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY, "connection refused")
+    assert "no usable backend" not in run("reload", admin_api=admin_api).stderr
     path.write_text(path.read_text().replace("weight = 4", "weight = 3"))
-    office.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
-    assert "app has no usable backend now" in run("reload", office=office).stderr
+    admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
+    assert "app has no usable backend now" in run("reload", admin_api=admin_api).stderr
 
 
 def test_reload_that_changes_the_token_succeeds() -> None:
@@ -285,17 +285,17 @@ def test_reload_that_changes_the_token_succeeds() -> None:
     assert result.stderr == "done\n"
 
 
-def test_a_bad_file_is_exit_status_3(office: AdminHarness) -> None:
-    office.instance.path.write_text(office.instance.path.read_text().replace("weight", "wieght"))
+def test_a_bad_file_is_exit_status_3(admin_api: AdminHarness) -> None:
+    admin_api.instance.path.write_text(admin_api.instance.path.read_text().replace("weight", "wieght"))
 
-    for words in (["reload"], ["check", str(office.instance.path)]):
-        result = run(*words, office=office)
+    for words in (["reload"], ["check", str(admin_api.instance.path)]):
+        result = run(*words, admin_api=admin_api)
         assert result.exit_code == 3
         assert "lb.toml:" in result.stderr
         assert 'did you mean "weight"?' in result.stderr
         assert result.stderr.endswith("nothing was changed\n")
         assert result.stdout == ""
-    result = run("check", "-o", "json", str(office.instance.path))
+    result = run("check", "-o", "json", str(admin_api.instance.path))
     assert result.exit_code == 3
     assert json.loads(result.stdout)["ok"] is False
 
@@ -325,32 +325,32 @@ def test_stop_waits_for_a_local_process_to_exit(tmp_path: Path, monkeypatch: pyt
         fake.says("POST /v1/stop", {"pid": one.pid, "grace_s": 0.0, "drain_s": 0.1}, status=202)
         fake.says("GET /livez", Page("text/html", b"Bad Gateway"))
         assert "still running" in run("stop", LB_ADMIN=fake.address).stderr
-        one.communicate(timeout=PATIENCE)
+        one.communicate(timeout=WAIT_TIMEOUT_S)
         assert run("stop", LB_ADMIN=fake.address).stderr == "stopped\n"
 
 
-def test_upgrade_waits_for_the_new_process(office: AdminHarness) -> None:
-    office.instance.pid = 4711
+def test_upgrade_waits_for_the_new_process(admin_api: AdminHarness) -> None:
+    admin_api.instance.pid = 4711
 
-    result = run("upgrade", "-o", "json", office=office)
+    result = run("upgrade", "-o", "json", admin_api=admin_api)
 
     assert result.exit_code == 0
     assert json_of(result)["pid"] == 4711
     assert result.stderr.startswith("upgraded: process 4711, version ")
 
 
-def test_failed_upgrade_reports_the_reason(office: AdminHarness) -> None:
-    office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
+def test_failed_upgrade_reports_the_reason(admin_api: AdminHarness) -> None:
+    admin_api.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
 
-    result = run("upgrade", office=office)
+    result = run("upgrade", admin_api=admin_api)
 
     assert result.exit_code == 5
     assert "ImportError: no" in result.stderr
     assert "keeps running unchanged" in result.stderr
 
 
-def test_many_certificate_failures_do_not_hide_other_problems(office: AdminHarness) -> None:
-    plain = office.ask("GET", "/v1/status").plain
+def test_many_certificate_failures_do_not_hide_other_problems(admin_api: AdminHarness) -> None:
+    plain = admin_api.ask("GET", "/v1/status").plain
     dead = [{"trouble": f"{number}.example: refused", "expires": None} for number in range(300)]
     plain["certificates"] = [*dead, {"trouble": "shop.pem expires in 2 days", "expires": 7.0}]
     with fake_admin() as fake:
@@ -394,42 +394,42 @@ def test_unexpected_responses_are_clear_errors(words: str, status: int, said: st
     assert result.exit_code == status
 
 
-def test_explain_shows_direct_responses_and_traffic_splits(office: AdminHarness) -> None:
-    office.instance.path.write_text(
-        office.instance.path.read_text()
+def test_explain_shows_direct_responses_and_traffic_splits(admin_api: AdminHarness) -> None:
+    admin_api.instance.path.write_text(
+        admin_api.instance.path.read_text()
         + '[route.split]\npath = "/split"\nsplit_by = "header:x-user"\n'
         + 'upstream = { app = "90%", images = "10%" }\n'
     )
-    office.ask("POST", "/v1/config/reload")
+    admin_api.ask("POST", "/v1/config/reload")
 
-    split = run("explain", "GET", "/split", "-H", "x-user: 1", office=office).stdout
-    wrong = run("explain", "GET", "/posts", office=office).stdout
-    moved = run("explain", "GET", "http://old.example/", office=office).stdout
+    split = run("explain", "GET", "/split", "-H", "x-user: 1", admin_api=admin_api).stdout
+    wrong = run("explain", "GET", "/posts", admin_api=admin_api).stdout
+    moved = run("explain", "GET", "http://old.example/", admin_api=admin_api).stdout
 
     assert "split     app 0.9, images 0.1: this request goes to " in split
     assert "result    405: a route matches the path but not the method; allowed: POST" in wrong
     assert "result    308: route old returns a fixed response" in moved
 
 
-def test_explain_says_where_and_why(office: AdminHarness) -> None:
-    office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "disabled"})
+def test_explain_says_where_and_why(admin_api: AdminHarness) -> None:
+    admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "disabled"})
 
-    result = run("explain", "GET", "http://x/a", "-H", "x: y", office=office)
+    result = run("explain", "GET", "http://x/a", "-H", "x: y", admin_api=admin_api)
 
     assert result.exit_code == 0
-    assert run("explain", "http://x/a", "-H", "x: y", office=office).stdout == result.stdout
+    assert run("explain", "http://x/a", "-H", "x: y", admin_api=admin_api).stdout == result.stdout
     assert "no route matches, so the default upstream of listener web is used" in result.stdout
     assert "no: disabled" in result.stdout
-    assert run("explain", "GET", "/posts", office=office).exit_code == 1
-    plain = json_of(run("explain", "GET", "/images/x", "-o", "json", office=office))
+    assert run("explain", "GET", "/posts", admin_api=admin_api).exit_code == 1
+    plain = json_of(run("explain", "GET", "/images/x", "-o", "json", admin_api=admin_api))
     assert plain["route"] == "images"
 
 
-def test_client_input_cannot_inject_terminal_escapes(office: AdminHarness) -> None:
+def test_client_input_cannot_inject_terminal_escapes(admin_api: AdminHarness) -> None:
     sent = exchange(4, "GE\x1bT /x HTTP/1.1", 400, "client_error", id="1-1")
-    office.instance.remembered.append(sent)
+    admin_api.instance.remembered.append(sent)
 
-    result = run("explain", "1-1", office=office)
+    result = run("explain", "1-1", admin_api=admin_api)
 
     assert result.exit_code == 0
     assert "GE\\x1bT /x" in result.stdout
@@ -446,15 +446,15 @@ def test_partly_rejected_reload_is_reported(capsys: pytest.CaptureFixture[str]) 
     ]
 
 
-def test_output_write_failure_is_a_one_line_error(office: AdminHarness) -> None:
+def test_output_write_failure_is_a_one_line_error(admin_api: AdminHarness) -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
-            [sys.executable, "-m", "lb.cli", "status", "--admin", office.address],
+            [sys.executable, "-m", "lb.cli", "status", "--admin", admin_api.address],
             stdout=full,
             stderr=subprocess.PIPE,
             env={"PYTHONPATH": str(ROOT)},
             check=False,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_S,
         )
 
     assert done.returncode == 1
@@ -504,8 +504,8 @@ def test_a_missing_file_is_one_clear_line() -> None:
     assert "no such file" in result.stderr
 
 
-def test_config_can_be_shown_and_explained(office: AdminHarness) -> None:
-    path = str(office.instance.path)
+def test_config_can_be_shown_and_explained(admin_api: AdminHarness) -> None:
+    path = str(admin_api.instance.path)
 
     shown = run("config", "show", "-c", path).stdout
 
@@ -519,37 +519,37 @@ def test_config_can_be_shown_and_explained(office: AdminHarness) -> None:
     assert run("config", "doc", "listener.timeouts.idel").exit_code != 0
 
 
-def test_diff_compares_the_file_with_the_active_config(office: AdminHarness) -> None:
-    path = office.instance.path
-    assert run("config", "diff", "-c", str(path), office=office).exit_code == 0
+def test_diff_compares_the_file_with_the_active_config(admin_api: AdminHarness) -> None:
+    path = admin_api.instance.path
+    assert run("config", "diff", "-c", str(path), admin_api=admin_api).exit_code == 0
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
-    result = run("config", "diff", "-c", str(path), office=office)
+    result = run("config", "diff", "-c", str(path), admin_api=admin_api)
 
     assert result.exit_code == 1
     assert "weight" in result.stdout
 
 
 def test_diff_defaults_to_the_config_file_of_the_instance(
-    office: AdminHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     (elsewhere / "lb.toml").write_text("of = 'another'")
     monkeypatch.chdir(elsewhere)
-    path = office.instance.path
+    path = admin_api.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
-    result = run("config", "diff", office=office)
+    result = run("config", "diff", admin_api=admin_api)
 
     assert (result.exit_code, "weight" in result.stdout) == (1, True)
 
 
-def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: AdminHarness) -> None:
+def test_status_shows_the_last_big_change_next_to_the_last_small_one(admin_api: AdminHarness) -> None:
     def change(age: float, kind: str, text: str) -> dict[str, Any]:
         return {"at": wall_time() - age, "kind": kind, "text": text, "by": None}
 
-    office.instance.told = [
+    admin_api.instance.told = [
         change(9000, "patch-backend", "app: long ago"),
         change(7200, "reload", "reloaded: route.shop removed"),
         change(600, "leader", "b leads the group"),
@@ -558,7 +558,7 @@ def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: Adm
         change(60, "patch-backend", "app: another drained"),
     ]
 
-    lines = run("status", office=office).stdout.splitlines()
+    lines = run("status", admin_api=admin_api).stdout.splitlines()
 
     [first] = [at for at, line in enumerate(lines) if line.startswith("changed")]
     told = [line.partition(" ago: ")[2] for line in lines[first : first + 4]]
@@ -566,28 +566,28 @@ def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: Adm
     assert told == ["app: another drained", "b leads the group", big, ""]
 
 
-def test_status_reports_that_the_local_config_is_overridden(office: AdminHarness) -> None:
-    assert "on disk: same" in run("status", office=office).stdout
+def test_status_reports_that_the_local_config_is_overridden(admin_api: AdminHarness) -> None:
+    assert "on disk: same" in run("status", admin_api=admin_api).stdout
     for differs, words in (
         (True, "its other settings differ from the rollout"),
         (False, "its other settings match the rollout"),
     ):
-        office.instance.own_file_differs = differs
+        admin_api.instance.own_file_differs = differs
 
-        shown = run("status", office=office).stdout
+        shown = run("status", admin_api=admin_api).stdout
 
-        assert f"only the per-instance sections of {office.instance.path} are used" in shown
+        assert f"only the per-instance sections of {admin_api.instance.path} are used" in shown
         assert words in shown
         assert "on disk" not in shown
 
 
-def test_drift_from_the_config_file_is_shown_with_its_author(office: AdminHarness) -> None:
-    path = str(office.instance.path)
-    office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "draining"})
-    office.ask("PUT", "/v1/upstreams/app/backends/10.9.9.9:80", {})
-    office.ask("PUT", "/v1/upstreams/app/backends/10.9.9.8:80", {"ttl": "1m"})
+def test_drift_from_the_config_file_is_shown_with_its_author(admin_api: AdminHarness) -> None:
+    path = str(admin_api.instance.path)
+    admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "draining"})
+    admin_api.ask("PUT", "/v1/upstreams/app/backends/10.9.9.9:80", {})
+    admin_api.ask("PUT", "/v1/upstreams/app/backends/10.9.9.8:80", {"ttl": "1m"})
 
-    result = run("config", "diff", "-c", path, office=office)
+    result = run("config", "diff", "-c", path, admin_api=admin_api)
 
     assert result.exit_code == 1
     first, second = result.stdout.splitlines()
@@ -596,8 +596,8 @@ def test_drift_from_the_config_file_is_shown_with_its_author(office: AdminHarnes
     assert "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api " in second
 
 
-def test_sync_sends_a_request(office: AdminHarness) -> None:
-    assert run("config", "sync", "--dry-run", office=office).exit_code == 0
+def test_sync_sends_a_request(admin_api: AdminHarness) -> None:
+    assert run("config", "sync", "--dry-run", admin_api=admin_api).exit_code == 0
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")])
@@ -622,7 +622,7 @@ def test_errors_under_systemd_are_logged_with_error_priority(tmp_path: Path) -> 
             cwd=tmp_path,
             env={"PYTHONPATH": str(ROOT), "JOURNAL_STREAM": f"{about.st_dev}:{about.st_ino}"},
             stderr=journal,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_S,
             check=False,
         )
         journal.seek(0)

@@ -23,11 +23,11 @@ NAME = "nightly"
 
 
 @pytest.fixture
-def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:
+def admin_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:
     monkeypatch.chdir(tmp_path)
-    with admin_harness_in(tmp_path) as office:
-        monkeypatch.setenv("LB_ADMIN", office.address)
-        yield office
+    with admin_harness_in(tmp_path) as admin_api:
+        monkeypatch.setenv("LB_ADMIN", admin_api.address)
+        yield admin_api
 
 
 @pytest.fixture
@@ -42,25 +42,25 @@ def run(*words: str) -> Result:
     return CliRunner().invoke(lb, ["lock", *words], prog_name="lb")
 
 
-def held_by_another(office: AdminHarness) -> None:
+def held_by_another(admin_api: AdminHarness) -> None:
     said: dict[str, Any] = {"lock": NAME, "owner": "db2", "ttl": 30.0, "idempotency_key": "other"}
-    assert office.propose(AcquireLock(by=Actor(), at=1.0, **said)).refusal is None
+    assert admin_api.propose(AcquireLock(by=Actor(), at=1.0, **said)).refusal is None
 
 
-def test_command_runs_under_the_lock_and_its_exit_status_is_returned(office: AdminHarness) -> None:
+def test_command_runs_under_the_lock_and_its_exit_status_is_returned(admin_api: AdminHarness) -> None:
     script = 'echo "$LB_LOCK_TOKEN" > token; exit 7'
 
     result = run("run", NAME, "--", "sh", "-c", script)
 
     assert result.exit_code == 7
-    taken = next(each for each in office.instance.memory_store.proposed if isinstance(each, AcquireLock))
+    taken = next(each for each in admin_api.instance.memory_store.proposed if isinstance(each, AcquireLock))
     assert taken.owner.endswith(": sh")
-    assert int(Path("token").read_text()) == office.instance.store.registry.revision - 1
-    assert office.instance.store.registry.locks == {}
+    assert int(Path("token").read_text()) == admin_api.instance.store.registry.revision - 1
+    assert admin_api.instance.store.registry.locks == {}
 
 
-def test_other_contenders_do_not_run_the_command(office: AdminHarness) -> None:
-    held_by_another(office)
+def test_other_contenders_do_not_run_the_command(admin_api: AdminHarness) -> None:
+    held_by_another(admin_api)
 
     result = run("run", NAME, "--", "touch", "ran")
     quiet = run("run", NAME, "--quiet", "--", "touch", "ran")
@@ -72,9 +72,9 @@ def test_other_contenders_do_not_run_the_command(office: AdminHarness) -> None:
 
 
 @pytest.mark.usefixtures("hurry")
-def test_disconnected_holder_is_stopped_before_the_lock_expires(office: AdminHarness) -> None:
+def test_disconnected_holder_is_stopped_before_the_lock_expires(admin_api: AdminHarness) -> None:
     """SIGTERM comes first, then SIGKILL for the command and its children if they ignore it."""
-    office.instance.cluster.error = NoQuorum("the group has no leader")
+    admin_api.instance.cluster.error = NoQuorum("the group has no leader")
     began = time.monotonic()
     script = 'trap "echo told >> out" TERM; (sleep 60; echo late >> out) & while :; do sleep 1; done'
 
@@ -86,9 +86,9 @@ def test_disconnected_holder_is_stopped_before_the_lock_expires(office: AdminHar
 
 
 @pytest.mark.usefixtures("hurry")
-def test_child_processes_do_not_outlive_the_lock(office: AdminHarness) -> None:
+def test_child_processes_do_not_outlive_the_lock(admin_api: AdminHarness) -> None:
     """This holds even if the command itself exits on SIGTERM."""
-    office.instance.cluster.error = NoQuorum("the group has no leader")
+    admin_api.instance.cluster.error = NoQuorum("the group has no leader")
     deaf = "trap '' TERM; echo $$ > pid; while :; do sleep 0.1; done"
     script = f'sh -c "{deaf.replace("$", chr(92) + "$")}" & wait'
 
@@ -100,7 +100,7 @@ def test_child_processes_do_not_outlive_the_lock(office: AdminHarness) -> None:
 
 
 @pytest.mark.usefixtures("hurry")
-def test_a_command_ends_when_its_lock_is_broken(office: AdminHarness) -> None:
+def test_a_command_ends_when_its_lock_is_broken(admin_api: AdminHarness) -> None:
     breaks = f"{sys.executable} -m lb.cli lock break {NAME} --yes; sleep 60"
 
     result = run("run", NAME, "--ttl", "20s", "--", "sh", "-c", breaks)
@@ -111,7 +111,7 @@ def test_a_command_ends_when_its_lock_is_broken(office: AdminHarness) -> None:
 
 @pytest.mark.parametrize(("signal", "times"), [("INT", 0), ("TERM", 1)])
 def test_command_in_a_terminal_receives_ctrl_c_once(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch, signal: str, times: int
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, signal: str, times: int
 ) -> None:
     """The terminal delivers it. Many programs treat a second SIGINT as a forced exit."""
     terminal = SimpleNamespace(isatty=lambda: True)
@@ -123,7 +123,7 @@ def test_command_in_a_terminal_receives_ctrl_c_once(
     assert Path("out").read_text().count("told") == times
 
 
-def test_short_job_holds_its_lock_against_late_starters(office: AdminHarness) -> None:
+def test_short_job_holds_its_lock_against_late_starters(admin_api: AdminHarness) -> None:
     began = time.monotonic()
 
     assert run("run", NAME, "--hold", "300ms", "--", "true").exit_code == 0
@@ -131,16 +131,16 @@ def test_short_job_holds_its_lock_against_late_starters(office: AdminHarness) ->
     assert time.monotonic() >= began + 0.3
 
 
-def test_missing_command_does_not_hold_the_lock(office: AdminHarness) -> None:
+def test_missing_command_does_not_hold_the_lock(admin_api: AdminHarness) -> None:
     result = run("run", NAME, "--", "./nowhere")
 
     assert result.exit_code == 1
     assert "cannot run ./nowhere" in result.stderr
-    assert office.instance.store.registry.locks == {}
+    assert admin_api.instance.store.registry.locks == {}
 
 
 def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     take, waits = lock.AutoRenewingLock._request_lock, []
 
@@ -148,7 +148,7 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(
         take(self, owner, wait)
         waits.append(wait)
         if len(waits) == 1:  # Simulate a suspended machine whose lock expired meanwhile.
-            assert office.ask("POST", f"/v1/locks/{NAME}/break").status == 200
+            assert admin_api.ask("POST", f"/v1/locks/{NAME}/break").status == 200
             self._renew()
 
     monkeypatch.setattr(lock.AutoRenewingLock, "_request_lock", late)
@@ -157,14 +157,14 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(
     assert waits[0] == 20.0 > waits[1] > 0
 
 
-def test_locks_are_listed_and_broken(office: AdminHarness) -> None:
-    held_by_another(office)
+def test_locks_are_listed_and_broken(admin_api: AdminHarness) -> None:
+    held_by_another(admin_api)
 
     assert "db2" in run("list").stdout
     assert run("break", NAME).exit_code == 2, "it asks first"
     assert run("break", NAME, "--yes").exit_code == 0
     assert run("break", NAME, "--yes").exit_code == 1
-    assert office.instance.store.registry.locks == {}
+    assert admin_api.instance.store.registry.locks == {}
 
 
 def test_unknown_outcome_is_retried_with_the_same_idempotency_key(

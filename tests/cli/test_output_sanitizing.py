@@ -90,17 +90,17 @@ def test_every_command_is_considered() -> None:
 
 @pytest.mark.parametrize("output", ["text", "json"])
 def test_no_command_prints_untrusted_terminal_escapes(
-    office: AdminHarness, monkeypatch: pytest.MonkeyPatch, output: str
+    admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch, output: str
 ) -> None:
     """Untrusted text also cannot hide output, reverse its direction, or add lines."""
     Path("evil.toml").write_text(f'[listener."{json.dumps(EVIL)[1:-1]}"]\nx = 1\n')
-    assert office.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
-    assert office.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
+    assert admin_api.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
+    assert admin_api.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
     parse = admin_client._parse_json
     monkeypatch.setattr(admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address)))
     repeated, wrong = 0, []
     for words, typed in TYPED.items():
-        printed = run(*words.split(), *typed.split(), "-o", output, office=office)
+        printed = run(*words.split(), *typed.split(), "-o", output, admin_api=admin_api)
         lines = printed.output.split("\n")
         repeated += FORGED in printed.output
         if UNSAFE.search(printed.output) or any(line.startswith(FORGED) for line in lines):

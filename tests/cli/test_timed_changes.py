@@ -17,8 +17,8 @@ from lb.registry import Actor, BackendFields, PatchBackend
 ONE, TWO = "127.0.0.1:9001", "127.0.0.1:9002"
 
 
-def run(office: AdminHarness, *words: str) -> str:
-    result = CliRunner().invoke(lb, words, env={"LB_ADMIN": office.address}, prog_name="lb")
+def run(admin_api: AdminHarness, *words: str) -> str:
+    result = CliRunner().invoke(lb, words, env={"LB_ADMIN": admin_api.address}, prog_name="lb")
     assert result.exit_code == 0, result.output
     return result.output
 
@@ -27,13 +27,13 @@ def test_status_shows_override_expiry_and_forgotten_overrides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    with admin_harness_in(tmp_path) as office:
-        run(office, "backend", "drain", "app", ONE, "--for", "30m", "--note", "new disk")
-        shown = run(office, "status")
+    with admin_harness_in(tmp_path) as admin_api:
+        run(admin_api, "backend", "drain", "app", ONE, "--for", "30m", "--note", "new disk")
+        shown = run(admin_api, "status")
         assert f"{ONE}  draining for " in shown
         assert " (api via a: new disk), until " in shown
 
         said: dict[str, Any] = {"upstream": "app", "key": TWO, "force": True}
         said |= {"by": Actor(token="ops"), "at": wall_time() - 2 * 86_400}
-        office.propose(PatchBackend(fields=BackendFields(state=State.DISABLED), **said))
-        assert f"{TWO}  disabled for 2d (ops); is this still intended?" in run(office, "status")
+        admin_api.propose(PatchBackend(fields=BackendFields(state=State.DISABLED), **said))
+        assert f"{TWO}  disabled for 2d (ops); is this still intended?" in run(admin_api, "status")

@@ -29,11 +29,11 @@ CONFIG = ClusterConfig.model_validate(
 
 @asynccontextmanager
 async def forming(
-    folder: Path, answers: dict[str, WhoReply]
+    workdir: Path, answers: dict[str, WhoReply]
 ) -> AsyncIterator[tuple[ClusterMember, Bootstrap]]:
     """An instance that has not joined a cluster yet, and its peers' responses."""
-    folder.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
-    group = ClusterMember(folder, "a", lambda: CONFIG, lambda: 1_000.0)
+    workdir.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
+    group = ClusterMember(workdir, "a", lambda: CONFIG, lambda: 1_000.0)
     await group.open()
 
     async def ask(address: str) -> WhoReply | None:

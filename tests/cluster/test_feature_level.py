@@ -20,7 +20,7 @@ BY = Actor(member="c", source="api")
 STAMP = ChangeStamp(Actor(), 1, 0.0)
 
 
-class Newcomer:
+class UnappliedReplica:
     """A fake replica that has not applied the log yet."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Newcomer:
         self.proposed.append(command)
 
 
-def others_of(replica: Newcomer, say: Callable[[], int] = lambda: FEATURE_LEVEL) -> MemberMonitor:
+def others_of(replica: UnappliedReplica, say: Callable[[], int] = lambda: FEATURE_LEVEL) -> MemberMonitor:
     """Return the view that `c` has of `a` and `b`; `say` is the level that `b` reports."""
 
     class Others(MemberMonitor):
@@ -50,7 +50,7 @@ def test_new_member_does_not_assume_it_is_alone() -> None:
     """Members on the previous version would halt on its proposal."""
 
     async def work() -> None:
-        replica = Newcomer()
+        replica = UnappliedReplica()
         others = others_of(replica)
         others.reports = {"a": {"level": FEATURE_LEVEL}, "b": {"level": FEATURE_LEVEL}}
         with pytest.raises(RefusedError, match=r"some members do not support this .*: a, b"):
@@ -63,7 +63,7 @@ def test_new_member_does_not_assume_it_is_alone() -> None:
 @pytest.mark.parametrize("put_back", [True, False])
 def test_members_are_queried_again_before_raising_the_level(put_back: bool) -> None:
     async def work() -> None:
-        replica = Newcomer()
+        replica = UnappliedReplica()
         others = others_of(replica, lambda: FEATURE_LEVEL if put_back else NEXT)
         others.reports = {name: {"voter": True, "level": NEXT} for name in "ab"}
         with next_version(), pytest.raises(RefusedError) if put_back else nullcontext():

@@ -26,11 +26,11 @@ from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 from waiting import async_until
 
 BY = Actor(member="a", source="api")
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 LOOP_FACTORY = VirtualLoop  # With real time, a busy machine could elect a different leader.
 
 
-class Box:
+class ReplicaHost:
     """One instance and the notifications from its replica."""
 
     def __init__(self, store: Store, id_: int) -> None:
@@ -83,19 +83,19 @@ until = partial(async_until, timeout_s=inf, step_s=0.001)  # Virtual time passes
 
 
 @asynccontextmanager
-async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[Box]]:
+async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[ReplicaHost]]:
     """Start the given number of members, with one as leader."""
-    made = [Box(store, id_) for id_ in range(1, count + 1)]
+    made = [ReplicaHost(store, id_) for id_ in range(1, count + 1)]
     try:
-        for box in made:
-            await box.start()
-            context = encode_member_context(f"m{box.id}", "", BY, 1.0)
-            await box.replica.change_membership(MemberChange.ADD_LEARNER, box.id, context)
-        await until(lambda: any(box.replica.is_leader for box in made))
+        for replica_host in made:
+            await replica_host.start()
+            context = encode_member_context(f"m{replica_host.id}", "", BY, 1.0)
+            await replica_host.replica.change_membership(MemberChange.ADD_LEARNER, replica_host.id, context)
+        await until(lambda: any(replica_host.replica.is_leader for replica_host in made))
         yield made
     finally:
-        for box in made:
-            await box.replica.close()
+        for replica_host in made:
+            await replica_host.replica.close()
 
 
 @pytest.fixture(autouse=True)
@@ -110,7 +110,9 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_all_members_converge() -> None:
     async with boxes(Store(), 3) as (a, b, c):
-        await asyncio.gather(*(box.write(f"u{n}{box.id}") for n in range(50) for box in (a, b)))
+        await asyncio.gather(
+            *(replica_host.write(f"u{n}{replica_host.id}") for n in range(50) for replica_host in (a, b))
+        )
         await c.replica.read_barrier()
         assert len(c.upstreams) == 100
         await a.replica.read_barrier()
@@ -123,12 +125,12 @@ def test_continuous_writers_share_each_entry() -> None:
     async def work() -> None:
         store = Store()
         store.takes = 0.01
-        box = Box(store, 1)
-        await box.start()
+        replica_host = ReplicaHost(store, 1)
+        await replica_host.start()
 
         async def write(writer: str) -> None:
             for number in range(10):
-                await box.write(f"{writer}-{number}")
+                await replica_host.write(f"{writer}-{number}")
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(write("first"))
@@ -136,10 +138,10 @@ def test_continuous_writers_share_each_entry() -> None:
             await pass_time(store.takes / 2)
             for number in range(9):
                 tasks.create_task(write(f"other{number}"))
-        assert len(box.upstreams) == 100
+        assert len(replica_host.upstreams) == 100
         # Without sharing it is 20: the first write, then the rest, alternating.
         assert len(store.entries) == 11
-        await box.replica.close()
+        await replica_host.replica.close()
 
     run_virtually(work())
 
@@ -151,21 +153,21 @@ def shared_store() -> Store:
     return store
 
 
-async def write_much(made: Sequence[Box]) -> None:
+async def write_much(made: Sequence[ReplicaHost]) -> None:
     """Make 100 writes per member, ten at a time, and check that all apply each exactly once."""
 
-    async def write(box: Box, writer: int) -> None:
+    async def write(replica_host: ReplicaHost, writer: int) -> None:
         for number in range(10):
-            await box.write(f"u{box.id}-{writer}-{number}")
+            await replica_host.write(f"u{replica_host.id}-{writer}-{number}")
 
     async with asyncio.TaskGroup() as tasks:
-        for box in made:
+        for replica_host in made:
             for writer in range(10):
-                tasks.create_task(write(box, writer))
-    for box in made:
-        await box.replica.read_barrier()
-        written = [each for each in box.applied if each.command is not None]
-        assert len(box.upstreams) == len(written) == 100 * len(made)
+                tasks.create_task(write(replica_host, writer))
+    for replica_host in made:
+        await replica_host.replica.read_barrier()
+        written = [each for each in replica_host.applied if each.command is not None]
+        assert len(replica_host.upstreams) == len(written) == 100 * len(made)
 
 
 async def test_members_share_entries() -> None:
@@ -180,7 +182,7 @@ async def test_sender_appends_what_the_leader_does_not(monkeypatch: pytest.Monke
     monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", 0.02)
     store = shared_store()
     async with boxes(store, 3) as made:
-        leader = next(box for box in made if box.replica.is_leader)
+        leader = next(replica_host for replica_host in made if replica_host.replica.is_leader)
         kept: list[tuple[int, bytes]] = []
         monkeypatch.setattr(leader, "hear", lambda *words: kept.append(words))
         await write_much(made)
@@ -194,18 +196,18 @@ async def test_sender_appends_what_the_leader_does_not(monkeypatch: pytest.Monke
 
 
 async def test_stopping_leader_releases_forwarded_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", PATIENCE)
+    monkeypatch.setattr(journal_replica, "FORWARD_TIMEOUT_S", WAIT_TIMEOUT_S)
     async with boxes(shared_store(), 3) as made:
-        leader = next(box for box in made if box.replica.is_leader)
-        others = [box for box in made if box is not leader]
+        leader = next(replica_host for replica_host in made if replica_host.replica.is_leader)
+        others = [replica_host for replica_host in made if replica_host is not leader]
         handed = asyncio.Event()
         monkeypatch.setattr(leader, "hear", lambda *_: handed.set())
         writing = asyncio.ensure_future(write_much(others))
         await handed.wait()
         await leader.replica.close()
-        for box in others:
-            box.reached.discard(leader.id)
-            box.replica.on_peer_exited(leader.id)
+        for replica_host in others:
+            replica_host.reached.discard(leader.id)
+            replica_host.replica.on_peer_exited(leader.id)
         await writing
 
 
@@ -213,7 +215,7 @@ async def test_member_reports_a_store_known_to_be_full(monkeypatch: pytest.Monke
     monkeypatch.setattr(journal_replica, "DIRECT_APPEND_S", 0.0)
     store = shared_store()
     async with boxes(store, 2) as made:
-        other = next(box for box in made if not box.replica.is_leader)
+        other = next(replica_host for replica_host in made if not replica_host.replica.is_leader)
         store.full = True
         with pytest.raises(WriteNotStored, match="no room"):
             await other.write("first")
@@ -315,7 +317,7 @@ async def test_long_absent_member_resumes_from_a_snapshot(monkeypatch: pytest.Mo
         for n in range(80):
             await a.write(f"u{n}")
         await until(lambda: store.saved.position > 0 and store.entries[0].position > 3)
-        late = Box(store, 9)
+        late = ReplicaHost(store, 9)
         await late.start()
         await late.replica.read_barrier()
         assert late.replica.registry == a.replica.registry
@@ -341,13 +343,13 @@ async def test_write_reported_as_failed_is_not_applied_later(monkeypatch: pytest
     store = Store()
     async with boxes(store) as (a, _):
 
-        async def write(name: str, patience: float) -> None:
-            monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", patience)
+        async def write(name: str, wait_timeout_s: float) -> None:
+            monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", wait_timeout_s)
             await a.write(name)
 
         store.away = True
         given_up = asyncio.create_task(write("given-up", 0.05))
-        waiting = asyncio.create_task(write("waiting", PATIENCE))  # In the same batch.
+        waiting = asyncio.create_task(write("waiting", WAIT_TIMEOUT_S))  # In the same batch.
         with pytest.raises(NoQuorum):
             await given_up
         store.away = False
@@ -368,7 +370,7 @@ async def test_full_store_may_have_accepted_an_unacknowledged_write() -> None:
 
 
 async def test_leader_reachable_only_through_the_store_keeps_leading(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_replica, "PROBE_TIMEOUT_S", PATIENCE)
+    monkeypatch.setattr(journal_replica, "PROBE_TIMEOUT_S", WAIT_TIMEOUT_S)
     store = Store()
     async with boxes(store) as (a, b):
         old, new = (a, b) if a.replica.is_leader else (b, a)
@@ -383,10 +385,12 @@ async def test_leader_reachable_only_through_the_store_keeps_leading(monkeypatch
 async def test_leader_cut_off_from_the_store_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "STEP_DOWN_AFTER_S", 0.05)
     async with boxes(Store(), 3) as made:
-        old = next(box for box in made if box.replica.is_leader)
+        old = next(replica_host for replica_host in made if replica_host.replica.is_leader)
         term = old.replica.term
         old.journal.cut_off = True
-        await until(lambda: any(box.replica.is_leader for box in made if box is not old))
+        await until(
+            lambda: any(replica_host.replica.is_leader for replica_host in made if replica_host is not old)
+        )
         old.journal.cut_off = False
         await until(lambda: not old.replica.is_leader)
         assert old.replica.term == term + 1
@@ -427,7 +431,7 @@ async def test_abandoned_store_gets_no_more_requests(monkeypatch: pytest.MonkeyP
 def test_wait_for_entries_fails_immediately_on_close() -> None:
     async def work() -> None:
         store, loop = Store(), asyncio.get_running_loop()
-        replica = await Box(store, 1).start()
+        replica = await ReplicaHost(store, 1).start()
         store.silent, store.position = True, 3
         asking = asyncio.ensure_future(replica.read_barrier())
         await pass_time(1.0)

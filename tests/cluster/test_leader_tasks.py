@@ -68,7 +68,7 @@ class Clock:
         return self._loop.create_future()
 
 
-class Stage:
+class FakeLeader:
     """A fake leader replica."""
 
     def __init__(self, registry: Registry) -> None:
@@ -121,9 +121,9 @@ class Stage:
 
 @asynccontextmanager
 async def leader_tasks(
-    stage: Stage, wishes: Callable[[], Mapping[str, MemberReport]] = dict
+    fake_leader: FakeLeader, wishes: Callable[[], Mapping[str, MemberReport]] = dict
 ) -> AsyncIterator[tuple[LeaderTasks, Clock]]:
-    made = LeaderTasks(cast(RaftReplica, stage), 3, "a", wishes, stage.ask, lambda: 1.0)
+    made = LeaderTasks(cast(RaftReplica, fake_leader), 3, "a", wishes, fake_leader.ask, lambda: 1.0)
     clock = Clock()
     made._loop = cast(asyncio.AbstractEventLoop, clock)
     try:
@@ -132,22 +132,22 @@ async def leader_tasks(
         await made.close()
 
 
-def learner(stage: Stage) -> None:
+def learner(fake_leader: FakeLeader) -> None:
     other = Member(2, "b", "b:1", voter=False, changed=STAMP)
-    stage.registry = replace(stage.registry, members={1: OWN, 2: other})
-    stage.peers = {2: SimpleNamespace(caught_up=True, match=9)}
+    fake_leader.registry = replace(fake_leader.registry, members={1: OWN, 2: other})
+    fake_leader.peers = {2: SimpleNamespace(caught_up=True, match=9)}
 
 
 def test_external_store_needs_no_polling_to_promote_learners() -> None:
     async def work() -> None:
         looks = []
         for own_log in (True, False):
-            stage = Stage(leased())
-            learner(stage)
-            stage.has_embedded_log = own_log
-            async with leader_tasks(stage):
+            fake_leader = FakeLeader(leased())
+            learner(fake_leader)
+            fake_leader.has_embedded_log = own_log
+            async with leader_tasks(fake_leader):
                 await pass_time(10.0)
-            looks.append(stage.looks)
+            looks.append(fake_leader.looks)
         assert looks[0] > 5 * looks[1] > 0
 
     run_virtually(work())
@@ -163,51 +163,51 @@ def drain(at: float) -> PatchBackend:
 @pytest.mark.parametrize("apart", [3_600.0, -3_600.0])
 def test_drain_duration_ignores_the_clock_of_the_receiving_member(apart: float) -> None:
     async def work() -> None:
-        stage = Stage(leased(ttl=1e6))
-        async with leader_tasks(stage) as (made, _):
+        fake_leader = FakeLeader(leased(ttl=1e6))
+        async with leader_tasks(fake_leader) as (made, _):
             await pass_time(3.0)  # The leader must first confirm that it is up to date.
-            stage.say(made, drain(at=1.0 + apart))
+            fake_leader.say(made, drain(at=1.0 + apart))
             await pass_time(9.0)
-            assert not stage.proposed
+            assert not fake_leader.proposed
             await pass_time(3.0)
-            assert isinstance(stage.proposed[0], EndOverrides)
+            assert isinstance(fake_leader.proposed[0], EndOverrides)
 
     run_virtually(work())
 
 
 def test_drain_started_during_an_absence_does_not_restart() -> None:
     async def work() -> None:
-        stage = Stage(leased(ttl=1e6))
-        async with leader_tasks(stage) as (made, _):
+        fake_leader = FakeLeader(leased(ttl=1e6))
+        async with leader_tasks(fake_leader) as (made, _):
             await pass_time(3.0)
-            stage.has_quorum = False
+            fake_leader.has_quorum = False
             await pass_time(3.0)
-            stage.has_quorum = True
-            stage.say(made, drain(at=-9.0))  # This drain has already expired.
+            fake_leader.has_quorum = True
+            fake_leader.say(made, drain(at=-9.0))  # This drain has already expired.
             await pass_time(3.0)
-            assert isinstance(stage.proposed[0], EndOverrides)
+            assert isinstance(fake_leader.proposed[0], EndOverrides)
 
     run_virtually(work())
 
 
 def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
     async def work() -> None:
-        stage = Stage(replace(leased(), level=FEATURE_LEVEL))
-        learner(stage)
+        fake_leader = FakeLeader(replace(leased(), level=FEATURE_LEVEL))
+        learner(fake_leader)
         other = MemberReport(False, FEATURE_LEVEL, up_s=1e6)  # On the previous version.
-        async with leader_tasks(stage, lambda: {"b": other}) as (made, clock):
+        async with leader_tasks(fake_leader, lambda: {"b": other}) as (made, clock):
             clock.ahead = 4_000.0
-            known, stage.registry = stage.registry, replace(stage.registry, members={})
+            known, fake_leader.registry = fake_leader.registry, replace(fake_leader.registry, members={})
             assert made.rollback_window_left_s() == 3_600.0, "a new member knows no peers"
-            stage.registry = known
+            fake_leader.registry = known
             assert made.rollback_window_left_s() == 3_600.0
             other = MemberReport(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.
             assert made.rollback_window_left_s() == 3_000.0
             await pass_time(10.0)
-            assert not [each for each in stage.proposed if isinstance(each, RaiseFeatureLevel)]
+            assert not [each for each in fake_leader.proposed if isinstance(each, RaiseFeatureLevel)]
             other = MemberReport(False, NEXT, up_s=3_601.0)
             await pass_time(10.0)
-            raised = [each.level for each in stage.proposed if isinstance(each, RaiseFeatureLevel)]
+            raised = [each.level for each in fake_leader.proposed if isinstance(each, RaiseFeatureLevel)]
             assert set(raised) == {NEXT}
 
     with next_version():
@@ -216,8 +216,8 @@ def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
 
 def test_last_moment_downgrade_is_noticed() -> None:
     async def work() -> None:
-        stage = Stage(leased(ttl=1e6))
-        learner(stage)
+        fake_leader = FakeLeader(leased(ttl=1e6))
+        learner(fake_leader)
         other, asked = MemberReport(False, NEXT, up_s=4_000.0), asyncio.Event()
 
         def put_back() -> None:
@@ -225,12 +225,12 @@ def test_last_moment_downgrade_is_noticed() -> None:
             other = MemberReport(False, FEATURE_LEVEL)
             asked.set()
 
-        stage.on_ask = put_back
-        async with leader_tasks(stage, lambda: {"b": other}) as (_, clock):
+        fake_leader.on_ask = put_back
+        async with leader_tasks(fake_leader, lambda: {"b": other}) as (_, clock):
             clock.ahead = 4_000.0
             await asked.wait()
             await pass_time(10.0)
-            assert not stage.proposed
+            assert not fake_leader.proposed
 
     with next_version():
         run_virtually(work())
@@ -239,47 +239,49 @@ def test_last_moment_downgrade_is_noticed() -> None:
 @pytest.mark.parametrize("leads_again", [False, True])
 async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bool) -> None:
     """This holds even if this member leads again: the leader in between never saw the renewal."""
-    stage = Stage(leased())
-    async with leader_tasks(stage) as (made, _):
+    fake_leader = FakeLeader(leased())
+    async with leader_tasks(fake_leader) as (made, _):
         await async_until(lambda: bool(made._timers.term))
         assert await made.renew_lease("app", "10.0.0.1:80")
 
         def depose() -> None:
-            stage.term += 2
-            stage.is_leader = stage.is_ready_leader = leads_again
+            fake_leader.term += 2
+            fake_leader.is_leader = fake_leader.is_ready_leader = leads_again
 
-        stage.on_confirm = depose
+        fake_leader.on_confirm = depose
         with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew_lease("app", "10.0.0.1:80")
-        stage.is_leader = stage.is_ready_leader = True
+        fake_leader.is_leader = fake_leader.is_ready_leader = True
         with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew_lock("nightly", 7)
 
 
 async def test_pending_membership_change_does_not_delay_leases() -> None:
-    stage = Stage(leased(ttl=0.3))
-    learner(stage)
-    async with leader_tasks(stage, lambda: {"b": MemberReport(True, 1)}):
-        await stage.changing.wait()  # The change never commits.
-        await async_until(lambda: bool(stage.proposed))
-        assert isinstance(stage.proposed[0], ExpireLeases)
+    fake_leader = FakeLeader(leased(ttl=0.3))
+    learner(fake_leader)
+    async with leader_tasks(fake_leader, lambda: {"b": MemberReport(True, 1)}):
+        await fake_leader.changing.wait()  # The change never commits.
+        await async_until(lambda: bool(fake_leader.proposed))
+        assert isinstance(fake_leader.proposed[0], ExpireLeases)
 
 
 async def test_leader_pause_does_not_expire_leases() -> None:
-    stage = Stage(leased())
-    async with leader_tasks(stage) as (made, clock):
+    fake_leader = FakeLeader(leased())
+    async with leader_tasks(fake_leader) as (made, clock):
         await async_until(lambda: bool(made._timers.term))
         [due] = made._timers._leases.deadlines.values()
 
         clock.ahead += due + 2.0 - clock.time()
 
-        await async_until(lambda: min(made._timers._leases.deadlines.values()) > due or bool(stage.proposed))
-        assert not stage.proposed
+        await async_until(
+            lambda: min(made._timers._leases.deadlines.values()) > due or bool(fake_leader.proposed)
+        )
+        assert not fake_leader.proposed
 
 
 async def test_bug_in_a_task_is_reported_and_the_task_continues() -> None:
-    stage = Stage(leased())
-    learner(stage)
+    fake_leader = FakeLeader(leased())
+    learner(fake_leader)
     seen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
     asked = 0
@@ -291,8 +293,8 @@ async def test_bug_in_a_task_is_reported_and_the_task_continues() -> None:
             raise ZeroDivisionError("a bug")
         return {"b": MemberReport(True, 1)}
 
-    async with leader_tasks(stage, wishes):
-        await stage.changing.wait()
+    async with leader_tasks(fake_leader, wishes):
+        await fake_leader.changing.wait()
     [context] = seen
     assert isinstance(context["exception"], ZeroDivisionError)
 
@@ -301,31 +303,31 @@ async def test_bug_in_a_task_is_reported_and_the_task_continues() -> None:
 async def test_replacement_is_promoted_before_the_old_voter_is_removed(
     voter: bool | str, changes: list[str]
 ) -> None:
-    stage = Stage(leased())
-    stage.decided.set()
-    stage.conf = ConfState(frozenset({1, 2, 3}), frozenset({4}))
+    fake_leader = FakeLeader(leased())
+    fake_leader.decided.set()
+    fake_leader.conf = ConfState(frozenset({1, 2, 3}), frozenset({4}))
     others = {n: Member(n, name, "", n < 4, STAMP) for n, name in ((2, "b"), (3, "c"), (4, "d"))}
-    stage.registry = Registry("g", 1, members={1: OWN, **others})
-    stage.peers = {n: SimpleNamespace(match=9, caught_up=True) for n in others}
-    async with leader_tasks(stage, lambda: {"d": MemberReport(voter, 1)}) as (made, clock):
-        stage.last_contact = {n: clock.time() for n in others}
+    fake_leader.registry = Registry("g", 1, members={1: OWN, **others})
+    fake_leader.peers = {n: SimpleNamespace(match=9, caught_up=True) for n in others}
+    async with leader_tasks(fake_leader, lambda: {"d": MemberReport(voter, 1)}) as (made, clock):
+        fake_leader.last_contact = {n: clock.time() for n in others}
         await made.remove_member("c", Actor(), force=False)
-    assert stage.changed == [others[{"c": 3, "d": 4}[name]].id for name in changes]
+    assert fake_leader.changed == [others[{"c": 3, "d": 4}[name]].id for name in changes]
 
 
 async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> None:
-    stage = Stage(leased())
-    stage.is_ready_leader = False  # As with a disk that has hung since the election.
-    stage.disk_problem = "is nearly full"
-    stage.conf = ConfState(frozenset({1, 2, 3}))
+    fake_leader = FakeLeader(leased())
+    fake_leader.is_ready_leader = False  # As with a disk that has hung since the election.
+    fake_leader.disk_problem = "is nearly full"
+    fake_leader.conf = ConfState(frozenset({1, 2, 3}))
     others = {n: Member(n, name, "", True, STAMP) for n, name in ((2, "b"), (3, "c"))}
-    stage.registry = Registry("g", 1, members={1: OWN, **others})
-    stage.peers = {2: SimpleNamespace(match=9), 3: SimpleNamespace(match=5)}
+    fake_leader.registry = Registry("g", 1, members={1: OWN, **others})
+    fake_leader.peers = {2: SimpleNamespace(match=9), 3: SimpleNamespace(match=5)}
     full = {"b": MemberReport(True, 1, disk_full=True), "c": MemberReport(True, 1)}
-    async with leader_tasks(stage, lambda: full) as (made, clock):
-        stage.last_contact = {2: clock.time(), 3: clock.time()}
-        await async_until(lambda: bool(stage.transferred))
-        assert stage.transferred[0] == 3
+    async with leader_tasks(fake_leader, lambda: full) as (made, clock):
+        fake_leader.last_contact = {2: clock.time(), 3: clock.time()}
+        await async_until(lambda: bool(fake_leader.transferred))
+        assert fake_leader.transferred[0] == 3
         full["c"] = MemberReport(True, 1, disk_full=True)
         assert made.pick_successor(healthy_disk=True) is None
         assert made.pick_successor() is not None
@@ -333,42 +335,42 @@ async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> N
 
 async def test_lock_released_on_another_member_is_not_renewed() -> None:
     """Another member applied and acknowledged the release before this one."""
-    stage = Stage(leased())
+    fake_leader = FakeLeader(leased())
     held = Lock(LockRequest("backup", 30.0, "request", BY), 7, 1.0)
-    stage.registry = replace(stage.registry, locks={"nightly": held})
-    async with leader_tasks(stage) as (made, _):
+    fake_leader.registry = replace(fake_leader.registry, locks={"nightly": held})
+    async with leader_tasks(fake_leader) as (made, _):
         assert await made.renew_lock("nightly", 7)
 
         def catch_up() -> None:
-            stage.registry = replace(stage.registry, locks={})
+            fake_leader.registry = replace(fake_leader.registry, locks={})
 
-        stage.on_confirm = catch_up
+        fake_leader.on_confirm = catch_up
         assert not await made.renew_lock("nightly", 7)
 
 
 async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None:
-    stage = Stage(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
-    async with leader_tasks(stage) as (made, clock):
+    fake_leader = FakeLeader(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
+    async with leader_tasks(fake_leader) as (made, clock):
         await async_until(
             lambda: min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
         )
-        assert not stage.proposed
-        stage.registry = replace(stage.registry, moved="")
-        await async_until(lambda: bool(stage.proposed))
+        assert not fake_leader.proposed
+        fake_leader.registry = replace(fake_leader.registry, moved="")
+        await async_until(lambda: bool(fake_leader.proposed))
 
 
 def test_quiet_sole_member_checks_rarely_but_expires_a_new_lease_on_time() -> None:
     async def wait_and_lifetime(quiet_s: float) -> tuple[float, float]:
-        stage = Stage(replace(leased(), upstreams={}, granted=0))
-        async with leader_tasks(stage) as (tasks, clock):
+        fake_leader = FakeLeader(replace(leased(), upstreams={}, granted=0))
+        async with leader_tasks(fake_leader) as (tasks, clock):
             await pass_time(quiet_s)
             wait = await tasks._wait_for_next_check(busy=False)
             await pass_time(0.5)
-            stage.registry, began = replace(leased(ttl=3.0), revision=2), clock.time()
+            fake_leader.registry, began = replace(leased(ttl=3.0), revision=2), clock.time()
             tasks.on_registry_change()
-            while not stage.proposed and clock.time() < began + 60:
+            while not fake_leader.proposed and clock.time() < began + 60:
                 await pass_time(0.1)
-            assert isinstance(stage.proposed[0], ExpireLeases)
+            assert isinstance(fake_leader.proposed[0], ExpireLeases)
             return wait, clock.time() - began
 
     async def work() -> None:

@@ -34,7 +34,7 @@ GROUP = "0123456789abcdef" * 2
 SECONDS_MAX = 30.0
 
 
-class Wires:
+class FakeNetwork:
     """Delivers messages between replicas on one loop. A partitioned member receives nothing."""
 
     def __init__(self) -> None:
@@ -52,17 +52,17 @@ class Wires:
         return True
 
 
-class Box:
+class ReplicaHost:
     """One member's directory, and its replica while it runs."""
 
-    def __init__(self, folder: Path, wires: Wires, member: int) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self.files = IdentityAndLogFiles(folder)
+    def __init__(self, workdir: Path, fake_network: FakeNetwork, member: int) -> None:
+        workdir.mkdir(parents=True, exist_ok=True)
+        self.files = IdentityAndLogFiles(workdir)
         self.member = member
         self.applied: list[AppliedEntry] = []
         self.restored: list[Registry] = []
         self.leaders: list[SoftState] = []
-        self._wires = wires
+        self._wires = fake_network
         self.replica: RaftReplica
 
     def found(self) -> None:
@@ -126,55 +126,55 @@ def backends(replica: RaftReplica) -> set[str]:
 
 
 @asynccontextmanager
-async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
+async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[ReplicaHost]]:
     """A cluster of voters, bootstrapped by the first and joined by the others."""
-    wires = Wires()
-    boxes = [Box(tmp_path / str(n), wires, n) for n in range(1, count + 1)]
+    fake_network = FakeNetwork()
+    boxes = [ReplicaHost(tmp_path / str(n), fake_network, n) for n in range(1, count + 1)]
     first = await boxes[0].lead_alone()
     try:
-        for box in boxes[1:]:
-            context = encode_member_context(str(box.member), "", Actor(), 1.0)
-            box.join()
-            box.start()
-            await first.change_membership(MemberChange.ADD_LEARNER, box.member, context)
-            await async_until(partial(caught_up, first, box.member))
-            await first.change_membership(MemberChange.PROMOTE, box.member, context)
+        for replica_host in boxes[1:]:
+            context = encode_member_context(str(replica_host.member), "", Actor(), 1.0)
+            replica_host.join()
+            replica_host.start()
+            await first.change_membership(MemberChange.ADD_LEARNER, replica_host.member, context)
+            await async_until(partial(caught_up, first, replica_host.member))
+            await first.change_membership(MemberChange.PROMOTE, replica_host.member, context)
         yield boxes
     finally:
-        for box in boxes:
-            if box.member in wires.replicas:
-                await box.stop()
+        for replica_host in boxes:
+            if replica_host.member in fake_network.replicas:
+                await replica_host.stop()
 
 
 async def test_single_member_leads_immediately_and_persists_its_writes(tmp_path: Path) -> None:
-    box = Box(tmp_path / "a", Wires(), 7)
-    box.found()
-    replica = box.start()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica_host.found()
+    replica = replica_host.start()
     reply = await replica.propose(file("10.0.0.1:80"))
     assert reply.revision == 1
     await replica.propose(put("10.0.0.2:80"))
     before = state_hash(replica.registry)
-    await box.stop()
+    await replica_host.stop()
 
-    again = box.start()
+    again = replica_host.start()
     await async_until(lambda: again.is_ready_leader)
 
     assert backends(again) == {"10.0.0.1:80", "10.0.0.2:80"}
     assert state_hash(again.registry) == before
-    changed = [each.replayed for each in box.applied if each.changed]
+    changed = [each.replayed for each in replica_host.applied if each.changed]
     assert changed[:2] == [False, False]  # When first written.
     assert changed[2]  # When the log is replayed.
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_a_write_on_any_member_is_applied_on_all(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
-        for number, box in enumerate(boxes):
-            reply = await box.replica.propose(put(f"10.0.1.{number}:80"))
-            assert reply.revision == box.replica.registry.revision
-        await async_until(lambda: all(len(backends(box.replica)) == 4 for box in boxes))
-        assert len({state_hash(box.replica.registry) for box in boxes}) == 1
+        for number, replica_host in enumerate(boxes):
+            reply = await replica_host.replica.propose(put(f"10.0.1.{number}:80"))
+            assert reply.revision == replica_host.replica.registry.revision
+        await async_until(lambda: all(len(backends(replica_host.replica)) == 4 for replica_host in boxes))
+        assert len({state_hash(replica_host.replica.registry) for replica_host in boxes}) == 1
         names = [member.name for member in boxes[2].replica.registry.members.values()]
         assert names == ["1", "2", "3"]
 
@@ -254,7 +254,7 @@ async def test_write_waits_during_a_leadership_transfer(tmp_path: Path) -> None:
 async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> None:
     async with group_of(tmp_path, 2) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
-        late = Box(tmp_path / "9", boxes[0]._wires, 9)
+        late = ReplicaHost(tmp_path / "9", boxes[0]._wires, 9)
         late.join()
         late.start()
         await boxes[0].replica.change_membership(

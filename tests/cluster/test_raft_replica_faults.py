@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put
+from cluster.test_raft_replica import FakeNetwork, ReplicaHost, backends, file, group_of, put
 from lb.cluster.pending_requests import PendingProposals
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import StateMachine, UnsupportedLogEntryError
@@ -40,25 +40,25 @@ def test_unknown_membership_change_stops_applying() -> None:
 
 
 async def test_unknown_membership_change_halts_the_member(tmp_path: Path) -> None:
-    wires = Wires()
-    box = Box(tmp_path / "a", wires, 7)
-    replica = await box.lead_alone()
+    fake_network = FakeNetwork()
+    replica_host = ReplicaHost(tmp_path / "a", fake_network, 7)
+    replica = await replica_host.lead_alone()
 
     with pytest.raises(UnknownOutcome):
         await replica.change_membership(MemberChange.ADD_LEARNER, 8, b"of a version to come")
 
     assert not replica.running
-    [why] = wires.halted
+    [why] = fake_network.halted
     assert "not supported" in why
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_bug_in_apply_is_reported_and_halts_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    wires = Wires()
-    box = Box(tmp_path / "a", wires, 7)
-    replica = await box.lead_alone()
+    fake_network = FakeNetwork()
+    replica_host = ReplicaHost(tmp_path / "a", fake_network, 7)
+    replica = await replica_host.lead_alone()
 
     def broken(_: StateMachine, __: Entry) -> None:
         raise ZeroDivisionError("a bug")
@@ -68,19 +68,19 @@ async def test_bug_in_apply_is_reported_and_halts_the_member(
         await replica.propose(file("10.0.0.1:80"))
 
     assert not replica.running
-    assert wires.halted
+    assert fake_network.halted
     assert "ZeroDivisionError: a bug" in caplog.text
     with pytest.raises(NoQuorum, match="has stopped"):
         await replica.propose(file("10.0.0.1:80"))
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_possibly_applied_write_is_never_reported_as_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first attempt is lost in transit, and there is no room for the second."""
-    box = Box(tmp_path / "a", Wires(), 7)
-    replica = await box.lead_alone()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica = await replica_host.lead_alone()
     tries: list[bytes] = []
 
     def propose(_: bytes, ctx: bytes) -> None:
@@ -93,14 +93,14 @@ async def test_possibly_applied_write_is_never_reported_as_failed(
     with pytest.raises(UnknownOutcome):
         await replica.propose(put("10.0.0.1:80"))
     assert len(tries) == 2
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_failed_snapshot_is_reported_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    box = Box(tmp_path / "a", Wires(), 7)
-    replica = await box.lead_alone()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica = await replica_host.lead_alone()
     seen: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context["exception"]))
     monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_ENTRIES", 1)
@@ -125,7 +125,7 @@ async def test_failed_snapshot_is_reported_and_retried(
     await async_until(lambda: replica._snapshots.task is None)
     await replica.propose(put("10.0.0.3:80"))
     await async_until(lambda: replica._log.snapshot_meta().index >= 4)
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,9 +133,9 @@ async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_BYTES", 100 << 10)
     monkeypatch.setattr("lb.cluster.snapshots.TRAILING_BYTES", 50 << 10)
     monkeypatch.setattr("lb.cluster.member_identity.SIZES", PreallocSizes(segment=64 << 10, reserve=64 << 10))
-    box = Box(tmp_path / "a", Wires(), 7)
-    box.found()
-    replica = box.start()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica_host.found()
+    replica = replica_host.start()
     await replica.propose(file("10.0.0.1:80"))
     for number in range(100):
         labels: dict[str, str | None] = {str(n): f"{number:0250}" for n in range(32)}
@@ -147,21 +147,21 @@ async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytes
     await async_until(lambda: replica._log.last - replica._log.first < 20)
     raft = tmp_path / "a" / "raft"
     await async_until(lambda: len(list(raft.glob("wal-*"))) <= 6)
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_full_disk_triggers_compaction_up_to_the_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    box = Box(tmp_path / "a", Wires(), 7)
-    box.found()
-    replica = box.start()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica_host.found()
+    replica = replica_host.start()
     await replica.propose(file("10.0.0.1:80"))
     for number in range(10):
         await replica.propose(put("10.0.0.1:80", number + 1))
     monkeypatch.setattr(replica._disk._storage, "full", True)
     await async_until(lambda: replica._log.first > replica.node.applied_index)
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_leader_with_a_full_disk_rejects_forwarded_writes(
@@ -185,8 +185,8 @@ async def test_leader_with_a_full_disk_rejects_forwarded_writes(
 
 async def test_later_of_two_snapshots_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is unpacked in a thread, and the first may take longer."""
-    box = Box(tmp_path / "a", Wires(), 7)
-    replica = await box.lead_alone()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica = await replica_host.lead_alone()
     node, later = replica.node, threading.Event()
     meta = SnapMeta(node.applied_index, node.term, node.conf)
 
@@ -197,16 +197,16 @@ async def test_later_of_two_snapshots_wins(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("lb.cluster.raft_replica.decode_state", unpack)
     for data in (b"1", b"2"):
         replica.restore(Snapshot(meta, data))
-    await async_until(lambda: len(box.restored) == 2)
+    await async_until(lambda: len(replica_host.restored) == 2)
     assert replica.registry.revision == 2
-    await box.stop()
+    await replica_host.stop()
 
 
 async def test_no_snapshot_is_installed_after_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    box = Box(tmp_path / "a", Wires(), 7)
-    replica = await box.lead_alone()
+    replica_host = ReplicaHost(tmp_path / "a", FakeNetwork(), 7)
+    replica = await replica_host.lead_alone()
     node, ended, before = replica.node, threading.Event(), asyncio.all_tasks()
     meta = SnapMeta(node.applied_index, node.term, node.conf)
 
@@ -218,11 +218,11 @@ async def test_no_snapshot_is_installed_after_shutdown(
     for data in (b"1", b"2"):
         replica.restore(Snapshot(meta, data))
     await asyncio.sleep(0)
-    await box.stop()
+    await replica_host.stop()
     ended.set()
     await async_until(lambda: asyncio.all_tasks() <= before)
 
-    assert not box.restored
+    assert not replica_host.restored
 
 
 async def test_abandoned_waiters_are_freed() -> None:

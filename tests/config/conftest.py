@@ -8,6 +8,6 @@ from config.harness import ConfigDir
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     monkeypatch.chdir(tmp_path)
     return ConfigDir(tmp_path)

@@ -18,21 +18,21 @@ def ordering(tls: str = '{ acme = "a.example" }', more: str = PLAIN) -> str:
     return SMALLEST.replace('upstream = "app"\n', f'upstream = "app"\ntls = {tls}\n') + more
 
 
-def test_acme_certificate_need_not_exist_yet(folder: ConfigDir) -> None:
-    loaded = folder.load(ordering('[{ acme = ["a.example", "B.example"] }]'))
+def test_acme_certificate_need_not_exist_yet(workdir: ConfigDir) -> None:
+    loaded = workdir.load(ordering('[{ acme = ["a.example", "B.example"] }]'))
     assert loaded.warnings == ()
     [pair] = loaded.config.listener["web"].tls
     assert pair.model_dump() == {"acme": ["a.example", "b.example"]}
-    kept = folder.path / "lb-data/acme"
+    kept = workdir.path / "lb-data/acme"
     assert [cert for cert, _ in pair.file_pairs()] == [
         str(kept / "a.example.pem"),
         str(kept / "b.example.pem"),
     ]
 
 
-def test_unused_section_is_not_serialized(folder: ConfigDir) -> None:
+def test_unused_section_is_not_serialized(workdir: ConfigDir) -> None:
     """An older version may take over after a downgrade, and would reject an unknown table."""
-    assert "acme" not in folder.load(SMALLEST).config.model_dump_json(exclude_unset=True)
+    assert "acme" not in workdir.load(SMALLEST).config.model_dump_json(exclude_unset=True)
 
 
 @pytest.mark.parametrize(
@@ -50,22 +50,22 @@ def test_unused_section_is_not_serialized(folder: ConfigDir) -> None:
         ("{}", "a certificate requires cert"),
     ],
 )
-def test_invalid_acme_settings_are_reported(folder: ConfigDir, tls: str, message: str) -> None:
-    [found] = folder.errors(ordering(tls))
+def test_invalid_acme_settings_are_reported(workdir: ConfigDir, tls: str, message: str) -> None:
+    [found] = workdir.errors(ordering(tls))
     assert found.message.startswith(message)
     assert found.line == 5
     assert found.hint or "is not a host" in message
 
 
-def test_cluster_members_need_a_shared_secret(folder: ConfigDir) -> None:
-    [found] = folder.errors(ordering(more=PLAIN + GROUP))
+def test_cluster_members_need_a_shared_secret(workdir: ConfigDir) -> None:
+    [found] = workdir.errors(ordering(more=PLAIN + GROUP))
     assert "answer each other's ACME challenges" in found.message
     for secret in ('secret = "a-secret-of-the-tests"', '[acme]\nsecret = "a-secret-of-the-tests"'):
-        folder.load(ordering(more=PLAIN + GROUP + secret))
+        workdir.load(ordering(more=PLAIN + GROUP + secret))
 
 
-def test_missing_port_80_listener_is_reported(folder: ConfigDir) -> None:
-    [warning] = folder.load(ordering(more="")).warnings
+def test_missing_port_80_listener_is_reported(workdir: ConfigDir) -> None:
+    [warning] = workdir.load(ordering(more="")).warnings
     assert "no plain HTTP listener is on port 80" in warning
 
 
@@ -74,19 +74,21 @@ RFC2136 = '[acme_dns]\nprovider = "rfc2136"\nserver = "ns1.a.example"\nkey_name 
 WILDCARD = '{ acme = ["a.example", "*.a.example"] }'
 
 
-def test_wildcard_and_its_domain_need_no_port_80(folder: ConfigDir) -> None:
-    loaded = folder.load(ordering(WILDCARD, f'{RFC2136}token = "{TOKEN}"'))
+def test_wildcard_and_its_domain_need_no_port_80(workdir: ConfigDir) -> None:
+    loaded = workdir.load(ordering(WILDCARD, f'{RFC2136}token = "{TOKEN}"'))
     assert loaded.warnings == ()
     [pair] = loaded.config.listener["web"].tls
-    assert list(pair.file_pairs())[1][0] == str(folder.path / "lb-data/acme/_.a.example.pem")
+    assert list(pair.file_pairs())[1][0] == str(workdir.path / "lb-data/acme/_.a.example.pem")
 
 
 @pytest.mark.parametrize(
     ("names", "uses_dns"),
     [('"b.c.example"', True), ('"*.example"', True), ('"*.b.c.example"', False), ('"c.example"', False)],
 )
-def test_names_selects_further_hosts(folder: ConfigDir, names: str, uses_dns: bool) -> None:
-    loaded = folder.load(ordering('{ acme = "b.c.example" }', f'{RFC2136}token = "{TOKEN}"\nnames = {names}'))
+def test_names_selects_further_hosts(workdir: ConfigDir, names: str, uses_dns: bool) -> None:
+    loaded = workdir.load(
+        ordering('{ acme = "b.c.example" }', f'{RFC2136}token = "{TOKEN}"\nnames = {names}')
+    )
     expected = [] if uses_dns else ["[acme_dns] is not used", "listener.web uses ACME"]
     assert [each.partition(",")[0] for each in loaded.warnings] == expected
 
@@ -106,25 +108,25 @@ def test_names_selects_further_hosts(folder: ConfigDir, names: str, uses_dns: bo
         ('[acme.dns]\nprovider = "command"', 'unknown key "dns" in [acme]'),
     ],
 )
-def test_invalid_dns_settings_are_reported(folder: ConfigDir, section: str, message: str) -> None:
-    [found] = folder.errors(ordering(WILDCARD, section))
+def test_invalid_dns_settings_are_reported(workdir: ConfigDir, section: str, message: str) -> None:
+    [found] = workdir.errors(ordering(WILDCARD, section))
     assert found.message == message
     assert found.hint
     assert TOKEN[:12] not in str(found)
 
 
-def test_missing_command_causes_a_warning(folder: ConfigDir) -> None:
+def test_missing_command_causes_a_warning(workdir: ConfigDir) -> None:
     section = '[acme_dns]\nprovider = "command"\ncommand = "hook --verbose"'
-    [warning] = folder.load(ordering(WILDCARD, section)).warnings
+    [warning] = workdir.load(ordering(WILDCARD, section)).warnings
     assert "hook --verbose is not an executable file" in warning
 
 
-def test_token_file_is_watched_and_never_shown(folder: ConfigDir) -> None:
+def test_token_file_is_watched_and_never_shown(workdir: ConfigDir) -> None:
     configs = []
     for token in (TOKEN, TOKEN.replace("dGhl", "VGhl")):
-        folder.write(f"{token}\n", "dns.token")
-        configs.append(folder.load(ordering(WILDCARD, f'{RFC2136}token_file = "dns.token"')).config)
-    assert secret_file_paths(configs[0]) == (str(folder.path / "dns.token"),)
+        workdir.write(f"{token}\n", "dns.token")
+        configs.append(workdir.load(ordering(WILDCARD, f'{RFC2136}token_file = "dns.token"')).config)
+    assert secret_file_paths(configs[0]) == (str(workdir.path / "dns.token"),)
     [change] = diff(*configs).changed
     assert change.startswith("acme_dns.token")
     assert TOKEN[4:] not in f"{change} {configs[0]!r} {configs[0].model_dump_json()}"
@@ -152,10 +154,10 @@ def load_rollout(text: str) -> LoadedConfig:
     ],
 )
 def test_rollout_cannot_set_the_provider_or_use_its_credentials(
-    folder: ConfigDir, local: str, rollout: str, message: str
+    workdir: ConfigDir, local: str, rollout: str, message: str
 ) -> None:
-    folder.write(TOKEN, "dns.token")
-    folder.write(SMALLEST + local)
+    workdir.write(TOKEN, "dns.token")
+    workdir.write(SMALLEST + local)
     with pytest.raises(ConfigErrors) as raised:
         load_rollout(SMALLEST + rollout)
     assert message in str(raised.value)

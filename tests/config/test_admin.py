@@ -22,36 +22,36 @@ OPS = f'tokens = [{{ name = "ops", token = "{TOKEN}", role = "admin" }}]\n'
 TLS = 'tls = { cert = "a.pem", key = "a.key" }\nclient_ca = "ca.pem"\n'
 
 
-def certificate(folder: Path) -> None:
+def certificate(workdir: Path) -> None:
     ca = trustme.CA()
     cert = ca.issue_cert("lb.example")
-    ca.cert_pem.write_to_path(str(folder / "ca.pem"))
-    cert.private_key_pem.write_to_path(str(folder / "a.key"))
-    (folder / "a.key").chmod(0o600)
-    (folder / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
+    ca.cert_pem.write_to_path(str(workdir / "ca.pem"))
+    cert.private_key_pem.write_to_path(str(workdir / "a.key"))
+    (workdir / "a.key").chmod(0o600)
+    (workdir / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
 
 
-def test_only_the_digest_of_a_token_is_stored(folder: ConfigDir) -> None:
-    (token,) = folder.load(f"{SMALLEST}[admin]\n{OPS}").config.admin.tokens
+def test_only_the_digest_of_a_token_is_stored(workdir: ConfigDir) -> None:
+    (token,) = workdir.load(f"{SMALLEST}[admin]\n{OPS}").config.admin.tokens
 
     assert (token.name, token.role, token.token) == ("ops", "admin", DIGEST)
     assert DIGEST not in repr(token)
 
 
-def test_digest_can_be_given_instead_of_the_token(folder: ConfigDir) -> None:
+def test_digest_can_be_given_instead_of_the_token(workdir: ConfigDir) -> None:
     text = f'{SMALLEST}[admin]\ntokens = {{ name = "ops", token = "{DIGEST}", role = "read" }}'
 
-    loaded = folder.load(text)
+    loaded = workdir.load(text)
 
     assert loaded.config.admin.tokens[0].token == DIGEST
     assert loaded.warnings == ()
 
 
 def test_token_file_may_disappear_after_it_was_read(
-    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many tools replace a file by deleting and recreating it."""
-    path = folder.write(f"{TOKEN}\n", "ops.token")
+    path = workdir.write(f"{TOKEN}\n", "ops.token")
 
     def read(name: str) -> str:
         text = read_secret_file(name)
@@ -60,11 +60,11 @@ def test_token_file_may_disappear_after_it_was_read(
 
     monkeypatch.setattr("lb.config.secret_files.read_secret_file", read)
     text = f'{SMALLEST}[admin]\ntokens = {{ name = "ops", token_file = "{path}", role = "read" }}'
-    assert folder.load(text).config.admin.tokens[0].token == DIGEST
+    assert workdir.load(text).config.admin.tokens[0].token == DIGEST
 
 
-def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
-    folder.write(f"{TOKEN}\n", "conf.d/ops.token")
+def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
+    workdir.write(f"{TOKEN}\n", "conf.d/ops.token")
     text = f"""{SMALLEST}
     [admin]
     tokens = [
@@ -72,13 +72,13 @@ def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
       {{ name = "agent", token = "${{AGENT}}", role = "register", upstreams = "app" }},
     ]
     """
-    loaded = folder.load(text, {"AGENT": "agent-0123456789"})
+    loaded = workdir.load(text, {"AGENT": "agent-0123456789"})
     ops, agent = loaded.config.admin.tokens
 
     assert ops.token == DIGEST
     assert agent.upstreams == ["app"]
     assert loaded.warnings == (
-        f"{folder.path}/conf.d/ops.token is world-readable: restrict it with `chmod o=`",
+        f"{workdir.path}/conf.d/ops.token is world-readable: restrict it with `chmod o=`",
     )
 
 
@@ -126,64 +126,64 @@ def test_token_from_a_file_and_from_the_environment(folder: ConfigDir) -> None:
         ('"x"', ['2:10 "x" is not a table']),
     ],
 )
-def test_invalid_tokens_are_rejected(folder: ConfigDir, tokens: str, messages: list[str]) -> None:
-    found = folder.messages(f"[admin]\ntokens = {tokens}\n{SMALLEST}")
+def test_invalid_tokens_are_rejected(workdir: ConfigDir, tokens: str, messages: list[str]) -> None:
+    found = workdir.messages(f"[admin]\ntokens = {tokens}\n{SMALLEST}")
 
-    assert found == [each.replace("{folder}", str(folder.path)) for each in messages]
+    assert found == [each.replace("{folder}", str(workdir.path)) for each in messages]
 
 
-def test_questionable_tokens_cause_warnings(folder: ConfigDir) -> None:
+def test_questionable_tokens_cause_warnings(workdir: ConfigDir) -> None:
     text = f"""{SMALLEST}
     [admin]
     tokens = [{{ name = "o", token = "short", role = "register", upstreams = ["elsewhere"] }}]
     """
-    assert folder.load(text).warnings == (
+    assert workdir.load(text).warnings == (
         "admin.tokens: o may register backends in upstream elsewhere, which is not defined",
         "admin.tokens o is shorter than 16 characters and could be guessed",
     )
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:9900", ":9900", "10.0.0.1:9900", "[2001:db8::1]:9900"])
-def test_non_local_address_requires_tls_and_tokens(folder: ConfigDir, address: str) -> None:
-    certificate(folder.path)
+def test_non_local_address_requires_tls_and_tokens(workdir: ConfigDir, address: str) -> None:
+    certificate(workdir.path)
     head = f'[admin]\naddress = "{address}"\n'
     for missing, rest in (("tls", OPS), ("tokens", TLS), ("tls", "")):
-        (problem,) = folder.errors(f"{head}{rest}{SMALLEST}")
+        (problem,) = workdir.errors(f"{head}{rest}{SMALLEST}")
         assert problem.message == "an admin address that other machines can reach requires TLS and tokens"
         assert (problem.line, missing in problem.hint) == (2, True)
-    assert folder.load(f"{head}{OPS}{TLS}{SMALLEST}").config.admin.tls is not None
+    assert workdir.load(f"{head}{OPS}{TLS}{SMALLEST}").config.admin.tls is not None
 
 
-def test_invalid_token_is_not_also_reported_as_missing(folder: ConfigDir) -> None:
+def test_invalid_token_is_not_also_reported_as_missing(workdir: ConfigDir) -> None:
     """One run reports all errors, but no follow-on errors."""
-    certificate(folder.path)
+    certificate(workdir.path)
     text = f'[admin]\naddress = ":9900"\ntokens = [{{ name = "o" }}]\n{TLS}{SMALLEST}'
 
-    assert folder.messages(text) == ["3:11 a token requires role"]
+    assert workdir.messages(text) == ["3:11 a token requires role"]
 
 
-def test_unix_socket_does_not_support_tls(folder: ConfigDir) -> None:
-    certificate(folder.path)
-    found = folder.messages(f'[admin]\naddress = "unix:/run/a.sock"\n{TLS}{SMALLEST}')
+def test_unix_socket_does_not_support_tls(workdir: ConfigDir) -> None:
+    certificate(workdir.path)
+    found = workdir.messages(f'[admin]\naddress = "unix:/run/a.sock"\n{TLS}{SMALLEST}')
 
     assert found == ["3:7 TLS is not supported when the admin address is a Unix socket"]
 
 
-def test_certificates_are_validated(folder: ConfigDir) -> None:
-    certificate(folder.path)
-    (folder.path / "a.key").write_text("none")
-    (folder.path / "ca.pem").write_text("none")
+def test_certificates_are_validated(workdir: ConfigDir) -> None:
+    certificate(workdir.path)
+    (workdir.path / "a.key").write_text("none")
+    (workdir.path / "ca.pem").write_text("none")
 
-    messages = folder.messages(f"[admin]\n{TLS}{SMALLEST}")
+    messages = workdir.messages(f"[admin]\n{TLS}{SMALLEST}")
 
     assert messages == [
-        f"2:31 {folder.path}/a.key contains no PEM private key",
-        f"3:13 {folder.path}/ca.pem contains no PEM certificates",
+        f"2:31 {workdir.path}/a.key contains no PEM private key",
+        f"3:13 {workdir.path}/ca.pem contains no PEM certificates",
     ]
 
 
-def test_tokens_are_shown_as_stars_and_passed_on_as_digests(folder: ConfigDir) -> None:
-    loaded = folder.load(f"{SMALLEST}[admin]\n{OPS}")
+def test_tokens_are_shown_as_stars_and_passed_on_as_digests(workdir: ConfigDir) -> None:
+    loaded = workdir.load(f"{SMALLEST}[admin]\n{OPS}")
 
     shown = render_config(loaded.config) + loaded.config.model_dump_json()
     assert TOKEN not in shown
@@ -193,9 +193,9 @@ def test_tokens_are_shown_as_stars_and_passed_on_as_digests(folder: ConfigDir) -
     assert loaded_config_from_dict(loaded_config_to_dict(loaded)).config == loaded.config
 
 
-def test_masked_running_config_can_be_compared(folder: ConfigDir) -> None:
+def test_masked_running_config_can_be_compared(workdir: ConfigDir) -> None:
     """`lb config diff` sees the file's tokens, but the running ones are masked."""
-    config = folder.load(f"{SMALLEST}[admin]\n{OPS}").config
+    config = workdir.load(f"{SMALLEST}[admin]\n{OPS}").config
     shown = [config.model_dump(mode="json") for _ in range(2)]
 
     running, wanted = (Config.model_validate(each, context=ALLOW_REDACTED) for each in shown)
@@ -203,10 +203,10 @@ def test_masked_running_config_can_be_compared(folder: ConfigDir) -> None:
     assert not diff(running, wanted)
 
 
-def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: ConfigDir) -> None:
-    certificate(folder.path)
-    old = folder.load(f"{SMALLEST}[admin]\n{OPS}").config
-    new = folder.load(f"{SMALLEST}[admin]\n{OPS.replace(TOKEN, f'x{TOKEN}')}{TLS}").config
+def test_tokens_change_at_a_reload_and_tls_at_a_restart(workdir: ConfigDir) -> None:
+    certificate(workdir.path)
+    old = workdir.load(f"{SMALLEST}[admin]\n{OPS}").config
+    new = workdir.load(f"{SMALLEST}[admin]\n{OPS.replace(TOKEN, f'x{TOKEN}')}{TLS}").config
 
     changes = diff(old, new)
     kept = keep_restart_only_settings(old, new)
@@ -219,13 +219,13 @@ def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: ConfigDir) -> No
     assert "sha256" not in str(changes)
 
 
-def test_added_and_removed_tokens_are_named(folder: ConfigDir) -> None:
+def test_added_and_removed_tokens_are_named(workdir: ConfigDir) -> None:
     def tokens(*roles: str) -> Config:
         listed = ", ".join(
             f'{{ name = "t{index}", token = "{TOKEN}{index}", role = "{role}" }}'
             for index, role in enumerate(roles)
         )
-        return folder.load(f"{SMALLEST}[admin]\ntokens = [{listed}]\n").config
+        return workdir.load(f"{SMALLEST}[admin]\ntokens = [{listed}]\n").config
 
     assert diff(tokens("read"), tokens("read", "admin")).changed == ["admin.tokens + t1"]
     assert diff(tokens("read", "admin"), tokens("read")).changed == ["admin.tokens - t1"]

@@ -24,12 +24,12 @@ class A(Plugin):
 USE = f'[plugins]\ndirs = "p"\nuse = "a"\n{SMALLEST}'
 
 
-def said(folder: ConfigDir, config: str = USE) -> str:
+def said(workdir: ConfigDir, config: str = USE) -> str:
     """Return the diagnostics for a config as they are printed."""
-    folder.write(config)
+    workdir.write(config)
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {})
-    return str(raised.value).replace(f"{folder.path}/", "")
+    return str(raised.value).replace(f"{workdir.path}/", "")
 
 
 def method(text: str) -> str:
@@ -131,88 +131,88 @@ BAD = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "words"), BAD.values(), ids=BAD)
-def test_invalid_plugin_file_is_reported(folder: ConfigDir, code: str | bytes, words: str) -> None:
-    folder.write(code, "p/a.py")
-    assert words in said(folder)
-    assert "unknown plugin" not in said(folder)  # The error in its file has already been reported.
+def test_invalid_plugin_file_is_reported(workdir: ConfigDir, code: str | bytes, words: str) -> None:
+    workdir.write(code, "p/a.py")
+    assert words in said(workdir)
+    assert "unknown plugin" not in said(workdir)  # The error in its file has already been reported.
 
 
-def test_hooks_may_take_anything_that_fits(folder: ConfigDir) -> None:
+def test_hooks_may_take_anything_that_fits(workdir: ConfigDir) -> None:
     code = "def on_request(self, *any):\n    pass\n@staticmethod\ndef on_finish(req, end):\n    pass"
-    folder.write(method(code), "p/a.py")
-    assert folder.load(USE).config.plugins.use[0].use == "a"
+    workdir.write(method(code), "p/a.py")
+    assert workdir.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_two_files_with_the_same_name(folder: ConfigDir) -> None:
-    folder.write(GOOD, "p/a.py")
-    folder.write(GOOD, "p/b.py")
+def test_two_files_with_the_same_name(workdir: ConfigDir) -> None:
+    workdir.write(GOOD, "p/a.py")
+    workdir.write(GOOD, "p/b.py")
     assert (
         'p/b.py:7:5: error: plugin a is defined twice\n    7 |     name = "a"\n      |    '
         " ^^^^^^^^^^ first defined in p/a.py\n"
-    ) in said(folder)
+    ) in said(workdir)
 
 
-def test_name_clash_with_a_bundled_plugin(folder: ConfigDir) -> None:
-    folder.write(GOOD.replace('"a"', '"headers"'), "p/a.py")
-    assert "p/a.py:7:5: error: plugin headers is defined twice" in said(folder)
+def test_name_clash_with_a_bundled_plugin(workdir: ConfigDir) -> None:
+    workdir.write(GOOD.replace('"a"', '"headers"'), "p/a.py")
+    assert "p/a.py:7:5: error: plugin headers is defined twice" in said(workdir)
 
 
-def test_a_base_class_may_have_no_name(folder: ConfigDir) -> None:
-    folder.write(GOOD.replace('name = "a"', "pass") + '\nclass B(A):\n    name = "a"\n', "p/a.py")
-    assert folder.load(USE).config.plugins.use[0].use == "a"
+def test_a_base_class_may_have_no_name(workdir: ConfigDir) -> None:
+    workdir.write(GOOD.replace('name = "a"', "pass") + '\nclass B(A):\n    name = "a"\n', "p/a.py")
+    assert workdir.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_a_class_with_a_name_next_to_a_plugin(folder: ConfigDir) -> None:
+def test_a_class_with_a_name_next_to_a_plugin(workdir: ConfigDir) -> None:
     other = '\nfrom enum import Enum\nclass Colour(Enum):\n    name = "red"\n'
-    folder.write(GOOD + other, "p/a.py")
-    assert folder.load(USE).config.plugins.use[0].use == "a"
+    workdir.write(GOOD + other, "p/a.py")
+    assert workdir.load(USE).config.plugins.use[0].use == "a"
 
 
-def test_a_file_without_any_plugin_is_a_warning(folder: ConfigDir) -> None:
-    folder.write("LIMIT = 3\n", "p/shared.py")
-    folder.write(GOOD, "p/a.py")
-    assert folder.load(USE).warnings == (f"{folder.path}/p/shared.py does not define a plugin",)
+def test_a_file_without_any_plugin_is_a_warning(workdir: ConfigDir) -> None:
+    workdir.write("LIMIT = 3\n", "p/shared.py")
+    workdir.write(GOOD, "p/a.py")
+    assert workdir.load(USE).warnings == (f"{workdir.path}/p/shared.py does not define a plugin",)
 
 
-def test_unknown_plugin_name(folder: ConfigDir) -> None:
-    folder.write(GOOD.replace('"a"', '"greeter"'), "p/greeter.py")
-    assert 'unknown plugin "greter"' in (text := said(folder, USE.replace('"a"', '"greter"')))
+def test_unknown_plugin_name(workdir: ConfigDir) -> None:
+    workdir.write(GOOD.replace('"a"', '"greeter"'), "p/greeter.py")
+    assert 'unknown plugin "greter"' in (text := said(workdir, USE.replace('"a"', '"greter"')))
     assert 'did you mean "greeter"?' in text
 
 
-def test_missing_plugin_directory(folder: ConfigDir) -> None:
-    assert "lb.toml:2:8: error: p cannot be read: No such file" in said(folder)
+def test_missing_plugin_directory(workdir: ConfigDir) -> None:
+    assert "lb.toml:2:8: error: p cannot be read: No such file" in said(workdir)
 
 
-def test_plugin_directory_is_not_a_directory(folder: ConfigDir) -> None:
-    folder.write("", "p")
-    assert "lb.toml:2:8: error: p is not a directory" in said(folder)
+def test_plugin_directory_is_not_a_directory(workdir: ConfigDir) -> None:
+    workdir.write("", "p")
+    assert "lb.toml:2:8: error: p is not a directory" in said(workdir)
 
 
 @pytest.mark.parametrize("mode", [0o775, 0o757])
-def test_plugin_directory_writable_by_others(folder: ConfigDir, mode: int) -> None:
-    folder.write(GOOD, "p/a.py")
+def test_plugin_directory_writable_by_others(workdir: ConfigDir, mode: int) -> None:
+    workdir.write(GOOD, "p/a.py")
     os.chmod("p", mode)
-    text = said(folder)
+    text = said(workdir)
     assert "lb.toml:2:8: error: this directory is writable by other users" in text
     assert "chmod go-w p" in text
 
 
-def test_plugin_file_writable_by_others(folder: ConfigDir) -> None:
-    folder.write(GOOD, "p/a.py")
+def test_plugin_file_writable_by_others(workdir: ConfigDir) -> None:
+    workdir.write(GOOD, "p/a.py")
     os.chmod("p/a.py", 0o666)
-    assert "p/a.py: error: this file is writable by other users" in said(folder)
+    assert "p/a.py: error: this file is writable by other users" in said(workdir)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_plugin_file_owned_by_another_user(folder: ConfigDir) -> None:
-    folder.write(GOOD, "p/a.py")
+def test_plugin_file_owned_by_another_user(workdir: ConfigDir) -> None:
+    workdir.write(GOOD, "p/a.py")
     os.chown("p/a.py", 12345, 12345)
-    assert "p/a.py: error: this file is owned by another user" in said(folder)
+    assert "p/a.py: error: this file is owned by another user" in said(workdir)
 
 
 @pytest.mark.parametrize("kind", ["folder", "pipe", "nowhere"])
-def test_a_file_that_cannot_be_read(folder: ConfigDir, kind: str) -> None:
+def test_a_file_that_cannot_be_read(workdir: ConfigDir, kind: str) -> None:
     path = Path("p/a.py")
     path.parent.mkdir()
     if kind == "folder":
@@ -221,16 +221,16 @@ def test_a_file_that_cannot_be_read(folder: ConfigDir, kind: str) -> None:
         os.mkfifo(path)
     else:
         path.symlink_to("nowhere")
-    text = said(folder)
+    text = said(workdir)
     wrong = {"folder": "Is a directory", "nowhere": "No such file or directory"}.get(kind)
     assert wrong is None or f"p/a.py: error: the plugin file cannot be read: {wrong}" in text
 
 
-def test_too_many_files(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_files(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plugins, "FILES_MAX", 2)
     for name in "abc":
-        folder.write(GOOD.replace('"a"', f'"{name}"'), f"p/{name}.py")
-    assert "there are more than 2 plugins" in said(folder)
+        workdir.write(GOOD.replace('"a"', f'"{name}"'), f"p/{name}.py")
+    assert "there are more than 2 plugins" in said(workdir)
 
 
 def with_config(fields: str) -> str:
@@ -277,10 +277,10 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize(("fields", "written", "words"), SETTINGS.values(), ids=SETTINGS)
-def test_invalid_plugin_settings(folder: ConfigDir, fields: str, written: str, words: str) -> None:
-    folder.write(with_config(fields), "p/a.py")
+def test_invalid_plugin_settings(workdir: ConfigDir, fields: str, written: str, words: str) -> None:
+    workdir.write(with_config(fields), "p/a.py")
     use = f'{{ use = "a"{", " if written else ""}{written} }}'
-    assert said(folder, USE.replace('use = "a"', f"use = {use}")).startswith(words)
+    assert said(workdir, USE.replace('use = "a"', f"use = {use}")).startswith(words)
 
 
 @pytest.mark.parametrize(
@@ -292,15 +292,15 @@ def test_invalid_plugin_settings(folder: ConfigDir, fields: str, written: str, w
         ("raw: bytes = b''", "p/a.py: error: A.Config.raw has a type that cannot be set in a config file"),
     ],
 )
-def test_settings_that_a_config_cannot_express(folder: ConfigDir, fields: str, words: str) -> None:
-    folder.write(with_config(fields), "p/a.py")
-    assert words in said(folder)
+def test_settings_that_a_config_cannot_express(workdir: ConfigDir, fields: str, words: str) -> None:
+    workdir.write(with_config(fields), "p/a.py")
+    assert words in said(workdir)
 
 
 @pytest.mark.parametrize("name", ["copy", "json", "dict", "schema", "noun", "fields"])
-def test_settings_may_have_any_other_name(folder: ConfigDir, name: str) -> None:
-    folder.write(with_config(f"{name}: int = 1"), "p/a.py")
-    loaded = folder.load(USE.replace('use = "a"', f'use = {{ use = "a", {name} = 2 }}'))
+def test_settings_may_have_any_other_name(workdir: ConfigDir, name: str) -> None:
+    workdir.write(with_config(f"{name}: int = 1"), "p/a.py")
+    loaded = workdir.load(USE.replace('use = "a"', f'use = {{ use = "a", {name} = 2 }}'))
     assert loaded.config.plugins.use[0].values == {name: 2}
 
 

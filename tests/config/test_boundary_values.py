@@ -217,7 +217,7 @@ class Origin(BaseHTTPRequestHandler):
         pass
 
 
-class Bench:
+class ConfigRunner:
     """Loads configs as the controller does, and runs them in one worker with a loopback backend."""
 
     def __init__(self, directory: Path, proxy: Proxy, backend: str) -> None:
@@ -271,7 +271,7 @@ class Bench:
 
 
 @pytest.fixture(scope="module")
-def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
+def config_runner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConfigRunner]:
     directory = tmp_path_factory.mktemp("boundaries")
     certificate = trustme.CA().issue_cert("a")
     certificate.cert_chain_pems[0].write_to_path(directory / "a.pem")
@@ -283,7 +283,7 @@ def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
         backend = f"127.0.0.1:{origin.server_port}"
         try:
             with Proxy([Endpoint(backend, backend)]) as proxy:
-                yield Bench(directory, proxy, backend)
+                yield ConfigRunner(directory, proxy, backend)
         finally:
             origin.shutdown()
             thread.join(DEADLINE_S)
@@ -299,7 +299,7 @@ def test_no_key_is_left_out() -> None:
 
 
 @pytest.mark.parametrize("key", FIELDS)
-def test_accepted_values_work_in_the_controller_and_a_worker(bench: Bench, key: str) -> None:
+def test_accepted_values_work_in_the_controller_and_a_worker(config_runner: ConfigRunner, key: str) -> None:
     context = CONTEXTS.get(max((each for each in CONTEXTS if key.startswith(each)), key=len, default=""), {})
     parts = key.split(".")
     if parts[0] in ("listener", "route", "upstream"):
@@ -308,7 +308,7 @@ def test_accepted_values_work_in_the_controller_and_a_worker(bench: Bench, key: 
     if key in ("listener.upstream", "route.upstream", "route.listener"):
         trees.append(with_value(BASE, parts, "x"))
 
-    accepted = [tree for tree in trees if bench.accepts(tree)]
+    accepted = [tree for tree in trees if config_runner.accepts(tree)]
 
     assert accepted, "no value was accepted; add the settings that this key needs to CONTEXTS"
 

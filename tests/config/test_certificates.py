@@ -27,7 +27,7 @@ backends = ["127.0.0.1:1"]
 
 
 def as_certbot_leaves_them(
-    folder: Path,
+    workdir: Path,
     issuer_at: str = "http://r1.example/",
     usages: Sequence[x509.ObjectIdentifier] = (ExtendedKeyUsageOID.SERVER_AUTH,),
 ) -> None:
@@ -52,35 +52,35 @@ def as_certbot_leaves_them(
         .public_bytes(Encoding.PEM)
         for name in (subject, issuer)
     ]
-    (folder / "cert.pem").write_bytes(signed[0])
-    (folder / "fullchain.pem").write_bytes(b"".join(signed))
+    (workdir / "cert.pem").write_bytes(signed[0])
+    (workdir / "fullchain.pem").write_bytes(b"".join(signed))
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    (folder / "a.key").write_bytes(secret)
-    (folder / "a.key").chmod(0o600)
+    (workdir / "a.key").write_bytes(secret)
+    (workdir / "a.key").chmod(0o600)
 
 
-def test_certificate_without_its_chain_causes_a_warning(folder: ConfigDir) -> None:
-    as_certbot_leaves_them(folder.path)
+def test_certificate_without_its_chain_causes_a_warning(workdir: ConfigDir) -> None:
+    as_certbot_leaves_them(workdir.path)
 
-    (warning,) = folder.load(SITE.format(cert="cert")).warnings
+    (warning,) = workdir.load(SITE.format(cert="cert")).warnings
     assert 'cert.pem lacks the intermediate certificate of "CN=R1"' in warning
-    assert not folder.load(SITE.format(cert="fullchain")).warnings
+    assert not workdir.load(SITE.format(cert="fullchain")).warnings
 
 
-def test_root_from_a_ca_directory_is_trusted_by_clients(folder: ConfigDir) -> None:
-    as_certbot_leaves_them(folder.path, "ldap:///CN=R1,CN=AIA,CN=Services")
+def test_root_from_a_ca_directory_is_trusted_by_clients(workdir: ConfigDir) -> None:
+    as_certbot_leaves_them(workdir.path, "ldap:///CN=R1,CN=AIA,CN=Services")
 
-    assert not folder.load(SITE.format(cert="cert")).warnings
+    assert not workdir.load(SITE.format(cert="cert")).warnings
 
 
 @pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
 def test_client_certificate_without_client_auth_causes_a_warning(
-    folder: ConfigDir, usage: x509.ObjectIdentifier
+    workdir: ConfigDir, usage: x509.ObjectIdentifier
 ) -> None:
-    as_certbot_leaves_them(folder.path, usages=[usage])
+    as_certbot_leaves_them(workdir.path, usages=[usage])
     site = SITE.format(cert="fullchain").replace('"127.0.0.1:1"', '"https://127.0.0.1:1"')
 
-    warnings = folder.load(site + 'tls = { cert = "fullchain.pem", key = "a.key" }').warnings
+    warnings = workdir.load(site + 'tls = { cert = "fullchain.pem", key = "a.key" }').warnings
     expected = "of upstream.app.tls, but its extendedKeyUsage lacks clientAuth"
     assert [expected in each for each in warnings] == [True] * (usage == ExtendedKeyUsageOID.SERVER_AUTH)
 

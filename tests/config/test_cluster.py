@@ -20,20 +20,20 @@ GROUP = f'[cluster]\nlisten = "10.0.0.1:9901"\n{MEMBERS}'
 NODE = '[node]\nname = "a"\n'
 
 
-def certificate(folder: Path, *names: str) -> None:
+def certificate(workdir: Path, *names: str) -> None:
     ca = trustme.CA()
     cert = ca.issue_cert(*names)
-    ca.cert_pem.write_to_path(str(folder / "ca.pem"))
-    cert.private_key_pem.write_to_path(str(folder / "a.key"))
-    (folder / "a.key").chmod(0o600)
-    (folder / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
+    ca.cert_pem.write_to_path(str(workdir / "ca.pem"))
+    cert.private_key_pem.write_to_path(str(workdir / "a.key"))
+    (workdir / "a.key").chmod(0o600)
+    (workdir / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
 
 
 TLS = 'tls = { cert = "a.pem", key = "a.key", ca = "ca.pem" }\n'
 
 
-def test_valid_cluster_section(folder: ConfigDir) -> None:
-    group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
+def test_valid_cluster_section(workdir: ConfigDir) -> None:
+    group = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
 
     assert group is not None
     assert group.listen == "10.0.0.1:9901"
@@ -43,8 +43,8 @@ def test_valid_cluster_section(folder: ConfigDir) -> None:
     assert LONG not in repr(group)
 
 
-def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
-    assert folder.load(SMALLEST).config.cluster is None
+def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
+    assert workdir.load(SMALLEST).config.cluster is None
 
 
 @pytest.mark.parametrize(
@@ -128,10 +128,10 @@ def test_default_is_a_single_member_cluster(folder: ConfigDir) -> None:
         ),
     ],
 )
-def test_invalid_cluster_sections_are_rejected(folder: ConfigDir, text: str, messages: list[str]) -> None:
-    found = folder.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
+def test_invalid_cluster_sections_are_rejected(workdir: ConfigDir, text: str, messages: list[str]) -> None:
+    found = workdir.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
 
-    assert found == [each.replace("{folder}", str(folder.path)) for each in messages]
+    assert found == [each.replace("{folder}", str(workdir.path)) for each in messages]
 
 
 @pytest.mark.parametrize(
@@ -144,8 +144,8 @@ def test_invalid_cluster_sections_are_rejected(folder: ConfigDir, text: str, mes
         'listen = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "${V:-false}"',
     ],
 )
-def test_local_cluster_needs_no_authentication(folder: ConfigDir, text: str) -> None:
-    loaded = folder.load(f"{SMALLEST}{NODE}[cluster]\n{text}\n")
+def test_local_cluster_needs_no_authentication(workdir: ConfigDir, text: str) -> None:
+    loaded = workdir.load(f"{SMALLEST}{NODE}[cluster]\n{text}\n")
 
     assert loaded.config.cluster is not None
     assert loaded.config.cluster.security == "none"
@@ -164,10 +164,10 @@ def test_local_cluster_needs_no_authentication(folder: ConfigDir, text: str) -> 
         (TLS, "a.pem is issued for b, c: other cluster members will reject it for"),
     ],
 )
-def test_questionable_cluster_settings_cause_warnings(folder: ConfigDir, text: str, warning: str) -> None:
-    certificate(folder.path, "b", "c")
+def test_questionable_cluster_settings_cause_warnings(workdir: ConfigDir, text: str, warning: str) -> None:
+    certificate(workdir.path, "b", "c")
 
-    warnings = folder.load(f"{SMALLEST}{NODE}{GROUP}{text}\n").warnings
+    warnings = workdir.load(f"{SMALLEST}{NODE}{GROUP}{text}\n").warnings
 
     assert any(warning in each for each in warnings)
     assert LONG not in "".join(warnings)
@@ -177,40 +177,40 @@ def test_questionable_cluster_settings_cause_warnings(folder: ConfigDir, text: s
     ("voters", "says"), [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")]
 )
 def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
-    folder: ConfigDir, voters: int, says: str
+    workdir: ConfigDir, voters: int, says: str
 ) -> None:
-    (problem,) = folder.errors(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\nvoters = {voters}\n')
+    (problem,) = workdir.errors(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\nvoters = {voters}\n')
 
     assert says in problem.message
 
 
-def test_instance_not_listed_in_members_can_only_join(folder: ConfigDir) -> None:
+def test_instance_not_listed_in_members_can_only_join(workdir: ConfigDir) -> None:
     text = f'{SMALLEST}[node]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
 
-    assert any("can join the cluster but not bootstrap it" in each for each in folder.load(text).warnings)
-    joins = folder.load(f'{text}join = "10.0.0.1:9901"').warnings
+    assert any("can join the cluster but not bootstrap it" in each for each in workdir.load(text).warnings)
+    joins = workdir.load(f'{text}join = "10.0.0.1:9901"').warnings
     assert not any("can join the cluster but not bootstrap it" in each for each in joins)
 
 
-def test_a_certificate_of_the_group_that_fits(folder: ConfigDir) -> None:
-    certificate(folder.path, "a")
-    loaded = folder.load(f"{SMALLEST}{NODE}{GROUP}{TLS}")
+def test_a_certificate_of_the_group_that_fits(workdir: ConfigDir) -> None:
+    certificate(workdir.path, "a")
+    loaded = workdir.load(f"{SMALLEST}{NODE}{GROUP}{TLS}")
 
     assert loaded.warnings == ()
     assert loaded.config.cluster is not None
     assert loaded.config.cluster.security == "tls"
     assert loaded.config.cluster.tls is not None
-    assert loaded.config.cluster.tls.ca == str(folder.path / "ca.pem")
+    assert loaded.config.cluster.tls.ca == str(workdir.path / "ca.pem")
 
 
-def test_two_line_secret_supports_rotation(folder: ConfigDir) -> None:
-    folder.write("new-0123456789abcdef\nold-0123456789abcdef\n", "cluster.secret")
-    (folder.path / "cluster.secret").chmod(0o600)
-    group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
+def test_two_line_secret_supports_rotation(workdir: ConfigDir) -> None:
+    workdir.write("new-0123456789abcdef\nold-0123456789abcdef\n", "cluster.secret")
+    (workdir.path / "cluster.secret").chmod(0o600)
+    group = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
     assert group is not None
 
     assert group.secret == ("new-0123456789abcdef", "old-0123456789abcdef")
-    assert group.secret_file == str(folder.path / "cluster.secret")
+    assert group.secret_file == str(workdir.path / "cluster.secret")
 
 
 @pytest.mark.parametrize(
@@ -224,10 +224,10 @@ def test_two_line_secret_supports_rotation(folder: ConfigDir) -> None:
         (b"a\x07b", "a secret must not contain control characters"),
     ],
 )
-def test_a_secret_file_that_cannot_be_used(folder: ConfigDir, content: bytes, message: str) -> None:
-    folder.write(content, "cluster.secret")
+def test_a_secret_file_that_cannot_be_used(workdir: ConfigDir, content: bytes, message: str) -> None:
+    workdir.write(content, "cluster.secret")
 
-    (problem,) = folder.errors(f'{NODE}{GROUP}secret_file = "cluster.secret"\n{SMALLEST}')
+    (problem,) = workdir.errors(f'{NODE}{GROUP}secret_file = "cluster.secret"\n{SMALLEST}')
 
     assert message in problem.message
     assert problem.line == 6
@@ -236,33 +236,33 @@ def test_a_secret_file_that_cannot_be_used(folder: ConfigDir, content: bytes, me
 # --- Display and serialization ---
 
 
-def test_secrets_are_shown_as_stars(folder: ConfigDir) -> None:
-    config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config
+def test_secrets_are_shown_as_stars(workdir: ConfigDir) -> None:
+    config = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config
 
     assert 'secret = "***"' in render_config(config)
     assert LONG not in render_config(config) + config.model_dump_json() + repr(config)
 
 
-def test_shown_config_with_secret_files_can_be_loaded(folder: ConfigDir) -> None:
-    folder.write(LONG, "cluster.secret")
-    config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config
+def test_shown_config_with_secret_files_can_be_loaded(workdir: ConfigDir) -> None:
+    workdir.write(LONG, "cluster.secret")
+    config = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config
 
     assert LONG not in render_config(config)
-    assert folder.load(render_config(config)).config == config
+    assert workdir.load(render_config(config)).config == config
 
 
-def test_an_error_never_quotes_a_secret(folder: ConfigDir) -> None:
+def test_an_error_never_quotes_a_secret(workdir: ConfigDir) -> None:
     text = f'{NODE}{GROUP}secret = "{LONG}" x\n'
-    assert all(LONG not in str(each) for each in folder.errors(text))
+    assert all(LONG not in str(each) for each in workdir.errors(text))
     tokens = f'[admin]\ntokens = [{{ name = "ops", token = "{LONG}", rol = "x" }}]\n{SMALLEST}'
-    problems = folder.errors(tokens)
+    problems = workdir.errors(tokens)
     assert len(problems) == 2
     assert all(LONG not in str(each) for each in problems)
     assert all("***" in each.source_line for each in problems)
 
 
-def test_secrets_survive_serialization_between_processes(folder: ConfigDir) -> None:
-    loaded = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n')
+def test_secrets_survive_serialization_between_processes(workdir: ConfigDir) -> None:
+    loaded = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n')
 
     again = loaded_config_from_dict(loaded_config_to_dict(loaded))
 
@@ -298,10 +298,10 @@ def test_secrets_survive_serialization_between_processes(folder: ConfigDir) -> N
     ],
 )  # fmt: skip
 def test_cluster_changes_report_what_they_require(
-    folder: ConfigDir, before: str, after: str, changed: list[str], needs_restart: list[str]
+    workdir: ConfigDir, before: str, after: str, changed: list[str], needs_restart: list[str]
 ) -> None:
-    old = folder.load(f"{SMALLEST}{NODE}{before}\n").config
-    new = folder.load(f"{SMALLEST}{NODE}{after}\n").config
+    old = workdir.load(f"{SMALLEST}{NODE}{before}\n").config
+    new = workdir.load(f"{SMALLEST}{NODE}{after}\n").config
 
     got = diff(old, new)
 
@@ -330,11 +330,11 @@ def test_cluster_keys_state_whether_they_need_a_restart() -> None:
 STORE = f'{SMALLEST}{NODE}[cluster]\nlisten = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
 
 
-def test_external_store_supplies_the_members(folder: ConfigDir) -> None:
-    (folder.path / "store.password").write_text("a-password\n")
-    (folder.path / "store.password").chmod(0o600)
+def test_external_store_supplies_the_members(workdir: ConfigDir) -> None:
+    (workdir.path / "store.password").write_text("a-password\n")
+    (workdir.path / "store.password").chmod(0o600)
     lines = 'store = "etcd://lb@10.0.0.9,[::1]:2380/x/y"\nstore_password_file = "store.password"\n'
-    config = folder.load(STORE + lines).config
+    config = workdir.load(STORE + lines).config
     assert config.cluster is not None
     assert config.cluster.store is not None
     place = parse_store_url(config.cluster.store)
@@ -357,13 +357,13 @@ def test_external_store_supplies_the_members(folder: ConfigDir) -> None:
         ('store = "etcd://10.0.0.9"\njoin = "10.0.0.2:1"', "join cannot be used with store"),
     ],
 )
-def test_invalid_store_settings_are_rejected(folder: ConfigDir, line: str, message: str) -> None:
-    (problem,) = folder.errors(f"{STORE}{line}\n")
+def test_invalid_store_settings_are_rejected(workdir: ConfigDir, line: str, message: str) -> None:
+    (problem,) = workdir.errors(f"{STORE}{line}\n")
     assert message in str(problem)
 
 
 # The second password makes the URL invalid.
 @pytest.mark.parametrize("password", ["hunter2", "hunter2/x"])
-def test_a_password_in_a_url_is_not_repeated(folder: ConfigDir, password: str) -> None:
-    (problem,) = folder.errors(f'{STORE}store = "redis://lb:{password}@10.0.0.9"\n')
+def test_a_password_in_a_url_is_not_repeated(workdir: ConfigDir, password: str) -> None:
+    (problem,) = workdir.errors(f'{STORE}store = "redis://lb:{password}@10.0.0.9"\n')
     assert "hunter2" not in str(problem)

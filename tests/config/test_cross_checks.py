@@ -93,11 +93,11 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ('[route.a]\nupstream = { a = "100%" }\n' + TWO, []),
     ],
 )
-def test_errors_across_tables(folder: ConfigDir, text: str, messages: list[str]) -> None:
+def test_errors_across_tables(workdir: ConfigDir, text: str, messages: list[str]) -> None:
     if messages:
-        assert folder.messages(text) == messages
+        assert workdir.messages(text) == messages
     else:
-        folder.load(text)
+        workdir.load(text)
 
 
 @pytest.mark.parametrize(
@@ -129,13 +129,13 @@ def test_errors_across_tables(folder: ConfigDir, text: str, messages: list[str])
         ),
     ],
 )
-def test_warnings(folder: ConfigDir, text: str, warning: str) -> None:
-    assert any(each.startswith(warning) for each in folder.load(text).warnings)
+def test_warnings(workdir: ConfigDir, text: str, warning: str) -> None:
+    assert any(each.startswith(warning) for each in workdir.load(text).warnings)
 
 
-def test_ipv6_host_is_normalized_to_the_form_clients_send(folder: ConfigDir) -> None:
+def test_ipv6_host_is_normalized_to_the_form_clients_send(workdir: ConfigDir) -> None:
     route = "[route.x]\nupstream = 'app'\nhost = '[2001:DB8:0:0::1]'"
-    assert folder.load(SMALLEST + route).config.route["x"].host == ["[2001:db8::1]"]
+    assert workdir.load(SMALLEST + route).config.route["x"].host == ["[2001:db8::1]"]
 
 
 @pytest.mark.parametrize(
@@ -147,11 +147,11 @@ def test_ipv6_host_is_normalized_to_the_form_clients_send(folder: ConfigDir) -> 
         ("path = '/'", "host = 'a.example'"),
     ],
 )
-def test_no_warning_when_no_route_is_shadowed(folder: ConfigDir, acme: str, shop: str) -> None:
+def test_no_warning_when_no_route_is_shadowed(workdir: ConfigDir, acme: str, shop: str) -> None:
     inner = "[listener.inner]\naddress = ':81'\n"
     routes = f"[route.acme]\n{acme}\nupstream = 'app'\n[route.shop]\n{shop}\nupstream = 'app'"
 
-    assert folder.load(SMALLEST + inner + routes).warnings == ()
+    assert workdir.load(SMALLEST + inner + routes).warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -171,8 +171,8 @@ def test_no_warning_when_no_route_is_shadowed(folder: ConfigDir, acme: str, shop
         ("path = '~^/api/v'\nhost = 'a.example'", "path = '/api'\nhost = '*.example'"),
     ],
 )
-def test_pattern_partly_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, prefix: str) -> None:
-    test_no_warning_when_no_route_is_shadowed(folder, pattern, prefix)
+def test_pattern_partly_shadowed_by_a_prefix(workdir: ConfigDir, pattern: str, prefix: str) -> None:
+    test_no_warning_when_no_route_is_shadowed(workdir, pattern, prefix)
 
 
 @pytest.mark.parametrize(
@@ -184,8 +184,8 @@ def test_pattern_partly_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, pr
         ("path = '~^/api/v'\nhost = 'a.example'", "path = '/api'\nhost = ['b.x', 'a.example']"),
     ],
 )
-def test_pattern_fully_shadowed_by_a_prefix(folder: ConfigDir, pattern: str, prefix: str) -> None:
+def test_pattern_fully_shadowed_by_a_prefix(workdir: ConfigDir, pattern: str, prefix: str) -> None:
     routes = f"[route.a]\n{pattern}\nupstream = 'app'\n[route.b]\n{prefix}\nupstream = 'app'"
-    [warning] = folder.load(SMALLEST + routes).warnings
+    [warning] = workdir.load(SMALLEST + routes).warnings
     assert warning.startswith("route.a: ")
     assert "never matches" in warning

@@ -48,9 +48,11 @@ ROUTE = '[route.a]\nupstream = "app"\n'
         ("", "[node]\nshutdown_delay = '1s'", ['node.shutdown_delay "5s" -> "1s"']),
     ],
 )
-def test_changes_are_described(folder: ConfigDir, before: str, after: str, changed: list[str | None]) -> None:
-    old = folder.load(f"{SMALLEST}{before}").config
-    new = folder.load(f"{SMALLEST}{after}").config
+def test_changes_are_described(
+    workdir: ConfigDir, before: str, after: str, changed: list[str | None]
+) -> None:
+    old = workdir.load(f"{SMALLEST}{before}").config
+    new = workdir.load(f"{SMALLEST}{after}").config
     got = diff(old, new)
 
     assert got.needs_restart == []
@@ -59,15 +61,15 @@ def test_changes_are_described(folder: ConfigDir, before: str, after: str, chang
     assert bool(got) == bool(changed)
 
 
-def test_a_version(folder: ConfigDir) -> None:
-    new = folder.load("serial = 2\n" + SMALLEST).config
+def test_a_version(workdir: ConfigDir) -> None:
+    new = workdir.load("serial = 2\n" + SMALLEST).config
 
-    assert diff(folder.load(SMALLEST).config, new).changed == ["serial set to 2"]
+    assert diff(workdir.load(SMALLEST).config, new).changed == ["serial set to 2"]
 
 
-def test_changes_that_need_a_restart(folder: ConfigDir) -> None:
-    old = folder.load("[node]\nname = 'a'\n" + SMALLEST).config
-    new = folder.load(
+def test_changes_that_need_a_restart(workdir: ConfigDir) -> None:
+    old = workdir.load("[node]\nname = 'a'\n" + SMALLEST).config
+    new = workdir.load(
         "[node]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain_timeout = '1s'\n"
         "[admin]\naddress = '127.0.0.1:99'\n" + SMALLEST
     ).config
@@ -77,7 +79,7 @@ def test_changes_that_need_a_restart(folder: ConfigDir) -> None:
         "changed": ['node.drain_timeout "30s" -> "1s"'],
         "needs_restart": [
             'node.name "a" -> "b"',
-            f'node.data_dir "{folder.path}/lb-data" -> "/x"',
+            f'node.data_dir "{workdir.path}/lb-data" -> "/x"',
             'node.workers "auto" -> 2',
             'admin.address "127.0.0.1:9900" -> "127.0.0.1:99"',
         ],

@@ -84,10 +84,10 @@ def test_unknown_key_has_no_description(key: str, hint: str) -> None:
     assert hint in raised.value.hint
 
 
-def test_shown_config_can_be_loaded(folder: ConfigDir) -> None:
-    config = folder.load(FULL).config
+def test_shown_config_can_be_loaded(workdir: ConfigDir) -> None:
+    config = workdir.load(FULL).config
 
-    assert folder.load(render_config(config)).config == config
+    assert workdir.load(render_config(config)).config == config
     assert 'address = ["0.0.0.0:8080"]' in render_config(config)
 
 
@@ -106,18 +106,18 @@ def test_the_json_schema() -> None:
 # --- The sample -------------------------------------------------------------------------------
 
 
-def test_the_sample_loads(folder: ConfigDir) -> None:
-    assert folder.load(read_sample_config()).warnings == ()
+def test_the_sample_loads(workdir: ConfigDir) -> None:
+    assert workdir.load(read_sample_config()).warnings == ()
 
 
-def test_sample_comments_are_accurate(folder: ConfigDir) -> None:
+def test_sample_comments_are_accurate(workdir: ConfigDir) -> None:
     """Each commented-out line is valid, and any default that it states is correct."""
     text = re.sub(r"^# (?=\w+ = |\[)", "", read_sample_config(), flags=re.MULTILINE)
     text = re.sub(r"^  # (?=\{)", "  ", text, flags=re.MULTILINE)
     text = text.replace("/var/lib/lb", "lb-data")
-    (folder.path / "plugins").mkdir(mode=0o700)
-    config = folder.load(text).config
-    plain = folder.load(read_sample_config()).config
+    (workdir.path / "plugins").mkdir(mode=0o700)
+    config = workdir.load(text).config
+    plain = workdir.load(read_sample_config()).config
 
     assert config.route.keys() == {"api", "downloads", "old", "page"}
     assert config.listener["web"].limits == plain.listener["web"].limits
@@ -139,11 +139,11 @@ def test_the_sample_has_every_key() -> None:
         assert re.search(rf"\b{re.escape(key.rpartition('.')[2])}\b", text), key
 
 
-def test_the_sample_is_found_in_a_wheel(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.write("# from the wheel", "lb/_conf/lb.toml")
-    missing = folder.path / "missing"
+def test_the_sample_is_found_in_a_wheel(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    workdir.write("# from the wheel", "lb/_conf/lb.toml")
+    missing = workdir.path / "missing"
     monkeypatch.setattr(
-        "lb.config.sample_config._SAMPLE_PATHS", (folder.path / "lb" / "_conf" / "lb.toml", missing)
+        "lb.config.sample_config._SAMPLE_PATHS", (workdir.path / "lb" / "_conf" / "lb.toml", missing)
     )
     assert read_sample_config() == "# from the wheel"
     monkeypatch.setattr("lb.config.sample_config._SAMPLE_PATHS", (missing,))

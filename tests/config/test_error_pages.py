@@ -15,30 +15,30 @@ error_pages = { 502 = "down.html" }
 """
 
 
-def test_page_is_loaded_with_the_config_and_shown_by_name(folder: ConfigDir) -> None:
-    folder.write("<h1>Soon</h1>", "down.html")
-    loaded = folder.load(LISTENER)
+def test_page_is_loaded_with_the_config_and_shown_by_name(workdir: ConfigDir) -> None:
+    workdir.write("<h1>Soon</h1>", "down.html")
+    loaded = workdir.load(LISTENER)
 
     assert loaded.config.listener["web"].pages["502"]["text"] == "<h1>Soon</h1>"
     # Listing the file lets changes be detected.
-    assert str(folder.path / "down.html") in loaded.files
+    assert str(workdir.path / "down.html") in loaded.files
     assert "Soon" not in render_config(loaded.config)
     plain = loaded.config.model_dump(mode="json", context=DUMP_PLAINTEXT)
     assert Config.model_validate(plain) == loaded.config
 
 
-def test_invalid_pages_are_rejected(folder: ConfigDir) -> None:
-    assert folder.messages(LISTENER) == [f"4:23 {folder.path}/down.html: No such file or directory"]
-    folder.write("x" * (PAGE_BYTES_MAX + 1), "down.html")
-    assert folder.messages(LISTENER) == [
-        f"4:23 {folder.path}/down.html: the error page is larger than 64 KiB"
+def test_invalid_pages_are_rejected(workdir: ConfigDir) -> None:
+    assert workdir.messages(LISTENER) == [f"4:23 {workdir.path}/down.html: No such file or directory"]
+    workdir.write("x" * (PAGE_BYTES_MAX + 1), "down.html")
+    assert workdir.messages(LISTENER) == [
+        f"4:23 {workdir.path}/down.html: the error page is larger than 64 KiB"
     ]
-    assert folder.messages(LISTENER.replace("502", "200")) == ['4:17 "200" is not an error status code']
+    assert workdir.messages(LISTENER.replace("502", "200")) == ['4:17 "200" is not an error status code']
 
 
-def test_replace_errors_requires_a_page_for_each_status(folder: ConfigDir) -> None:
-    folder.write("<h1>Soon</h1>", "down.html")
-    assert folder.load(LISTENER + "replace_errors = 502").config.listener["web"].replace_errors
-    assert folder.messages(LISTENER + "replace_errors = [502, 503]") == [
+def test_replace_errors_requires_a_page_for_each_status(workdir: ConfigDir) -> None:
+    workdir.write("<h1>Soon</h1>", "down.html")
+    assert workdir.load(LISTENER + "replace_errors = 502").config.listener["web"].replace_errors
+    assert workdir.messages(LISTENER + "replace_errors = [502, 503]") == [
         "5:18 error_pages has no page for 503"
     ]

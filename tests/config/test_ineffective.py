@@ -99,8 +99,8 @@ def config_with(settings: str) -> str:
         ("plugins.'*code' = {}", "is not a valid key"),
     ],
 )
-def test_setting_without_effect_is_rejected(folder: ConfigDir, settings: str, message: str) -> None:
-    [problem] = folder.errors(config_with(settings))
+def test_setting_without_effect_is_rejected(workdir: ConfigDir, settings: str, message: str) -> None:
+    [problem] = workdir.errors(config_with(settings))
 
     assert message in problem.message
     assert problem.hint
@@ -143,8 +143,8 @@ def test_setting_without_effect_is_rejected(folder: ConfigDir, settings: str, me
         (f"use = 'sticky', secret = {SECRET}, header = 'content-length'", "Accord manages this header"),
     ],
 )
-def test_plugin_setting_without_effect_is_rejected(folder: ConfigDir, entry: str, message: str) -> None:
-    [problem] = folder.errors(config_with(f"plugins.use = {{ {entry} }}"))
+def test_plugin_setting_without_effect_is_rejected(workdir: ConfigDir, entry: str, message: str) -> None:
+    [problem] = workdir.errors(config_with(f"plugins.use = {{ {entry} }}"))
 
     assert message in problem.message
 
@@ -176,12 +176,12 @@ def test_plugin_setting_without_effect_is_rejected(folder: ConfigDir, entry: str
         f"route.r.path = ['/app', '/-/']; route.r.plugins = {{ {OIDC} }}",
     ],
 )
-def test_harmless_setting_is_accepted_and_can_be_shown(folder: ConfigDir, settings: str) -> None:
-    loaded = folder.load(config_with(settings))
+def test_harmless_setting_is_accepted_and_can_be_shown(workdir: ConfigDir, settings: str) -> None:
+    loaded = workdir.load(config_with(settings))
 
     assert loaded.warnings == ()
     if "secret" not in settings:  # A redacted secret cannot be loaded again.
-        assert folder.load(render_config(loaded.config)).warnings == ()
+        assert workdir.load(render_config(loaded.config)).warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -194,5 +194,5 @@ def test_harmless_setting_is_accepted_and_can_be_shown(folder: ConfigDir, settin
         ("listener.web.upstream = 'b'; upstream.b.backends = []", "listener.web.upstream is not used"),
     ],
 )
-def test_unused_shared_setting_causes_a_warning(folder: ConfigDir, settings: str, warning: str) -> None:
-    assert any(each.startswith(warning) for each in folder.load(config_with(settings)).warnings)
+def test_unused_shared_setting_causes_a_warning(workdir: ConfigDir, settings: str, warning: str) -> None:
+    assert any(each.startswith(warning) for each in workdir.load(config_with(settings)).warnings)

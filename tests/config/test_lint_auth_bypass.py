@@ -23,11 +23,11 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
         ("path = '/admin'", REST.replace("'app'", "{ app = '50%', other = '50%' }"), "route.rest"),
     ],
 )
-def test_bypassable_guard_causes_a_warning(folder: ConfigDir, guarded: str, rest: str, says: str) -> None:
+def test_bypassable_guard_causes_a_warning(workdir: ConfigDir, guarded: str, rest: str, says: str) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     other = OTHER if "other" in rest else ""
 
-    [warning] = folder.load(SMALLEST + other + config).warnings
+    [warning] = workdir.load(SMALLEST + other + config).warnings
 
     assert warning.startswith("route.admin: ip_filter protects ")
     assert 'unlike in nginx, not "' in warning
@@ -51,15 +51,15 @@ def test_bypassable_guard_causes_a_warning(folder: ConfigDir, guarded: str, rest
         ("", REST.replace("'/'", "'/open'")),
     ],
 )
-def test_safe_configs_cause_no_warning(folder: ConfigDir, guarded: str, rest: str) -> None:
+def test_safe_configs_cause_no_warning(workdir: ConfigDir, guarded: str, rest: str) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
-    warnings = folder.load(SMALLEST + OTHER + config).warnings
+    warnings = workdir.load(SMALLEST + OTHER + config).warnings
     assert not [each for each in warnings if "nginx" in each]
 
 
-def test_listener_and_global_guards_cover_every_route(folder: ConfigDir) -> None:
+def test_listener_and_global_guards_cover_every_route(workdir: ConfigDir) -> None:
     config = f"[route.admin]\npath = '/admin'\nupstream = 'app'\n{IP}\n{REST}\n"
     own = SMALLEST.replace('upstream = "app"', f'upstream = "app"\n{IP}')
-    assert folder.load(own + config).warnings == ()
+    assert workdir.load(own + config).warnings == ()
     shared = f"[plugins]\n{IP.replace('plugins', 'use')}\n"
-    assert folder.load(SMALLEST + config + shared).warnings == ()
+    assert workdir.load(SMALLEST + config + shared).warnings == ()

@@ -18,20 +18,20 @@ from lb.config.sources import CandidateFile
 from lb.errors import UsageError
 
 
-def test_the_smallest_file(folder: ConfigDir) -> None:
-    loaded = folder.load(SMALLEST)
+def test_the_smallest_file(workdir: ConfigDir) -> None:
+    loaded = workdir.load(SMALLEST)
 
     assert loaded.config.listener["web"].address == ["0.0.0.0:8080"]
     backends = loaded.config.upstream["app"].backends
     assert backends is not None
     assert [each.key for each in backends] == ["127.0.0.1:9001", "127.0.0.1:9002"]
-    assert loaded.files == (str(folder.path / "lb.toml"),)
+    assert loaded.files == (str(workdir.path / "lb.toml"),)
     assert loaded.warnings == ()
-    assert loaded.config.node.data_dir == str(folder.path / "lb-data")
+    assert loaded.config.node.data_dir == str(workdir.path / "lb-data")
 
 
-def test_error_format(folder: ConfigDir) -> None:
-    folder.write(
+def test_error_format(workdir: ConfigDir) -> None:
+    workdir.write(
         """
         [upstream.app]
         backends = [{ address = "10.0.0.5:80", wieght = 3 }]
@@ -57,9 +57,9 @@ def test_error_format(folder: ConfigDir) -> None:
     )
 
 
-def test_one_run_reports_all_errors(folder: ConfigDir) -> None:
+def test_one_run_reports_all_errors(workdir: ConfigDir) -> None:
     """Covers unknown keys, bad and missing values, dangling names and duplicate addresses."""
-    found = folder.messages(
+    found = workdir.messages(
         """
         versoin = 2
         [node]
@@ -126,16 +126,16 @@ def test_one_run_reports_all_errors(folder: ConfigDir) -> None:
         ('[listener.web]\naddress = ":80"\nupstream = "app"', "add [upstream.app]"),
     ],
 )
-def test_closest_valid_name_is_suggested(folder: ConfigDir, line: str, hint: str) -> None:
-    assert any(hint in problem.hint for problem in folder.errors(line))
+def test_closest_valid_name_is_suggested(workdir: ConfigDir, line: str, hint: str) -> None:
+    assert any(hint in problem.hint for problem in workdir.errors(line))
 
 
 @pytest.mark.parametrize("key", ["ttl", "labels"])
 @pytest.mark.parametrize("value", ['"x"', "1", "[]", "{ a = { b = 1 } }"])
-def test_unimplemented_keys_are_always_rejected(folder: ConfigDir, key: str, value: str) -> None:
+def test_unimplemented_keys_are_always_rejected(workdir: ConfigDir, key: str, value: str) -> None:
     """The key has a meaning in other software but no effect here, whatever its value."""
     backend = f'{{ address = "a:1", {key} = {value} }}'
-    problems = folder.errors(f"[upstream.app]\nbackends = [{backend}]\n")
+    problems = workdir.errors(f"[upstream.app]\nbackends = [{backend}]\n")
 
     assert f'"{key}" is not yet supported' in [problem.message for problem in problems]
 
@@ -164,23 +164,23 @@ def test_unimplemented_keys_are_always_rejected(folder: ConfigDir, key: str, val
         ("x = \x01", None, ""),
     ],
 )
-def test_invalid_toml_is_reported(folder: ConfigDir, text: str, message: str | None, hint: str) -> None:
-    (problem,) = folder.errors(text.encode())
+def test_invalid_toml_is_reported(workdir: ConfigDir, text: str, message: str | None, hint: str) -> None:
+    (problem,) = workdir.errors(text.encode())
     assert message in (None, f"{problem.line}:{problem.column} {problem.message}")
     assert hint in (None, problem.hint)
 
 
 def test_positions_are_computed_only_when_there_is_an_error(
-    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With thousands of upstreams, computing positions takes longer than everything else."""
-    folder.write('[listener.web]\naddress = ":80"\nupstream = "a"\n[upstream.a]\n')
+    workdir.write('[listener.web]\naddress = ":80"\nupstream = "a"\n[upstream.a]\n')
     monkeypatch.setattr(sources, "scan_positions", None)
     load("lb.toml", {})
 
 
-def test_long_lines_are_truncated_and_kept_printable(folder: ConfigDir) -> None:
-    (problem,) = folder.errors(f'x = "{"y" * 5000}\x1b[31m"'.encode())
+def test_long_lines_are_truncated_and_kept_printable(workdir: ConfigDir) -> None:
+    (problem,) = workdir.errors(f'x = "{"y" * 5000}\x1b[31m"'.encode())
     text = str(problem)
 
     assert "\x1b" not in text
@@ -189,8 +189,8 @@ def test_long_lines_are_truncated_and_kept_printable(folder: ConfigDir) -> None:
     assert source[marks.index("^")] == "*"
 
 
-def test_number_of_reported_errors_is_limited(folder: ConfigDir) -> None:
-    folder.write("".join(f"key{number} = 1\n" for number in range(5000)))
+def test_number_of_reported_errors_is_limited(workdir: ConfigDir) -> None:
+    workdir.write("".join(f"key{number} = 1\n" for number in range(5000)))
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {})
 
@@ -201,7 +201,7 @@ def test_number_of_reported_errors_is_limited(folder: ConfigDir) -> None:
 # --- Files ------------------------------------------------------------------------------------
 
 
-def only(folder: ConfigDir, name: str) -> str:
+def only(workdir: ConfigDir, name: str) -> str:
     with pytest.raises(ConfigErrors) as raised:
         load(name, {})
     text, last = str(raised.value).split("\n", 1)
@@ -209,54 +209,54 @@ def only(folder: ConfigDir, name: str) -> str:
     return text
 
 
-def test_a_missing_file(folder: ConfigDir) -> None:
-    assert only(folder, "x.toml") == (
+def test_a_missing_file(workdir: ConfigDir) -> None:
+    assert only(workdir, "x.toml") == (
         'x.toml: error: no such file; create one with "lb init", or specify another file with -c'
     )
 
 
-def test_config_path_is_a_directory(folder: ConfigDir) -> None:
-    assert only(folder, ".").startswith(".: error: is a directory, not a file")
+def test_config_path_is_a_directory(workdir: ConfigDir) -> None:
+    assert only(workdir, ".").startswith(".: error: is a directory, not a file")
 
 
-def test_a_pipe_without_a_writer(folder: ConfigDir) -> None:
+def test_a_pipe_without_a_writer(workdir: ConfigDir) -> None:
     os.mkfifo("pipe")
 
-    assert only(folder, "pipe").startswith("pipe: error: cannot be read: is not a regular file")
+    assert only(workdir, "pipe").startswith("pipe: error: cannot be read: is not a regular file")
 
 
-def test_an_unreadable_file(folder: ConfigDir) -> None:
+def test_an_unreadable_file(workdir: ConfigDir) -> None:
     os.symlink("loop", "loop")
 
-    assert only(folder, "loop").startswith("loop: error: cannot be read: Too many levels")
+    assert only(workdir, "loop").startswith("loop: error: cannot be read: Too many levels")
 
 
-def test_not_utf8(folder: ConfigDir) -> None:
-    (problem,) = folder.errors(b"# caf\xc3\xa9\nx = '\xff'\n")
+def test_not_utf8(workdir: ConfigDir) -> None:
+    (problem,) = workdir.errors(b"# caf\xc3\xa9\nx = '\xff'\n")
 
     assert str(problem).startswith("lb.toml:2:6: error: invalid UTF-8: byte 0xff")
 
 
-def test_a_byte_order_mark_and_windows_lines(folder: ConfigDir) -> None:
-    folder.write(b"\xef\xbb\xbf" + SMALLEST.replace("\n", "\r\n").encode())
+def test_a_byte_order_mark_and_windows_lines(workdir: ConfigDir) -> None:
+    workdir.write(b"\xef\xbb\xbf" + SMALLEST.replace("\n", "\r\n").encode())
 
     assert "web" in load("lb.toml", {}).config.listener
 
 
-def test_size_limit_of_one_file(folder: ConfigDir) -> None:
-    folder.write(SMALLEST + "#" * (4 * 1024 * 1024 - len(SMALLEST)))
+def test_size_limit_of_one_file(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST + "#" * (4 * 1024 * 1024 - len(SMALLEST)))
     load("lb.toml", {})
-    folder.write(SMALLEST + "#" * (4 * 1024 * 1024 - len(SMALLEST) + 1))
+    workdir.write(SMALLEST + "#" * (4 * 1024 * 1024 - len(SMALLEST) + 1))
 
-    assert "larger than 4 MiB" in only(folder, "lb.toml")
+    assert "larger than 4 MiB" in only(workdir, "lb.toml")
 
 
-def test_size_limit_of_all_files(folder: ConfigDir) -> None:
-    folder.write('include = ["a.toml", "b.toml"]')
-    folder.write("#" * 2_400_000, "a.toml")
-    folder.write("#" * 2_400_000, "b.toml")
+def test_size_limit_of_all_files(workdir: ConfigDir) -> None:
+    workdir.write('include = ["a.toml", "b.toml"]')
+    workdir.write("#" * 2_400_000, "a.toml")
+    workdir.write("#" * 2_400_000, "b.toml")
 
-    assert only(folder, "lb.toml") == (
+    assert only(workdir, "lb.toml") == (
         "b.toml: error: the config files are larger than 4 MiB in total; reduce their size"
     )
 
@@ -264,29 +264,29 @@ def test_size_limit_of_all_files(folder: ConfigDir) -> None:
 # --- Includes ---------------------------------------------------------------------------------
 
 
-def test_includes(folder: ConfigDir) -> None:
-    folder.write('include = ["conf.d/*.toml"]\n[node]\nshutdown_delay = "1s"\n', "etc/lb.toml")
-    folder.write('include = "more/c.toml"\n[listener.web]\naddress = ":80"\n', "etc/conf.d/b.toml")
-    folder.write("[upstream.a]\n", "etc/conf.d/a.toml")
-    folder.write("[upstream.c]\n[route.c]\nupstream = 'c'\n", "etc/conf.d/more/c.toml")
-    folder.write("[upstream.d]\n", "etc/conf.d/not-this")
+def test_includes(workdir: ConfigDir) -> None:
+    workdir.write('include = ["conf.d/*.toml"]\n[node]\nshutdown_delay = "1s"\n', "etc/lb.toml")
+    workdir.write('include = "more/c.toml"\n[listener.web]\naddress = ":80"\n', "etc/conf.d/b.toml")
+    workdir.write("[upstream.a]\n", "etc/conf.d/a.toml")
+    workdir.write("[upstream.c]\n[route.c]\nupstream = 'c'\n", "etc/conf.d/more/c.toml")
+    workdir.write("[upstream.d]\n", "etc/conf.d/not-this")
     loaded = load("etc/lb.toml", {})
 
     assert list(loaded.config.upstream) == ["a", "c"]
     assert loaded.config.node.shutdown_delay == 1
     names = ["lb.toml", "conf.d/a.toml", "conf.d/b.toml", "conf.d/more/c.toml"]
-    assert loaded.files == tuple(str(folder.path / "etc" / name) for name in names)
+    assert loaded.files == tuple(str(workdir.path / "etc" / name) for name in names)
 
 
-def test_a_pattern_may_match_nothing(folder: ConfigDir) -> None:
+def test_a_pattern_may_match_nothing(workdir: ConfigDir) -> None:
     text = 'include = ["conf.d/*.toml"]\n' + SMALLEST
-    loaded = folder.load(text)
+    loaded = workdir.load(text)
 
     assert len(loaded.files) == 1
     [warning] = loaded.warnings  # The path may be misspelled or not mounted.
     assert warning == 'include "conf.d/*.toml" matches no files: directory conf.d does not exist'
-    (folder.path / "conf.d").mkdir()
-    assert folder.load(text).warnings == ()
+    (workdir.path / "conf.d").mkdir()
+    assert workdir.load(text).warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -300,13 +300,13 @@ def test_a_pattern_may_match_nothing(folder: ConfigDir) -> None:
     ],
 )
 def test_include_pattern_matches_a_draft_under_its_final_name(
-    folder: ConfigDir, pattern: str, name: str, finds: bool
+    workdir: ConfigDir, pattern: str, name: str, finds: bool
 ) -> None:
-    folder.write("", "real/conf.d/old.toml")
-    (folder.path / "link").symlink_to("real")
-    include = pattern.format(real=folder.path / "real")
-    folder.write(f'include = "{include}"\n{SMALLEST}', "real/lb.toml")
-    folder.write("serial = 7", "part.toml")
+    workdir.write("", "real/conf.d/old.toml")
+    (workdir.path / "link").symlink_to("real")
+    include = pattern.format(real=workdir.path / "real")
+    workdir.write(f'include = "{include}"\n{SMALLEST}', "real/lb.toml")
+    workdir.write("serial = 7", "part.toml")
 
     for way in ("real", "link"):
         draft = CandidateFile(f"{way}/conf.d/{name}", "part.toml")
@@ -317,18 +317,18 @@ def test_include_pattern_matches_a_draft_under_its_final_name(
                 load("real/lb.toml", {}, draft=draft)
 
 
-def test_errors_name_the_included_file(folder: ConfigDir) -> None:
-    folder.write("# one\n[upstream.b]\nbalanse = 'hash'\n", "d/b.toml")
+def test_errors_name_the_included_file(workdir: ConfigDir) -> None:
+    workdir.write("# one\n[upstream.b]\nbalanse = 'hash'\n", "d/b.toml")
 
-    assert [str(each).split("\n")[0] for each in folder.errors('include = ["d/*"]\nx = 1')] == [
+    assert [str(each).split("\n")[0] for each in workdir.errors('include = ["d/*"]\nx = 1')] == [
         'lb.toml:2:1: error: unknown key "x" in the config file',
         'd/b.toml:3:1: error: unknown key "balanse" in an upstream',
     ]
 
 
-def test_a_table_in_two_files(folder: ConfigDir) -> None:
-    folder.write("[upstream.a]\n[upstream.b]\n[node]\n", "one.toml")
-    problems = folder.errors('include = "one.toml"\nserial = 1\n[node]\n[upstream.b]\n')
+def test_a_table_in_two_files(workdir: ConfigDir) -> None:
+    workdir.write("[upstream.a]\n[upstream.b]\n[node]\n", "one.toml")
+    problems = workdir.errors('include = "one.toml"\nserial = 1\n[node]\n[upstream.b]\n')
 
     assert [(str(each).split("\n")[0], each.hint) for each in problems] == [
         ("one.toml:2:11: error: [upstream.b] is defined twice", "first defined in lb.toml:4"),
@@ -348,30 +348,30 @@ def test_a_table_in_two_files(folder: ConfigDir) -> None:
         ('["", 5]', '1:12 "" is not a file name or glob pattern'),
     ],
 )
-def test_bad_includes(folder: ConfigDir, include: str, message: str) -> None:
-    folder.write('\ninclude = "lb.toml"', "b.toml")
-    folder.write("", "c.toml")
+def test_bad_includes(workdir: ConfigDir, include: str, message: str) -> None:
+    workdir.write('\ninclude = "lb.toml"', "b.toml")
+    workdir.write("", "c.toml")
     os.symlink("c.toml", "d.toml")
 
-    assert message in folder.messages(f"include = {include}\n")
+    assert message in workdir.messages(f"include = {include}\n")
 
 
-def test_the_digest_is_over_all_files(folder: ConfigDir) -> None:
-    folder.write("# one", "a.toml")
+def test_the_digest_is_over_all_files(workdir: ConfigDir) -> None:
+    workdir.write("# one", "a.toml")
     text = 'include = "a.toml"\n' + SMALLEST
-    before = folder.load(text).digest
-    assert folder.load(text).digest == before
-    folder.write("# two", "a.toml")
+    before = workdir.load(text).digest
+    assert workdir.load(text).digest == before
+    workdir.write("# two", "a.toml")
 
-    assert folder.load(text).digest != before
+    assert workdir.load(text).digest != before
 
 
 # --- The environment --------------------------------------------------------------------------
 
 
-def test_variables(folder: ConfigDir) -> None:
+def test_variables(workdir: ConfigDir) -> None:
     environ = {"PORT": "8080", "HOST": "10.0.0.1", "EMPTY": "", "COUNT": "3"}
-    loaded = folder.load(
+    loaded = workdir.load(
         """
         include = "${NONE:-conf.d}/*.toml"
         [node]
@@ -408,45 +408,45 @@ def test_variables(folder: ConfigDir) -> None:
         ("${BAD}", "2:12 environment variable BAD is not valid UTF-8"),
     ],
 )
-def test_invalid_variable_references(folder: ConfigDir, written: str, message: str) -> None:
+def test_invalid_variable_references(workdir: ConfigDir, written: str, message: str) -> None:
     text = f'[listener.web]\naddress = "{written}"\n'
 
-    assert folder.messages(text, {"BAD": "\udcff"}) == [message]
+    assert workdir.messages(text, {"BAD": "\udcff"}) == [message]
 
 
 # --- Runtime environment ---
 
 
-def test_paths_are_relative_to_the_config_file(folder: ConfigDir) -> None:
+def test_paths_are_relative_to_the_config_file(workdir: ConfigDir) -> None:
     text = '[node]\ndata_dir = "d"\n[log]\noutput = "l"\n[access_log]\noutput = "/a"\n'
-    folder.write(SMALLEST + text, "etc/lb.toml")
+    workdir.write(SMALLEST + text, "etc/lb.toml")
     config = load("etc/lb.toml", {"STATE_DIRECTORY": "/var/lib/lb"}).config
 
-    assert config.node.data_dir == str(folder.path / "etc/d")
-    assert config.log.output == str(folder.path / "etc/l")
+    assert config.node.data_dir == str(workdir.path / "etc/d")
+    assert config.log.output == str(workdir.path / "etc/l")
     assert config.access_log.output == "/a"
 
 
-def test_the_state_directory_of_systemd(folder: ConfigDir) -> None:
-    config = folder.load(SMALLEST, {"STATE_DIRECTORY": "/var/lib/lb:/var/lib/other"}).config
+def test_the_state_directory_of_systemd(workdir: ConfigDir) -> None:
+    config = workdir.load(SMALLEST, {"STATE_DIRECTORY": "/var/lib/lb:/var/lib/other"}).config
 
     assert config.node.data_dir == "/var/lib/lb"
 
 
-def test_config_file_lookup_order(folder: ConfigDir) -> None:
+def test_config_file_lookup_order(workdir: ConfigDir) -> None:
     missing = not Path("/etc/lb/lb.toml").exists()
     assert find_config("given", {"LB_CONFIG": "named"}) == "given"
     assert find_config(None, {"LB_CONFIG": "named"}) == "named"
     if missing:
         with pytest.raises(UsageError, match="no config file found"):
             find_config(None, {})
-    folder.write(SMALLEST)
+    workdir.write(SMALLEST)
     assert find_config(None, {}) == "lb.toml"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_config_placed_by_another_user_is_not_used(folder: ConfigDir) -> None:
-    folder.write(SMALLEST)
+def test_config_placed_by_another_user_is_not_used(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
     os.chown("lb.toml", 4711, 4711)
     assert find_config(None, {}) == "lb.toml", "as in a container, where it is a volume's"
     os.chmod(".", 0o1777)
@@ -455,8 +455,8 @@ def test_config_placed_by_another_user_is_not_used(folder: ConfigDir) -> None:
     assert find_config("lb.toml", {}) == "lb.toml"
 
 
-def test_a_config_survives_json(folder: ConfigDir) -> None:
-    config = folder.load(
+def test_a_config_survives_json(workdir: ConfigDir) -> None:
+    config = workdir.load(
         SMALLEST
         + """
         [route.a]
@@ -475,23 +475,23 @@ def test_a_config_survives_json(folder: ConfigDir) -> None:
     assert Config.model_validate_json(config.model_dump_json()) == config
 
 
-def test_single_path_route_is_serialized_for_older_versions(folder: ConfigDir) -> None:
+def test_single_path_route_is_serialized_for_older_versions(workdir: ConfigDir) -> None:
     text = '[upstream.app]\nbackends = []\n[route.a]\nupstream = "app"\npath = '
 
     def path(said: str) -> object:
-        config = folder.load(text + said).config
+        config = workdir.load(text + said).config
         return config.model_dump(exclude_unset=True)["route"]["a"]["path"]
 
     assert path('"/a/"') == "/a/"
     assert path('["/a/", "/b/"]') == ["/a/", "/b/"]
 
 
-def test_long_string_is_scanned_quickly(folder: ConfigDir) -> None:
+def test_long_string_is_scanned_quickly(workdir: ConfigDir) -> None:
     """Quoted JSON has a quote every few characters, and each could start a long key."""
     text = SMALLEST + '[route.a]\nrespond = { status = 200, body = "' + '\\"k\\":1,' * 10_000 + '" }'
     began = process_time()
 
-    folder.load(text)
+    workdir.load(text)
 
     # Takes 20 seconds if each quote is scanned to the end of the text.
     assert process_time() - began < 5

@@ -43,18 +43,18 @@ def route(name: str, *lines: str, upstream: str = "app") -> str:
     ],
 )
 def test_condition_that_would_never_match_is_rejected(
-    folder: ConfigDir, condition: str, expected: str
+    workdir: ConfigDir, condition: str, expected: str
 ) -> None:
-    [problem] = folder.errors(SMALLEST + route("a", condition))
+    [problem] = workdir.errors(SMALLEST + route("a", condition))
 
     assert expected in f"{problem.message} {problem.hint}"
 
 
 @pytest.mark.parametrize("key", ["header", "cookie", "query"])
-def test_secret_in_a_pattern_is_not_disclosed(folder: ConfigDir, key: str) -> None:
+def test_secret_in_a_pattern_is_not_disclosed(workdir: ConfigDir, key: str) -> None:
     secret = "0123456789abcdef"
-    loaded = folder.load(SMALLEST + route("a", f"{key}.token = '~^({secret})$'"))
-    [problem] = folder.errors(SMALLEST + route("a", f"{key}.token = '~^({secret}$'"))
+    loaded = workdir.load(SMALLEST + route("a", f"{key}.token = '~^({secret})$'"))
+    [problem] = workdir.errors(SMALLEST + route("a", f"{key}.token = '~^({secret}$'"))
 
     assert secret not in loaded.config.model_dump_json() + repr(problem)
 
@@ -73,48 +73,48 @@ def test_secret_in_a_pattern_is_not_disclosed(folder: ConfigDir, key: str) -> No
     ],
 )
 def test_shadowing_warning_compares_patterns(
-    folder: ConfigDir, wider: str, narrower: str, shadowed: bool
+    workdir: ConfigDir, wider: str, narrower: str, shadowed: bool
 ) -> None:
     routes = route("a", "path = '/api'", wider) + route("b", "path = '~^/api/v.'", narrower)
 
-    assert len(folder.load(SMALLEST + routes).warnings) == shadowed
+    assert len(workdir.load(SMALLEST + routes).warnings) == shadowed
 
 
 @pytest.mark.parametrize("key", ["cookie", "query"])
-def test_conditional_route_does_not_shadow_a_whole_host(folder: ConfigDir, key: str) -> None:
+def test_conditional_route_does_not_shadow_a_whole_host(workdir: ConfigDir, key: str) -> None:
     routes = route("a", "host = 'a.example'", f"{key}.beta = '1'") + route("b", "path = '/x'")
 
-    assert not folder.load(SMALLEST + routes).warnings
+    assert not workdir.load(SMALLEST + routes).warnings
 
 
 @pytest.mark.parametrize("condition", ["cookie.a = '~^(x|y)$'", "query.a = 'x*'", "header.a = '*'"])
-def test_auth_bypass_is_found_among_routes_with_patterns(folder: ConfigDir, condition: str) -> None:
+def test_auth_bypass_is_found_among_routes_with_patterns(workdir: ConfigDir, condition: str) -> None:
     routes = route("admin", "path = '/admin'", condition, IP, upstream="next")
     routes += route("beta", condition, upstream="next") + "[upstream.next]\nbackends = ['127.0.0.1:9']"
 
-    [warning] = folder.load(SMALLEST + routes).warnings
+    [warning] = workdir.load(SMALLEST + routes).warnings
 
     assert "route.beta forwards that path" in warning
 
 
-def test_per_request_split_with_sticky_sessions_causes_a_warning(folder: ConfigDir) -> None:
+def test_per_request_split_with_sticky_sessions_causes_a_warning(workdir: ConfigDir) -> None:
     sticky = f"plugins = [{{ use = 'sticky', secret = '{'s' * 32}' }}]"
 
-    [warning] = folder.load(SMALLEST + route("a", "split_by = 'request'", sticky)).warnings
+    [warning] = workdir.load(SMALLEST + route("a", "split_by = 'request'", sticky)).warnings
 
     assert "moves a session between the upstreams" in warning
 
 
-def test_stream_limit_requires_http2(folder: ConfigDir) -> None:
+def test_stream_limit_requires_http2(workdir: ConfigDir) -> None:
     listener = "[listener.old]\naddress = ':81'\nhttp2 = false\nlimits.concurrent_streams = 5"
 
-    assert "has no effect" in folder.errors(SMALLEST + listener)[0].message
+    assert "has no effect" in workdir.errors(SMALLEST + listener)[0].message
 
 
 @pytest.mark.parametrize("name", ["X-Forwarded-For", "x-real-ip", "ssl-client-verify", "client_cert"])
-def test_condition_that_clients_can_forge_causes_a_warning(folder: ConfigDir, name: str) -> None:
+def test_condition_that_clients_can_forge_causes_a_warning(workdir: ConfigDir, name: str) -> None:
     routes = route("a", f"header.{name} = '1'") + route("b", "header.x-forwarded-proto = 'https'")
 
-    [warning] = folder.load(SMALLEST + routes).warnings
+    [warning] = workdir.load(SMALLEST + routes).warnings
 
     assert f"route.a matches the header {name.lower()} as it was received" in warning

@@ -59,8 +59,8 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         (f'{LISTENER}[upstream.app]\nbalance = "least_tme"', 'did you mean "least_requests"?'),
     ],
 )
-def test_setting_from_another_proxy_gets_a_hint(folder: ConfigDir, text: str, hint: str) -> None:
-    assert any(hint in problem.hint for problem in folder.errors(text))
+def test_setting_from_another_proxy_gets_a_hint(workdir: ConfigDir, text: str, hint: str) -> None:
+    assert any(hint in problem.hint for problem in workdir.errors(text))
 
 
 @pytest.mark.parametrize(
@@ -74,11 +74,11 @@ def test_setting_from_another_proxy_gets_a_hint(folder: ConfigDir, text: str, hi
         ("http://10.0.0.4:81", "10.0.0.4:81"),
     ],
 )
-def test_a_hint_keeps_the_scheme_and_is_right(folder: ConfigDir, address: str, hint: str) -> None:
-    [problem] = folder.errors(f'{LISTENER}[upstream.app]\nbackends = "{address}"')
+def test_a_hint_keeps_the_scheme_and_is_right(workdir: ConfigDir, address: str, hint: str) -> None:
+    [problem] = workdir.errors(f'{LISTENER}[upstream.app]\nbackends = "{address}"')
 
     assert problem.hint.partition(";")[0] == f'write "{hint}"'
-    folder.load(f'{LISTENER}[upstream.app]\nbackends = "{hint}"')
+    workdir.load(f'{LISTENER}[upstream.app]\nbackends = "{hint}"')
 
 
 def test_no_hint_is_for_a_valid_key() -> None:
@@ -91,10 +91,10 @@ def test_no_hint_is_for_a_valid_key() -> None:
 
 
 @pytest.mark.parametrize("location", ["/new", "https://a.example/?$filter=x&y=$top", "/a$b"])
-def test_location_is_sent_verbatim(folder: ConfigDir, location: str) -> None:
+def test_location_is_sent_verbatim(workdir: ConfigDir, location: str) -> None:
     text = f'{LISTENER}[route.a]\nrespond = {{ status = 308, location = "{location}" }}'
 
-    answer = folder.load(text).config.route["a"].respond
+    answer = workdir.load(text).config.route["a"].respond
 
     assert answer is not None
     assert answer.location == location

@@ -46,13 +46,13 @@ KINDS: dict[str, Callable[[Path], None]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("key", NAMED)
-def test_path_to_an_unusable_file_is_reported(folder: ConfigDir, key: str, kind: str) -> None:
+def test_path_to_an_unusable_file_is_reported(workdir: ConfigDir, key: str, kind: str) -> None:
     if (key, kind) == ("plugins.dirs", "folder"):
         pytest.skip("this path may be a directory")
-    file = folder.path / "odd"
+    file = workdir.path / "odd"
     KINDS[kind](file)
     text = NAMED[key].replace("{group}", GROUP).replace("{store}", 'store = "etcd://lb@127.0.0.1"\n')
 
-    problems = folder.errors(text.format(file=file) + REST)
+    problems = workdir.errors(text.format(file=file) + REST)
 
     assert str(file) in f"{problems[0].file} {problems[0].message}"

@@ -51,13 +51,13 @@ def parser() -> Iterator[Ask]:
 
 
 @pytest.fixture
-def ask(parser: Ask, folder: ConfigDir) -> Ask:
-    return lambda name: parser(str(folder.path / name))
+def ask(parser: Ask, workdir: ConfigDir) -> Ask:
+    return lambda name: parser(str(workdir.path / name))
 
 
-def test_good_and_bad_files_one_after_another(folder: ConfigDir, ask: Ask) -> None:
-    folder.write(SMALLEST)
-    folder.write("[upstream.a]\nx = 1\n", "bad.toml")
+def test_good_and_bad_files_one_after_another(workdir: ConfigDir, ask: Ask) -> None:
+    workdir.write(SMALLEST)
+    workdir.write("[upstream.a]\nx = 1\n", "bad.toml")
 
     good, bad, again = ask("lb.toml"), ask("bad.toml"), ask("lb.toml")
 
@@ -67,9 +67,9 @@ def test_good_and_bad_files_one_after_another(folder: ConfigDir, ask: Ask) -> No
     assert bad["errors"][0]["line"] == 2
 
 
-def test_a_path_may_have_any_name(folder: ConfigDir, ask: Ask) -> None:
-    folder.write(SMALLEST, "a\nb ü.toml")
-    assert ask("a\nb ü.toml")["files"] == [str(folder.path / "a\nb ü.toml")]
+def test_a_path_may_have_any_name(workdir: ConfigDir, ask: Ask) -> None:
+    workdir.write(SMALLEST, "a\nb ü.toml")
+    assert ask("a\nb ü.toml")["files"] == [str(workdir.path / "a\nb ü.toml")]
 
 
 @pytest.mark.parametrize(
@@ -81,32 +81,32 @@ def test_a_path_may_have_any_name(folder: ConfigDir, ask: Ask) -> None:
     ],
 )
 def test_plugin_that_exits_affects_only_its_parser_process(
-    folder: ConfigDir, ask: Ask, what: str, died: str
+    workdir: ConfigDir, ask: Ask, what: str, died: str
 ) -> None:
-    write_plugin(folder, what)
-    folder.write(USES_IT)
-    folder.write(SMALLEST, "other.toml")
+    write_plugin(workdir, what)
+    workdir.write(USES_IT)
+    workdir.write(SMALLEST, "other.toml")
 
     assert ask("lb.toml") == {"build": BUILD_ID, "died": died}
     assert "config" in ask("other.toml")
 
 
-def test_plugin_output_does_not_corrupt_the_result(folder: ConfigDir, ask: Ask) -> None:
-    write_plugin(folder, "print('hello')")
-    folder.write(USES_IT)
+def test_plugin_output_does_not_corrupt_the_result(workdir: ConfigDir, ask: Ask) -> None:
+    write_plugin(workdir, "print('hello')")
+    workdir.write(USES_IT)
     assert "config" in ask("lb.toml")
 
 
-def test_plugin_code_is_reread_each_time(folder: ConfigDir, ask: Ask) -> None:
-    folder.write(USES_IT)
-    write_plugin(folder, "import sys; sys.left_behind = 1")
+def test_plugin_code_is_reread_each_time(workdir: ConfigDir, ask: Ask) -> None:
+    workdir.write(USES_IT)
+    write_plugin(workdir, "import sys; sys.left_behind = 1")
     assert "config" in ask("lb.toml")
-    write_plugin(folder, "import sys; assert not hasattr(sys, 'left_behind')")
+    write_plugin(workdir, "import sys; assert not hasattr(sys, 'left_behind')")
     assert "config" in ask("lb.toml")
-    write_plugin(folder, "assert False, 'changed'")
+    write_plugin(workdir, "assert False, 'changed'")
     assert "changed" in ask("lb.toml")["text"]
 
 
-def write_plugin(folder: ConfigDir, what: str) -> None:
-    (folder.path / "plugins").mkdir(exist_ok=True)
-    folder.write(PLUGIN.format(what=what), "plugins/greeter.py")
+def write_plugin(workdir: ConfigDir, what: str) -> None:
+    (workdir.path / "plugins").mkdir(exist_ok=True)
+    workdir.write(PLUGIN.format(what=what), "plugins/greeter.py")

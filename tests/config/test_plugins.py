@@ -26,8 +26,8 @@ backends = ["127.0.0.1:2"]
 
 
 @pytest.fixture
-def loaded(folder: ConfigDir) -> LoadedConfig:
-    return folder.load(USES)
+def loaded(workdir: ConfigDir) -> LoadedConfig:
+    return workdir.load(USES)
 
 
 def test_secrets_and_code_are_never_displayed(loaded: LoadedConfig) -> None:
@@ -56,31 +56,31 @@ def test_plugins_survive_serialization_between_processes(loaded: LoadedConfig) -
     assert "class Sticky" in again.config.plugins.code["sticky"]["source"]
 
 
-def test_internal_keys_cannot_be_set_in_a_config(folder: ConfigDir) -> None:
-    (problem,) = folder.errors(USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]'))
+def test_internal_keys_cannot_be_set_in_a_config(workdir: ConfigDir) -> None:
+    (problem,) = workdir.errors(USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]'))
     assert problem.message == '"*values" is not a valid key'
 
 
-def test_plugin_startup_warnings_are_reported_during_validation(folder: ConfigDir) -> None:
+def test_plugin_startup_warnings_are_reported_during_validation(workdir: ConfigDir) -> None:
     hash_ = "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/"  # The default format of `htpasswd`.
-    folder.write(f"alice:{hash_}\n", "users")
-    use = f'plugins = [{{ use = "basic_auth", file = "{folder.path}/users" }}]'
+    workdir.write(f"alice:{hash_}\n", "users")
+    use = f'plugins = [{{ use = "basic_auth", file = "{workdir.path}/users" }}]'
     text = SMALLEST.replace('upstream = "app"', f'upstream = "app"\n{use}', 1)
 
-    [warning] = folder.load(text).warnings
+    [warning] = workdir.load(text).warnings
 
     assert warning.startswith("listener.web: basic_auth: 1 of 1 password hashes use $apr1$")
 
 
-def test_config_differs_when_the_code_of_a_used_plugin_changes(folder: ConfigDir) -> None:
-    (folder.path / "own").mkdir()
+def test_config_differs_when_the_code_of_a_used_plugin_changes(workdir: ConfigDir) -> None:
+    (workdir.path / "own").mkdir()
     plugin = "from lb.plugin import Plugin\n\n\nclass P(Plugin[None]):\n    name = '{}'\n"
     text = "[plugins]\ndirs = ['own']\nuse = ['mine']\n" + SMALLEST
 
     def digest(mine: str, other: str) -> str:
-        folder.write(plugin.format("mine") + mine, "own/mine.py")
-        folder.write(plugin.format("other") + other, "own/other.py")
-        return folder.load(text).digest
+        workdir.write(plugin.format("mine") + mine, "own/mine.py")
+        workdir.write(plugin.format("other") + other, "own/other.py")
+        return workdir.load(text).digest
 
     before = digest("", "")
     assert digest("", "# Changed") == before

@@ -70,17 +70,17 @@ LINES = {
 
 
 @pytest.mark.parametrize("line", LINES.values(), ids=LINES)
-def test_no_error_shows_a_secret(folder: ConfigDir, line: str) -> None:
+def test_no_error_shows_a_secret(workdir: ConfigDir, line: str) -> None:
     text = f'[upstream.app]\nbackends = []\n[listener.web]\naddress = ":1"\nplugins = {line}\n'
-    said = "\n".join(map(str, folder.errors(text)))
+    said = "\n".join(map(str, workdir.errors(text)))
 
     assert said
     for piece in (MARK[:9], "1234567"):
         assert piece not in said
 
 
-def test_mistake_is_shown_without_any_secret(folder: ConfigDir) -> None:
-    (problem,) = folder.errors('[listener.web]\naddress = "8080"\ntls_min = "1.3"\n[upstream.a]\n')
+def test_mistake_is_shown_without_any_secret(workdir: ConfigDir) -> None:
+    (problem,) = workdir.errors('[listener.web]\naddress = "8080"\ntls_min = "1.3"\n[upstream.a]\n')
 
     assert problem.source_line == 'address = "8080"'
 
@@ -104,10 +104,10 @@ def test_mistake_is_shown_without_any_secret(folder: ConfigDir) -> None:
         ("upstream.b", 'health = { host = "<secret>", port = 1 } <secret>'),
     ],
 )
-def test_only_possible_secrets_are_masked(folder: ConfigDir, table: str, line: str) -> None:
+def test_only_possible_secrets_are_masked(workdir: ConfigDir, table: str, line: str) -> None:
     target = 'upstream = "app"' if table == "route.a" and "respond" not in line else ""
     text = f"[{table}]\n{line.replace('<secret>', MARK)}\n{target}\n[upstream.app]\n"
-    quoted = {each.source_line for each in folder.errors(text) if each.line == 2}
+    quoted = {each.source_line for each in workdir.errors(text) if each.line == 2}
 
     assert quoted == {line.replace("<secret>", "*" * len(MARK))}
 
@@ -170,9 +170,9 @@ def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
     assert config.cluster.secret[1].encode() == f"{MARK}-2".encode()
 
 
-def test_secret_given_instead_of_its_file_name_is_not_echoed(folder: ConfigDir) -> None:
+def test_secret_given_instead_of_its_file_name_is_not_echoed(workdir: ConfigDir) -> None:
     own = f'[admin]\ntokens = {{ name = "a", token_file = "{MARK}", role = "admin" }}\n'
-    (problem,) = folder.errors(f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n')
+    (problem,) = workdir.errors(f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n')
 
     assert "looks like a secret" in problem.message
     assert "use token instead" in problem.hint

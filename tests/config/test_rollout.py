@@ -42,13 +42,13 @@ def rolled(text: str, instead_of: str = "") -> StoredRollout:
     return StoredRollout(17, "new.toml", text, instead_of)
 
 
-def read(folder: ConfigDir, text: str, instead_of: str = "") -> LoadedConfig:
+def read(workdir: ConfigDir, text: str, instead_of: str = "") -> LoadedConfig:
     return load("lb.toml", ENVIRON, rolled_out=lambda _: rolled(text, instead_of))
 
 
-def test_rollout_replaces_all_but_instance_specific_settings(folder: ConfigDir) -> None:
-    folder.write(OWN_FILE)
-    loaded = read(folder, PLAIN)
+def test_rollout_replaces_all_but_instance_specific_settings(workdir: ConfigDir) -> None:
+    workdir.write(OWN_FILE)
+    loaded = read(workdir, PLAIN)
     config = loaded.config
     assert (config.node.name, config.log.level) == ("a", "debug")
     assert list(config.listener) == ["web"]
@@ -56,20 +56,20 @@ def test_rollout_replaces_all_but_instance_specific_settings(folder: ConfigDir) 
     assert list(config.upstream) == ["app"]
     assert loaded.rollout is not None
     assert (loaded.rollout.id, loaded.rollout.strays) == (17, False)
-    assert loaded.files == (str(folder.path / "lb.toml"),)
+    assert loaded.files == (str(workdir.path / "lb.toml"),)
 
 
-def test_errors_name_the_file_that_was_rolled_out(folder: ConfigDir) -> None:
-    folder.write(OWN_FILE)
+def test_errors_name_the_file_that_was_rolled_out(workdir: ConfigDir) -> None:
+    workdir.write(OWN_FILE)
     with pytest.raises(ConfigErrors) as raised:
-        read(folder, ROLLED)
-    assert f"new.toml:4:16: error: {folder.path}/web.pem: no such file" in str(raised.value)
+        read(workdir, ROLLED)
+    assert f"new.toml:4:16: error: {workdir.path}/web.pem: no such file" in str(raised.value)
 
 
-def test_a_rollout_is_one_file(folder: ConfigDir) -> None:
-    folder.write(OWN_FILE)
+def test_a_rollout_is_one_file(workdir: ConfigDir) -> None:
+    workdir.write(OWN_FILE)
     with pytest.raises(ConfigErrors, match="a rollout must be a single file"):
-        read(folder, 'include = ["x.toml"]\n' + PLAIN)
+        read(workdir, 'include = ["x.toml"]\n' + PLAIN)
 
 
 @pytest.mark.parametrize(
@@ -82,46 +82,46 @@ def test_a_rollout_is_one_file(folder: ConfigDir) -> None:
     ],
 )
 def test_local_changes_outside_instance_settings_are_detected(
-    folder: ConfigDir, edit: str, strays: bool
+    workdir: ConfigDir, edit: str, strays: bool
 ) -> None:
-    folder.write(OWN_FILE)
-    before = read(folder, PLAIN).rollout
+    workdir.write(OWN_FILE)
+    before = read(workdir, PLAIN).rollout
     assert before is not None
-    folder.write(OWN_FILE + edit)
-    after = read(folder, PLAIN, before.instead_of).rollout
+    workdir.write(OWN_FILE + edit)
+    after = read(workdir, PLAIN, before.instead_of).rollout
     assert after is not None
     assert after.strays == strays
 
 
-def test_file_that_matches_the_rollout_has_not_diverged(folder: ConfigDir) -> None:
-    folder.write(PLAIN + '[node]\nname = "a"')
-    after = read(folder, PLAIN, instead_of="the previous contents").rollout
+def test_file_that_matches_the_rollout_has_not_diverged(workdir: ConfigDir) -> None:
+    workdir.write(PLAIN + '[node]\nname = "a"')
+    after = read(workdir, PLAIN, instead_of="the previous contents").rollout
     assert after is not None
     assert not after.strays
 
 
-def test_stored_rollout_file(folder: ConfigDir) -> None:
+def test_stored_rollout_file(workdir: ConfigDir) -> None:
     kept = rolled(ROLLED, "0123")
-    folder.write(OWN_FILE)
-    assert read_stored_rollout(str(folder.path)) is None
-    (folder.path / "rollout.toml").write_bytes(kept.to_bytes())
-    assert read_stored_rollout(str(folder.path)) == kept
-    assert "${WHERE}" in (folder.path / "rollout.toml").read_text()
-    (folder.path / "rollout.toml").write_text(ROLLED)
-    assert read_stored_rollout(str(folder.path)) is None, "that was not us"
+    workdir.write(OWN_FILE)
+    assert read_stored_rollout(str(workdir.path)) is None
+    (workdir.path / "rollout.toml").write_bytes(kept.to_bytes())
+    assert read_stored_rollout(str(workdir.path)) == kept
+    assert "${WHERE}" in (workdir.path / "rollout.toml").read_text()
+    (workdir.path / "rollout.toml").write_text(ROLLED)
+    assert read_stored_rollout(str(workdir.path)) is None, "that was not us"
 
 
-def test_stored_rollout_is_read_from_the_data_directory(folder: ConfigDir) -> None:
+def test_stored_rollout_is_read_from_the_data_directory(workdir: ConfigDir) -> None:
     asked: list[str] = []
     for written, environ in (
         ('data_dir = "here"', {}),
         ("", {"STATE_DIRECTORY": "/var/lib/lb:/x"}),
         ("", {}),
     ):
-        folder.write(f"[node]\n{written}\n{SMALLEST}")
+        workdir.write(f"[node]\n{written}\n{SMALLEST}")
         loaded = load("lb.toml", environ, rolled_out=asked.append)
         assert loaded.config.node.data_dir == asked[-1]
-    assert asked == [f"{folder.path}/here", "/var/lib/lb", f"{folder.path}/lb-data"]
+    assert asked == [f"{workdir.path}/here", "/var/lib/lb", f"{workdir.path}/lb-data"]
 
 
 @pytest.mark.parametrize(
@@ -141,25 +141,25 @@ def test_instance_specific_settings_are_omitted(text: str, left: str, own: list[
     assert strip_local_sections(text) == (left, own)
 
 
-def test_file_and_its_includes_are_merged_into_one_text(folder: ConfigDir) -> None:
-    (folder.path / "conf.d").mkdir()
-    folder.write('serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n')
-    folder.write("# Ours\n[upstream.b]\nbackends = []", "conf.d/b.toml")
-    folder.write('[upstream.a]\nbackends = ["127.0.0.1:1"]', "conf.d/a.toml")
+def test_file_and_its_includes_are_merged_into_one_text(workdir: ConfigDir) -> None:
+    (workdir.path / "conf.d").mkdir()
+    workdir.write('serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n')
+    workdir.write("# Ours\n[upstream.b]\nbackends = []", "conf.d/b.toml")
+    workdir.write('[upstream.a]\nbackends = ["127.0.0.1:1"]', "conf.d/a.toml")
     text = inline_includes("lb.toml")
     assert text.startswith('serial = 2\n\n\n[listener.web]\naddress = ":1"\n\n# From conf.d/a.toml')
     assert list(tomllib.loads(text)["upstream"]) == ["a", "b"]
-    folder.write("serial = 3\n[upstream.b]", "conf.d/b.toml")
+    workdir.write("serial = 3\n[upstream.b]", "conf.d/b.toml")
     with pytest.raises(ValueError, match=r"b\.toml has keys before its first"):
         inline_includes("lb.toml")
-    folder.write('include = "lb.toml"')
+    workdir.write('include = "lb.toml"')
     with pytest.raises(ValueError, match="includes itself"):
         inline_includes("lb.toml")
-    folder.write('include = "gone.toml"')
+    workdir.write('include = "gone.toml"')
     with pytest.raises(FileNotFoundError):
         inline_includes("lb.toml")
     for text in ("x = ", "include = 3"):  # Validation later gives a better error message.
-        folder.write(text)
+        workdir.write(text)
         assert inline_includes("lb.toml") == text
 
 
@@ -188,26 +188,26 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
-def test_rollout_cannot_expose_environment_variables(folder: ConfigDir, use: str) -> None:
+def test_rollout_cannot_expose_environment_variables(workdir: ConfigDir, use: str) -> None:
     """A user who may roll out could read them from a public listener or from the response."""
-    folder.write("", "users")
-    use = use.replace("FILE", str(folder.path / "users"))
+    workdir.write("", "users")
+    use = use.replace("FILE", str(workdir.path / "users"))
     group = f'[cluster]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
-    folder.write(OWN_FILE + group)
+    workdir.write(OWN_FILE + group)
     rolled_out = rolled(f"{PLAIN}{use}\n")
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {**ENVIRON, "X": SECRET}, rolled_out=lambda _: rolled_out)
 
     assert SECRET not in str(raised.value)
-    folder.write(f"{OWN_FILE}{use.replace('[route.a]', '[route.b]')}\n")
+    workdir.write(f"{OWN_FILE}{use.replace('[route.a]', '[route.b]')}\n")
     if "error" not in use and "upstream" not in use and 'use = "${X}"' not in use:
         assert load("lb.toml", {"X": "x"}).files, "an instance's own file may do all that"
 
 
 @pytest.mark.parametrize("by", ["the file's mode", "a folder's"])
 @pytest.mark.parametrize("plugin", [False, True])
-def test_rollout_serves_only_world_readable_files(folder: ConfigDir, by: str, plugin: bool) -> None:
-    place = folder.path / "pages"
+def test_rollout_serves_only_world_readable_files(workdir: ConfigDir, by: str, plugin: bool) -> None:
+    place = workdir.path / "pages"
     place.mkdir()
     page = place / "page.html"
     page.write_text("hello")
@@ -217,11 +217,11 @@ def test_rollout_serves_only_world_readable_files(folder: ConfigDir, by: str, pl
     text = f'{PLAIN}[plugins]\nuse = {{ use = "maintenance", page = "{page}" }}\n'
     if not plugin:
         text = PLAIN.replace("[upstream", f'error_pages = {{ 503 = "{page}" }}\n[upstream', 1)
-    folder.write(OWN_FILE)
-    assert read(folder, text).files
+    workdir.write(OWN_FILE)
+    assert read(workdir, text).files
 
     (page if by.endswith("mode") else place).chmod(0o700)
     with pytest.raises(ConfigErrors, match=r"page\.html: "):
-        read(folder, text)
-    folder.write(text)
+        read(workdir, text)
+    workdir.write(text)
     assert load("lb.toml", ENVIRON).files, "the instance's own file may name it"

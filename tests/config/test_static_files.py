@@ -12,11 +12,11 @@ from lb.ipc.worker_config import build_worker_config
 ROUTE = '[listener.web]\naddress = ":8080"\n[route.site]\nfiles = "site"\n'
 
 
-def loaded(folder: Path, text: str):  # type: ignore[no-untyped-def]
+def loaded(workdir: Path, text: str):  # type: ignore[no-untyped-def]
     """Load a config next to a site directory."""
-    (folder / "site").mkdir(exist_ok=True)
-    (folder / "lb.toml").write_text(text)
-    return load(str(folder / "lb.toml"), {})
+    (workdir / "site").mkdir(exist_ok=True)
+    (workdir / "lb.toml").write_text(text)
+    return load(str(workdir / "lb.toml"), {})
 
 
 def test_state_and_output_files_are_private(tmp_path: Path) -> None:

@@ -27,9 +27,9 @@ CLOSE = 'upstream.db.health = { type = "tcp", close = true }'
 
 
 @pytest.fixture(autouse=True)
-def _certificate(folder: ConfigDir) -> None:
-    folder.write(trustme.CA().issue_cert("example.com").private_key_and_cert_chain_pem.bytes(), "a.pem")
-    (folder.path / "a.pem").chmod(0o600)
+def _certificate(workdir: ConfigDir) -> None:
+    workdir.write(trustme.CA().issue_cert("example.com").private_key_and_cert_chain_pem.bytes(), "a.pem")
+    (workdir.path / "a.pem").chmod(0o600)
 
 
 @pytest.mark.parametrize(
@@ -43,8 +43,8 @@ def _certificate(folder: ConfigDir) -> None:
         'upstream_defaults = { via = false, keepalive.idle = "1s" }',
     ],
 )
-def test_valid_configs_have_no_warnings(folder: ConfigDir, extra: str) -> None:
-    assert folder.load(BASE + extra).warnings == ()
+def test_valid_configs_have_no_warnings(workdir: ConfigDir, extra: str) -> None:
+    assert workdir.load(BASE + extra).warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -90,26 +90,26 @@ def test_valid_configs_have_no_warnings(folder: ConfigDir, extra: str) -> None:
         (CLOSE.replace(".db", ".app"), "health.close has no effect on an upstream that only HTTP"),
     ],
 )
-def test_settings_that_cannot_work_are_errors(folder: ConfigDir, extra: str, message: str) -> None:
-    [problem] = folder.errors(BASE + extra)
+def test_settings_that_cannot_work_are_errors(workdir: ConfigDir, extra: str, message: str) -> None:
+    [problem] = workdir.errors(BASE + extra)
 
     assert message in problem.message
     assert problem.hint
     assert problem.line > 0
 
 
-def test_plugins_that_do_not_protect_tcp_connections_are_reported(folder: ConfigDir) -> None:
+def test_plugins_that_do_not_protect_tcp_connections_are_reported(workdir: ConfigDir) -> None:
     text = BASE + 'plugins.use = { use = "ip_filter", allow = ["10.0.0.0/8"] }\n'
 
-    passthrough, listener = folder.load(text).warnings
+    passthrough, listener = workdir.load(text).warnings
 
     assert "(ip_filter) do not run for the TCP connections of route.vault" in passthrough
     assert "(ip_filter) do not run for the TCP connections of listener.db" in listener
-    assert folder.load(text + 'listener.db.allow = "::1"\nroute.vault.allow = "::1"').warnings == ()
+    assert workdir.load(text + 'listener.db.allow = "::1"\nroute.vault.allow = "::1"').warnings == ()
 
 
-def test_relaying_to_an_admin_api_without_tokens_is_reported(folder: ConfigDir) -> None:
-    [warning] = folder.load(BASE + 'admin.address = "127.0.0.1:9900"\n'
+def test_relaying_to_an_admin_api_without_tokens_is_reported(workdir: ConfigDir) -> None:
+    [warning] = workdir.load(BASE + 'admin.address = "127.0.0.1:9900"\n'
                             'route.x = { listener = "db", host = "x", upstream = "x" }\n'
                             'upstream.x.backends = "127.0.0.1:9900"').warnings  # fmt: skip
 

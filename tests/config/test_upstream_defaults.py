@@ -23,8 +23,8 @@ upstream = "a"
 """
 
 
-def test_upstream_inherits_defaults_key_by_key(folder: ConfigDir) -> None:
-    config = folder.load(SHARED).config
+def test_upstream_inherits_defaults_key_by_key(workdir: ConfigDir) -> None:
+    config = workdir.load(SHARED).config
     a, b = config.upstream["a"], config.upstream["b"]
 
     assert a.health is not None
@@ -33,36 +33,36 @@ def test_upstream_inherits_defaults_key_by_key(folder: ConfigDir) -> None:
     assert (b.balance, b.health.path, b.health.interval) == ("hash", "/healthz", 9)
 
 
-def test_defaults_survive_serialization(folder: ConfigDir) -> None:
-    config = folder.load(SHARED).config
+def test_defaults_survive_serialization(workdir: ConfigDir) -> None:
+    config = workdir.load(SHARED).config
 
     assert Config.model_validate(config.model_dump(mode="json", context=DUMP_PLAINTEXT)) == config
 
 
-def test_changed_default_shows_in_the_affected_upstreams(folder: ConfigDir) -> None:
-    before = folder.load(SHARED).config
-    after = folder.load(SHARED.replace("least_requests", "random")).config
+def test_changed_default_shows_in_the_affected_upstreams(workdir: ConfigDir) -> None:
+    before = workdir.load(SHARED).config
+    after = workdir.load(SHARED.replace("least_requests", "random")).config
 
     assert diff(before, after).changed == ['upstream.a.balance "least_requests" -> "random"']
 
 
-def test_invalid_default_is_reported_once_at_its_location(folder: ConfigDir) -> None:
+def test_invalid_default_is_reported_once_at_its_location(workdir: ConfigDir) -> None:
     """The upstreams get no follow-on errors, and are not reported as missing."""
     text = SHARED.replace('"1s"', "1").replace("[upstream.a]", "wieght = 1\n[upstream.a]")
 
-    assert folder.messages(text) == ["4:42 1 has no unit", '5:1 unknown key "wieght" in an upstream']
+    assert workdir.messages(text) == ["4:42 1 has no unit", '5:1 unknown key "wieght" in an upstream']
 
 
-def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: ConfigDir) -> None:
+def test_default_that_conflicts_with_an_upstream_is_reported_there(workdir: ConfigDir) -> None:
     """Otherwise the upstream would be hard to find among hundreds."""
     text = SHARED.replace("[upstream.a]", 'tls.ca = "ca.pem"\n[upstream.a]\ntls.verify = false')
 
-    [problem] = folder.errors(text)
+    [problem] = workdir.errors(text)
     assert (problem.line, problem.message) == (7, "ca has no effect when verify is false")
     assert problem.hint == "remove one of them; upstream_defaults.tls.ca also applies to this upstream"
 
 
-def test_backends_cannot_be_a_default(folder: ConfigDir) -> None:
+def test_backends_cannot_be_a_default(workdir: ConfigDir) -> None:
     text = SHARED.replace("[upstream.a]", 'backends = "10.0.0.9:80"\n[upstream.a]')
 
-    assert folder.messages(text) == ["5:12 backends cannot be set in [upstream_defaults]"]
+    assert workdir.messages(text) == ["5:12 backends cannot be set in [upstream_defaults]"]

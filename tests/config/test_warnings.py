@@ -111,11 +111,11 @@ def file_with(key: str, value: str) -> str:
         (TRUSTED, '["::ffff:10.0.0.7/120"]', '"10.0.0.0/24"'),
     ],
 )
-def test_suggested_replacement_is_valid(folder: ConfigDir, key: str, slip: str, meant: str) -> None:
-    [problem] = folder.errors(file_with(key, slip))
+def test_suggested_replacement_is_valid(workdir: ConfigDir, key: str, slip: str, meant: str) -> None:
+    [problem] = workdir.errors(file_with(key, slip))
 
     advice = re.match(r'write (\[.*?\]|"(?:[^"\\]|\\.)*")', problem.hint)
 
     assert (advice[1] if advice else "") == meant
     if advice:
-        folder.load(file_with(key, advice[1]))
+        workdir.load(file_with(key, advice[1]))

@@ -14,7 +14,7 @@ import pytest
 from acme import errors
 from requests import Response
 
-from e2e.harness import PATIENCE
+from e2e.harness import WAIT_TIMEOUT_S
 from lb.admin.middleware import wall_time
 from lb.cluster.member import ClusterMember
 from lb.config.certificates import CertKeyPair
@@ -37,9 +37,9 @@ NOW, DAY = 1_764_000_000.0, 86_400.0
 SECRET = "a-secret-of-the-tests-0123456789"
 
 
-def ordered(folder: Path) -> dict[str, object]:
+def ordered(workdir: Path) -> dict[str, object]:
     """Return the listener settings that request a certificate."""
-    return {"acme": ["a.example"], "*folder": str(folder)}
+    return {"acme": ["a.example"], "*folder": str(workdir)}
 
 
 def lasts(left: float, whole: float = 90.0) -> CertKeyPair:
@@ -122,7 +122,7 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     one = AcmeManager(group, certificates, lambda: config, lambda: True, wall_time)
     running = asyncio.create_task(one.run())
     try:
-        await asyncio.wait_for(async_until(lambda: bool(certificates.failed)), PATIENCE)
+        await asyncio.wait_for(async_until(lambda: bool(certificates.failed)), WAIT_TIMEOUT_S)
     finally:
         running.cancel()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
@@ -208,8 +208,8 @@ def test_members_derive_the_same_account_from_their_secret() -> None:
 
 
 def test_an_instance_alone_keeps_a_secret_of_its_own(tmp_path: Path) -> None:
-    def config(folder: str) -> Config:
-        listener = {"address": ":1", "tls": ordered(tmp_path / folder)}
+    def config(workdir: str) -> Config:
+        listener = {"address": ":1", "tls": ordered(tmp_path / workdir)}
         return Config.model_validate({"listener": {"web": listener}})
 
     one, other = acme_account_for(config("one")), acme_account_for(config("other"))

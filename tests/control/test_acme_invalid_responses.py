@@ -27,17 +27,17 @@ NAME = "shop.example"
 Said = tuple[int, dict[str, str], bytes]
 
 
-class Liar(ThreadingHTTPServer):
-    """A CA that accepts every request; `lies` overrides its responses by path."""
+class FaultyCa(ThreadingHTTPServer):
+    """A CA that accepts every request; `overrides` overrides its responses by path."""
 
     daemon_threads = True
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, workdir: Path) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.lies: dict[str, Callable[[], Said]] = {}
+        self.overrides: dict[str, Callable[[], Said]] = {}
         self.asked: list[str] = []
         self.authority = trustme.CA()
-        self.ca = folder / "ca.pem"
+        self.ca = workdir / "ca.pem"
         self.authority.cert_pem.write_to_path(self.ca)
         self.url = f"https://127.0.0.1:{self.server_port}"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -51,8 +51,8 @@ class Liar(ThreadingHTTPServer):
         """Ignore clients that disconnect during a response."""
 
     def say(self, path: str, body: bytes) -> Said:
-        if path in self.lies:
-            return self.lies[path]()
+        if path in self.overrides:
+            return self.overrides[path]()
         if path == "/finalize":
             payload = json.loads(b64decode(json.loads(body)["payload"]))
             self.chain = self.signed(x509.load_der_x509_csr(b64decode(payload["csr"])))
@@ -94,7 +94,7 @@ class Liar(ThreadingHTTPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    server: Liar
+    server: FaultyCa
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
@@ -120,8 +120,8 @@ def answer(plain: object, status: int = 200, **fields: str) -> Said:
 
 
 @pytest.fixture
-def liar(tmp_path: Path) -> Iterator[Liar]:
-    with Liar(tmp_path) as made:
+def faulty_ca(tmp_path: Path) -> Iterator[FaultyCa]:
+    with FaultyCa(tmp_path) as made:
         thread = threading.Thread(target=made.serve_forever, args=(0.05,))
         thread.start()
         yield made
@@ -129,83 +129,83 @@ def liar(tmp_path: Path) -> Iterator[Liar]:
         thread.join()
 
 
-def question_for(liar: Liar) -> dict[str, Any]:
+def question_for(faulty_ca: FaultyCa) -> dict[str, Any]:
     return {
         "name": NAME,
         "account": AcmeAccount(b"a secret of the tests, 0123456789").pem,
-        "directory": f"{liar.url}/dir",
-        "ca": str(liar.ca),
+        "directory": f"{faulty_ca.url}/dir",
+        "ca": str(faulty_ca.ca),
         "email": None,
         "eab_id": None,
         "eab_key": "",
     }
 
 
-def ordered(liar: Liar) -> str:
-    return order_certificate(question_for(liar), pytest.fail)["pem"]
+def ordered(faulty_ca: FaultyCa) -> str:
+    return order_certificate(question_for(faulty_ca), pytest.fail)["pem"]
 
 
-def test_ordered_certificate_is_stored(liar: Liar) -> None:
-    pem = ordered(liar)
+def test_ordered_certificate_is_stored(faulty_ca: FaultyCa) -> None:
+    pem = ordered(faulty_ca)
 
     assert pem.count("BEGIN CERTIFICATE") == pem.count("PRIVATE KEY") / 2 == 1
 
 
-def test_certificate_that_does_not_match_the_order_is_rejected(liar: Liar) -> None:
+def test_certificate_that_does_not_match_the_order_is_rejected(faulty_ca: FaultyCa) -> None:
     """It would replace a valid certificate."""
-    liar.names = ["other.example"]
+    faulty_ca.names = ["other.example"]
     with pytest.raises(Exception, match="for a different hostname"):
-        ordered(liar)
-    liar.names, liar.key = [NAME], ec.generate_private_key(ec.SECP256R1()).public_key()
+        ordered(faulty_ca)
+    faulty_ca.names, faulty_ca.key = [NAME], ec.generate_private_key(ec.SECP256R1()).public_key()
     with pytest.raises(Exception, match="for a different key"):
-        ordered(liar)
+        ordered(faulty_ca)
     for chain in (b"", b"hello", b"-----BEGIN PRIVATE KEY-----\nx\n"):
-        liar.lies["/cert"] = lambda chain=chain: (200, {}, chain)  # type: ignore[misc]
+        faulty_ca.overrides["/cert"] = lambda chain=chain: (200, {}, chain)  # type: ignore[misc]
         with pytest.raises(Exception, match="invalid certificate"):
-            ordered(liar)
+            ordered(faulty_ca)
 
 
 @pytest.mark.parametrize("how", ["a redirect", "an address"])
-def test_no_request_is_sent_to_an_unauthenticated_server(liar: Liar, how: str) -> None:
+def test_no_request_is_sent_to_an_unauthenticated_server(faulty_ca: FaultyCa, how: str) -> None:
     """For example, a cloud service or an admin API that only this machine can reach."""
     with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as inside:
         inside.timeout = 0.2
         place = f"http://127.0.0.1:{inside.server_port}/latest/meta-data"
         if how == "a redirect":
-            liar.lies["/order"] = lambda: (307, {"Location": place}, b"")
+            faulty_ca.overrides["/order"] = lambda: (307, {"Location": place}, b"")
         else:
             names = ("newNonce", "newAccount", "newOrder")
-            liar.lies["/dir"] = lambda: answer(dict.fromkeys(names, place))
+            faulty_ca.overrides["/dir"] = lambda: answer(dict.fromkeys(names, place))
         with pytest.raises(Exception, match="No connection adapters"):
-            ordered(liar)
+            ordered(faulty_ca)
 
 
-def test_redirects_are_limited(liar: Liar) -> None:
-    liar.lies["/order"] = lambda: (307, {"Location": "/order"}, b"")
+def test_redirects_are_limited(faulty_ca: FaultyCa) -> None:
+    faulty_ca.overrides["/order"] = lambda: (307, {"Location": "/order"}, b"")
 
     with pytest.raises(Exception, match="30 redirects"):
-        ordered(liar)
+        ordered(faulty_ca)
 
 
 @pytest.mark.parametrize("path", ["/dir", "/order", "/cert"])
-def test_endless_response_is_not_read(liar: Liar, path: str) -> None:
-    liar.lies[path] = lambda: (200, {}, b" " * (RESPONSE_BYTES_MAX + 1))
+def test_endless_response_is_not_read(faulty_ca: FaultyCa, path: str) -> None:
+    faulty_ca.overrides[path] = lambda: (200, {}, b" " * (RESPONSE_BYTES_MAX + 1))
 
     with pytest.raises(Exception, match="larger than 1048576 bytes"):
-        ordered(liar)
+        ordered(faulty_ca)
 
 
-def test_waiting_for_the_ca_is_limited(liar: Liar) -> None:
+def test_waiting_for_the_ca_is_limited(faulty_ca: FaultyCa) -> None:
     """A CA may ask for a retry in a year."""
-    order_of = liar.say
+    order_of = faulty_ca.say
     says = json.loads(order_of("/order", b"")[2]) | {"status": "processing"}
-    place = {"Location": f"{liar.url}/order", "Retry-After": "31536000"}
-    liar.lies["/order"] = lambda: answer(says, 201, **place)
+    place = {"Location": f"{faulty_ca.url}/order", "Retry-After": "31536000"}
+    faulty_ca.overrides["/order"] = lambda: answer(says, 201, **place)
     before = signal.signal(signal.SIGALRM, _raise_timeout)
     signal.alarm(4)
     try:
         with pytest.raises(errors.TimeoutError):
-            ordered(liar)
+            ordered(faulty_ca)
     finally:
         signal.alarm(0)
         signal.signal(signal.SIGALRM, before)

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from josepy.b64 import b64decode
 
 from control.test_acme import DAY, NOW, SECRET, lasts
-from control.test_acme_invalid_responses import NAME, Liar, Said, answer, liar, question_for
+from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, question_for
 from control.test_acme_retries import problem
 from lb.admin.middleware import wall_time
 from lb.cluster.member import ClusterMember
@@ -31,7 +31,7 @@ from lb.control.acme.schedule import RenewalInfo
 from lb.control.certificates import CertificateStore
 from waiting import async_until
 
-__all__ = ["liar"]
+__all__ = ["faulty_ca"]
 
 # The example of RFC 9773 4.1. The serial number needs a leading zero byte.
 ISSUER_KEY_ID, SERIAL = bytes.fromhex("69885B6B87464041E1B37B847BA0AE2CDE01C8D4"), 0x87654321
@@ -52,14 +52,16 @@ def make_certificate(public_key: Any = None, serial: int = SERIAL, days: int = 9
 class ModernCa:
     """Adds ARI and profiles to the stand-in. `orders` has the payload of each new order."""
 
-    def __init__(self, server: Liar, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, server: FaultyCa, monkeypatch: pytest.MonkeyPatch) -> None:
         self.orders: list[dict[str, Any]] = []
         self.advice: Said = answer(PAST, 200, **{"Retry-After": "7200"})
         self.refusal_of_replaces: Said | None = None
         self.age_s = 60  # Of the certificates that it issues.
         self.server, self._respond = server, server.say
         directory = json.loads(server.say("/dir", b"")[2]) | {"renewalInfo": f"{server.url}/ari/"}
-        server.lies["/dir"] = lambda: answer(directory | {"meta": {"profiles": {"long": "", "short": ""}}})
+        server.overrides["/dir"] = lambda: answer(
+            directory | {"meta": {"profiles": {"long": "", "short": ""}}}
+        )
         monkeypatch.setattr(server, "say", self._say)
         monkeypatch.setattr(server, "signed", self._issue)
 
@@ -78,9 +80,9 @@ class ModernCa:
 
 
 @pytest.fixture
-def ca(liar: Liar, monkeypatch: pytest.MonkeyPatch) -> ModernCa:
+def ca(faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch) -> ModernCa:
     monkeypatch.setattr(RetryingAcmeHttpClient, "delays", ())
-    return ModernCa(liar, monkeypatch)
+    return ModernCa(faulty_ca, monkeypatch)
 
 
 def test_identifier_matches_the_example_of_the_rfc() -> None:
@@ -104,7 +106,7 @@ def test_ca_without_ari_or_profiles_is_not_sent_either(ca: ModernCa) -> None:
     assert run_order(request | {"profile": "other"}) == {
         "error": 'the CA does not offer the profile "other"; choose one of long, short'
     }
-    del ca.server.lies["/dir"]
+    del ca.server.overrides["/dir"]
     assert run_order(request | {"profile": "short"})["error"].endswith("remove acme.profile")
     assert run_order(request | {"certificates": {NAME: pem}}) == {"renewal_info": {NAME: {}}}
     assert "pem" in run_order(request | {"replaces": pem})

@@ -9,11 +9,11 @@ from functools import partial
 
 import pytest
 
-from control.test_acme_invalid_responses import NAME, Liar, Said, answer, liar, question_for
+from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, question_for
 from lb.control.acme import order
 from lb.control.acme.order import RetryingAcmeHttpClient, run_order
 
-__all__ = ["liar"]
+__all__ = ["faulty_ca"]
 
 STEPS = ("/dir", "/nonce", "/account", "/order", "/authz", "/challenge", "/finalize", "/cert")
 
@@ -43,7 +43,7 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(order, "FINALIZE_DELAYS_S", (0.0,) * len(order.FINALIZE_DELAYS_S))
 
 
-def require_a_challenge(ca: Liar, error: str = "") -> None:
+def require_a_challenge(ca: FaultyCa, error: str = "") -> None:
     """Have the authorization pending at first, then valid, or invalid with `error`."""
     challenge = {"type": "http-01", "url": f"{ca.url}/challenge", "token": "A" * 43}
 
@@ -53,41 +53,43 @@ def require_a_challenge(ca: Liar, error: str = "") -> None:
         name = {"type": "dns", "value": NAME}
         return answer({"status": status, "identifier": name, "challenges": [challenge | failed]})
 
-    ca.lies["/authz"] = authorization
-    ca.lies["/challenge"] = lambda: answer(challenge, Link=f'<{ca.url}/authz>;rel="up"')
+    ca.overrides["/authz"] = authorization
+    ca.overrides["/challenge"] = lambda: answer(challenge, Link=f'<{ca.url}/authz>;rel="up"')
 
 
-def fail_first(ca: Liar, path: str, *faults: Callable[[], Said]) -> None:
+def fail_first(ca: FaultyCa, path: str, *faults: Callable[[], Said]) -> None:
     """Respond to the first requests for `path` with `faults`, then as before."""
-    left, usual = list(faults), ca.lies.get(path)
+    left, usual = list(faults), ca.overrides.get(path)
 
     def respond() -> Said:
         if len(left) == 1:
-            del ca.lies[path]
-            ca.lies |= {path: usual} if usual else {}
+            del ca.overrides[path]
+            ca.overrides |= {path: usual} if usual else {}
         return left.pop(0)()
 
-    ca.lies[path] = respond
+    ca.overrides[path] = respond
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_at_every_step_costs_no_order(liar: Liar, fault: str) -> None:
-    require_a_challenge(liar)
+def test_a_fault_at_every_step_costs_no_order(faulty_ca: FaultyCa, fault: str) -> None:
+    require_a_challenge(faulty_ca)
     for path in STEPS:
-        fail_first(liar, path, FAULTS[fault])
+        fail_first(faulty_ca, path, FAULTS[fault])
 
-    assert "pem" in run_order(question_for(liar))
+    assert "pem" in run_order(question_for(faulty_ca))
 
 
-def test_order_survives_many_bad_nonces_in_a_row(liar: Liar) -> None:
-    require_a_challenge(liar)
+def test_order_survives_many_bad_nonces_in_a_row(faulty_ca: FaultyCa) -> None:
+    require_a_challenge(faulty_ca)
     for path in STEPS[2:]:
-        fail_first(liar, path, *[partial(answer, problem("badNonce"), 400)] * 5)
+        fail_first(faulty_ca, path, *[partial(answer, problem("badNonce"), 400)] * 5)
 
-    assert "pem" in run_order(question_for(liar))
+    assert "pem" in run_order(question_for(faulty_ca))
 
 
-def test_a_request_without_a_response_is_repeated(liar: Liar, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_without_a_response_is_repeated(
+    faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(order, "REQUEST_TIMEOUT_S", 1)
     over = threading.Event()
 
@@ -95,31 +97,31 @@ def test_a_request_without_a_response_is_repeated(liar: Liar, monkeypatch: pytes
         over.wait()
         return dropped()
 
-    fail_first(liar, "/order", silent)
+    fail_first(faulty_ca, "/order", silent)
     try:
-        assert "pem" in run_order(question_for(liar))
+        assert "pem" in run_order(question_for(faulty_ca))
     finally:
         over.set()
 
 
-def test_a_step_whose_response_was_lost_has_been_done(liar: Liar) -> None:
-    require_a_challenge(liar)
-    fail_first(liar, "/challenge", dropped, lambda: answer(problem("malformed"), 400))
+def test_a_step_whose_response_was_lost_has_been_done(faulty_ca: FaultyCa) -> None:
+    require_a_challenge(faulty_ca)
+    fail_first(faulty_ca, "/challenge", dropped, lambda: answer(problem("malformed"), 400))
 
-    assert "pem" in run_order(question_for(liar))
+    assert "pem" in run_order(question_for(faulty_ca))
 
 
 @pytest.mark.parametrize("wait", ["31536000", "9" * 30, "Fri, 31 Dec 9999 23:59:59 GMT"])
 def test_a_huge_retry_after_does_not_stop_the_polling(
-    liar: Liar, monkeypatch: pytest.MonkeyPatch, wait: str
+    faulty_ca: FaultyCa, monkeypatch: pytest.MonkeyPatch, wait: str
 ) -> None:
     monkeypatch.setattr(order, "POLL_MAX_S", 0)
     monkeypatch.setattr(order, "ORDER_TIMEOUT_S", 20)
-    processing = json.loads(liar.say("/order", b"")[2]) | {"status": "processing"}
-    headers = {"Location": f"{liar.url}/order", "Retry-After": wait}
-    fail_first(liar, "/order", *[lambda: answer(processing, 201, **headers)] * 2)
+    processing = json.loads(faulty_ca.say("/order", b"")[2]) | {"status": "processing"}
+    headers = {"Location": f"{faulty_ca.url}/order", "Retry-After": wait}
+    fail_first(faulty_ca, "/order", *[lambda: answer(processing, 201, **headers)] * 2)
 
-    assert "pem" in run_order(question_for(liar))
+    assert "pem" in run_order(question_for(faulty_ca))
 
 
 @pytest.mark.parametrize(
@@ -132,16 +134,16 @@ def test_a_huge_retry_after_does_not_stop_the_polling(
     ],
 )
 def test_persistent_error_is_classified_and_retries_are_limited(
-    liar: Liar, status: int, code: str, kind: str, requests: int
+    faulty_ca: FaultyCa, status: int, code: str, kind: str, requests: int
 ) -> None:
-    liar.lies["/order"] = lambda: answer(problem(code), status)
+    faulty_ca.overrides["/order"] = lambda: answer(problem(code), status)
 
-    assert run_order(question_for(liar)) == {kind: f"because ({code})"}
-    assert liar.asked.count("/order") == requests
+    assert run_order(question_for(faulty_ca)) == {kind: f"because ({code})"}
+    assert faulty_ca.asked.count("/order") == requests
 
 
 @pytest.mark.parametrize(("code", "kind"), [("connection", "refused"), ("serverInternal", "transient")])
-def test_failed_validation_is_classified(liar: Liar, code: str, kind: str) -> None:
-    require_a_challenge(liar, code)
+def test_failed_validation_is_classified(faulty_ca: FaultyCa, code: str, kind: str) -> None:
+    require_a_challenge(faulty_ca, code)
 
-    assert run_order(question_for(liar)) == {kind: f"because ({code})"}
+    assert run_order(question_for(faulty_ca)) == {kind: f"because ({code})"}

@@ -64,7 +64,7 @@ def said(text: str) -> tuple[FileBackend, ...]:
     return tuple(FileBackend(f"{name}:80", name, int(weight or 1)) for name, _, weight in words)
 
 
-class Group:
+class SharedStore:
     """An in-memory store shared by two instances, with fault injection."""
 
     def __init__(self) -> None:
@@ -95,10 +95,10 @@ class Group:
         assert reply.refusal is None
 
 
-class Box:
+class SyncedInstance:
     """One instance with its data_dir."""
 
-    def __init__(self, group: Group, data_dir: Path, member: str = "a") -> None:
+    def __init__(self, group: SharedStore, data_dir: Path, member: str = "a") -> None:
         self.group = group
         self.data_dir = data_dir
         self.member = member
@@ -114,24 +114,26 @@ class Box:
 
 
 @pytest.fixture
-def group() -> Group:
-    return Group()
+def group() -> SharedStore:
+    return SharedStore()
 
 
 @pytest.fixture
-def box(group: Group, tmp_path: Path) -> Box:
-    return Box(group, tmp_path / "a")
+def synced_instance(group: SharedStore, tmp_path: Path) -> SyncedInstance:
+    return SyncedInstance(group, tmp_path / "a")
 
 
 # --- Proposals --------------------------------------------------------------------------------
 
 
-def test_a_file_that_has_not_changed_proposes_nothing(group: Group, box: Box) -> None:
-    assert box.reload(says(app="a b", web="x")).replies.keys() == {"app", "web"}
+def test_a_file_that_has_not_changed_proposes_nothing(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
+    assert synced_instance.reload(says(app="a b", web="x")).replies.keys() == {"app", "web"}
     group.api(PatchBackend, "a", 9)
 
-    assert box.reload(says(app="b a", web="x")).replies == {}
-    assert box.reload(says(app="b a", web="y")).replies.keys() == {"web"}
+    assert synced_instance.reload(says(app="b a", web="x")).replies == {}
+    assert synced_instance.reload(says(app="b a", web="y")).replies.keys() == {"web"}
     assert group.holds() == "a=9 b=1"  # The API change survived restarts.
 
 
@@ -165,26 +167,32 @@ def test_config_is_converted_to_registry_input() -> None:
     assert file.active_min["app"] == 0.2
 
 
-def test_upstream_without_a_backends_key_is_registered_once(group: Group, box: Box) -> None:
-    assert box.reload(says(app=None)).replies["app"].outcome is Outcome.CREATED
-    assert box.reload(says(app=None)).replies == {}
+def test_upstream_without_a_backends_key_is_registered_once(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
+    assert synced_instance.reload(says(app=None)).replies["app"].outcome is Outcome.CREATED
+    assert synced_instance.reload(says(app=None)).replies == {}
 
 
-def test_memory_is_kept_when_an_upstream_leaves_the_file(group: Group, box: Box) -> None:
-    box.reload(says(app="a b", web="x"))
+def test_memory_is_kept_when_an_upstream_leaves_the_file(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
+    synced_instance.reload(says(app="a b", web="x"))
     group.api(PatchBackend, "a", 9)
 
-    box.reload(says(web="x"))
-    box.reload(says(web="x", app=None))
-    outcome = box.reload(says(web="x", app="a b=2"))
+    synced_instance.reload(says(web="x"))
+    synced_instance.reload(says(web="x", app=None))
+    outcome = synced_instance.reload(says(web="x", app="a b=2"))
 
     assert outcome.changed() == [{"upstream": "app", "backend": "b", "what": "changed", "fields": ["weight"]}]
     assert group.holds() == "a=9 b=2"
 
 
-def test_earlier_changes_are_reported_when_an_upstream_returns(group: Group, box: Box) -> None:
+def test_earlier_changes_are_reported_when_an_upstream_returns(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
     file = says(app="a b", new="a")
-    box.reload(file)
+    synced_instance.reload(file)
     assert not [*runtime_change_warnings((), file, group.registry)]
     about: dict[str, Any] = {"upstream": "app", "by": BY, "at": 1.0}
     for write in (
@@ -200,36 +208,40 @@ def test_earlier_changes_are_reported_when_an_upstream_returns(group: Group, box
     assert not [*runtime_change_warnings({"app"}, file, group.registry)]
 
 
-def test_rejected_upstream_keeps_its_last_applied_config(group: Group, box: Box) -> None:
-    box.reload(says(app="a b", web="x"))
+def test_rejected_upstream_keeps_its_last_applied_config(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
+    synced_instance.reload(says(app="a b", web="x"))
 
-    outcome = box.reload(says(app="", web="x=2"))
+    outcome = synced_instance.reload(says(app="", web="x=2"))
 
     refused = outcome.refused()
     assert [each["upstream"] for each in refused] == ["app"]
     assert refused[0]["reason"] == RefusalCode.WOULD_EMPTY
     assert group.holds("web") == "x=2"  # The rest of the reload is applied.
-    assert box.reload(says(app="", web="x=2")).refused() == refused
-    assert box.reload(says(app="", web="x=2"), force=True).refused() == []
+    assert synced_instance.reload(says(app="", web="x=2")).refused() == refused
+    assert synced_instance.reload(says(app="", web="x=2"), force=True).refused() == []
     assert group.holds() == ""
 
 
-def test_active_min_is_enforced_on_the_proposal(group: Group, box: Box) -> None:
-    box.reload(says(app="a b c d"))
+def test_active_min_is_enforced_on_the_proposal(group: SharedStore, synced_instance: SyncedInstance) -> None:
+    synced_instance.reload(says(app="a b c d"))
 
-    assert box.reload(says(app="a", active_min=0.5)).refused()
+    assert synced_instance.reload(says(app="a", active_min=0.5)).refused()
 
 
-def test_dry_run_gives_the_same_result_and_changes_nothing(group: Group, box: Box) -> None:
-    box.reload(says(app="a b", web="x"))
+def test_dry_run_gives_the_same_result_and_changes_nothing(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
+    synced_instance.reload(says(app="a b", web="x"))
     before = group.registry
-    memory = LastAppliedStore.open(box.data_dir)
+    memory = LastAppliedStore.open(synced_instance.data_dir)
     file = says(app="a=2 b", web="")
 
     foreseen, _ = dry_run_file_commands(before, plan_apply_file_commands(memory, file, before, by=BY, at=1.0))
 
     assert group.registry is before
-    done = box.reload(file)
+    done = synced_instance.reload(file)
     assert foreseen.changed() == done.changed() != []
     assert foreseen.refused() == done.refused() != []
 
@@ -241,25 +253,25 @@ def test_a_dry_run_after_an_upgrade_refuses_nothing_that_is_new() -> None:
     assert not outcome.refused()
 
 
-def test_sync_makes_the_registry_match_the_file(group: Group, box: Box) -> None:
-    box.reload(says(app="a b", silent=None))
-    memory = LastAppliedStore.open(box.data_dir)
+def test_sync_makes_the_registry_match_the_file(group: SharedStore, synced_instance: SyncedInstance) -> None:
+    synced_instance.reload(says(app="a b", silent=None))
+    memory = LastAppliedStore.open(synced_instance.data_dir)
     plans = plan_sync_file_commands(says(app="a=2 c", silent=None), by=BY, at=float(next(TIMES)))
 
     outcome = asyncio.run(propose_file_commands(group, memory, plans))
 
     assert len(outcome.changed()) == 3
     assert group.holds() == "a=2 c=1"
-    assert box.reload(says(app="a=2 c", silent=None)).replies == {}
+    assert synced_instance.reload(says(app="a=2 c", silent=None)).replies == {}
 
 
 # --- Several instances ------------------------------------------------------------------------
 
 
-def test_same_edit_on_two_instances_is_applied_once(group: Group, tmp_path: Path) -> None:
-    first, second = Box(group, tmp_path / "a", "a"), Box(group, tmp_path / "b", "b")
-    for box in (first, second):
-        box.reload(says(app="a b"))
+def test_same_edit_on_two_instances_is_applied_once(group: SharedStore, tmp_path: Path) -> None:
+    first, second = SyncedInstance(group, tmp_path / "a", "a"), SyncedInstance(group, tmp_path / "b", "b")
+    for synced_instance in (first, second):
+        synced_instance.reload(says(app="a b"))
 
     first.reload(says(app="a=5 b"))
     group.api(PatchBackend, "a", 9)
@@ -273,9 +285,9 @@ def test_same_edit_on_two_instances_is_applied_once(group: Group, tmp_path: Path
     assert group.holds() == "a=6 b=1"
 
 
-def test_new_instance_warns_and_its_later_edits_apply(group: Group, tmp_path: Path) -> None:
-    Box(group, tmp_path / "a").reload(says(app="a b"))
-    new = Box(group, tmp_path / "b", "b")
+def test_new_instance_warns_and_its_later_edits_apply(group: SharedStore, tmp_path: Path) -> None:
+    SyncedInstance(group, tmp_path / "a").reload(says(app="a b"))
+    new = SyncedInstance(group, tmp_path / "b", "b")
 
     assert new.reload(says(app="a=2 b")).differing_backends() == [{"upstream": "app", "backend": "a"}]
     assert group.holds() == "a=1 b=1"
@@ -284,19 +296,21 @@ def test_new_instance_warns_and_its_later_edits_apply(group: Group, tmp_path: Pa
     assert group.holds() == "a=1 b=4"
 
 
-def test_new_instance_with_a_higher_version_is_trusted(group: Group, tmp_path: Path) -> None:
-    Box(group, tmp_path / "a").reload(says(app="a b", version=3))
+def test_new_instance_with_a_higher_version_is_trusted(group: SharedStore, tmp_path: Path) -> None:
+    SyncedInstance(group, tmp_path / "a").reload(says(app="a b", version=3))
 
-    Box(group, tmp_path / "b", "b").reload(says(app="a=2 b", version=4))
+    SyncedInstance(group, tmp_path / "b", "b").reload(says(app="a=2 b", version=4))
 
     assert group.holds() == "a=2 b=1"
 
 
-def test_rejected_attempt_is_not_confused_with_a_forced_one_elsewhere(group: Group, tmp_path: Path) -> None:
+def test_rejected_attempt_is_not_confused_with_a_forced_one_elsewhere(
+    group: SharedStore, tmp_path: Path
+) -> None:
     """This instance's edit was rejected and reverted; another instance then forced it."""
-    first, second = Box(group, tmp_path / "a", "a"), Box(group, tmp_path / "b", "b")
-    for box in (first, second):
-        box.reload(says(app="a b"))
+    first, second = SyncedInstance(group, tmp_path / "a", "a"), SyncedInstance(group, tmp_path / "b", "b")
+    for synced_instance in (first, second):
+        synced_instance.reload(says(app="a b"))
     assert first.reload(says(app="")).refused()
     assert first.reload(says(app="a b")).replies == {}
     second.reload(says(app=""), force=True)
@@ -308,39 +322,41 @@ def test_rejected_attempt_is_not_confused_with_a_forced_one_elsewhere(group: Gro
 # --- No quorum and lost responses -------------------------------------------------------------
 
 
-def test_edit_without_a_quorum_is_proposed_later(group: Group, box: Box) -> None:
-    box.reload(says(app="a b"))
+def test_edit_without_a_quorum_is_proposed_later(group: SharedStore, synced_instance: SyncedInstance) -> None:
+    synced_instance.reload(says(app="a b"))
     group.error = NoQuorum("no leader is known")
 
-    outcome = box.reload(says(app="a=2 b"))
+    outcome = synced_instance.reload(says(app="a=2 b"))
     assert (outcome.pending, outcome.pending_reason) == (["app"], "no leader is known")
     assert group.holds() == "a=1 b=1"
 
     group.error = None
-    assert box.reload(says(app="a=2 b")).pending == []
+    assert synced_instance.reload(says(app="a=2 b")).pending == []
     assert group.holds() == "a=2 b=1"
 
 
-def test_lost_response_does_not_apply_an_edit_twice(group: Group, box: Box) -> None:
-    box.reload(says(app="a b"))
+def test_lost_response_does_not_apply_an_edit_twice(
+    group: SharedStore, synced_instance: SyncedInstance
+) -> None:
+    synced_instance.reload(says(app="a b"))
     group.lose_answers = True
-    assert box.reload(says(app="a=2 b")).pending == ["app"]
+    assert synced_instance.reload(says(app="a=2 b")).pending == ["app"]
     group.api(PatchBackend, "a", 9)
     group.lose_answers = False
 
-    outcome = box.reload(says(app="a=2 b"))
+    outcome = synced_instance.reload(says(app="a=2 b"))
 
     assert (outcome.pending, outcome.changed(), outcome.stale()) == ([], [], [])
     assert group.holds() == "a=9 b=1"
 
 
-def test_edit_after_a_lost_response_is_not_stale(group: Group, box: Box) -> None:
-    box.reload(says(app="a b"))
+def test_edit_after_a_lost_response_is_not_stale(group: SharedStore, synced_instance: SyncedInstance) -> None:
+    synced_instance.reload(says(app="a b"))
     group.lose_answers = True
-    box.reload(says(app="a=2 b"))
+    synced_instance.reload(says(app="a=2 b"))
     group.lose_answers = False
 
-    outcome = box.reload(says(app="a=3 b"))
+    outcome = synced_instance.reload(says(app="a=3 b"))
 
     assert outcome.stale() == []
     assert group.holds() == "a=3 b=1"
@@ -376,7 +392,7 @@ def test_unreadable_last_applied_config_fails_startup(tmp_path: Path) -> None:
         LastAppliedStore.open(tmp_path)
 
 
-def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) -> None:
+def test_edit_is_applied_even_if_the_disk_is_full(group: SharedStore, tmp_path: Path) -> None:
     class Full(AtomicFileIo):
         def sync(self, descriptor: int) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -388,7 +404,7 @@ def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) 
 
     assert group.holds() == "a=1 b=1"
     assert any("No space left" in warning for warning in outcome.warnings)
-    assert Box(group, tmp_path).reload(says(app="a b")).changed() == []
+    assert SyncedInstance(group, tmp_path).reload(says(app="a b")).changed() == []
 
 
 def test_last_applied_config_size_is_limited(tmp_path: Path) -> None:

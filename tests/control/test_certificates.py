@@ -32,8 +32,8 @@ NOW = 1_764_000_000.0
 
 
 class Files:
-    def __init__(self, folder: Path) -> None:
-        self.cert, self.key, self.ca = folder / "a.pem", folder / "a.key", folder / "ca.pem"
+    def __init__(self, workdir: Path) -> None:
+        self.cert, self.key, self.ca = workdir / "a.pem", workdir / "a.key", workdir / "ca.pem"
         self.put(CERT)
         self.ca.write_bytes(CA.cert_pem.bytes())
 
@@ -123,8 +123,8 @@ def test_a_bundle_may_have_comments(files: Files) -> None:
         read_ca_bundle(str(files.key))
 
 
-async def store_of(files: Files, changes: list[int], patience: float = 0.0) -> CertificateStore:
-    store = CertificateStore(lambda: NOW, lambda: changes.append(1), grace_s=patience)
+async def store_of(files: Files, changes: list[int], wait_timeout_s: float = 0.0) -> CertificateStore:
+    store = CertificateStore(lambda: NOW, lambda: changes.append(1), grace_s=wait_timeout_s)
     await store.preload(files.config)
     store.activate(files.config)
     return store
@@ -186,7 +186,7 @@ async def test_bad_pair_keeps_the_old_one_and_is_logged_after_a_delay(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     changes: list[int] = []
-    store = await store_of(files, changes, patience=0.0)
+    store = await store_of(files, changes, wait_timeout_s=0.0)
     before = store.current
     files.key.write_bytes(OTHER.private_key_pem.bytes())
     await store.poll_files()
@@ -204,7 +204,7 @@ async def test_bad_pair_keeps_the_old_one_and_is_logged_after_a_delay(
 
 async def test_new_failure_reason_is_logged_without_a_file_change(files: Files) -> None:
     """As when certbot writes to a directory that the lb user cannot read."""
-    store = await store_of(files, [], patience=0.0)
+    store = await store_of(files, [], wait_timeout_s=0.0)
     files.cert.unlink()
     await store.poll_files()
     await store.poll_files()
@@ -254,7 +254,7 @@ async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files)
 
 
 async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) -> None:
-    store = await store_of(files, [], patience=0.0)
+    store = await store_of(files, [], wait_timeout_s=0.0)
     before = store.current
     files.put(CA.issue_cert("a.example", not_after=datetime(2001, 1, 1, tzinfo=UTC)))
     await store.poll_files()
@@ -315,7 +315,7 @@ def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
 async def test_expired_certificate_is_logged_even_if_a_reload_saw_it_first(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store = await store_of(files, [], patience=0.0)
+    store = await store_of(files, [], wait_timeout_s=0.0)
     files.put(CA.issue_cert("a.example", not_after=datetime(2001, 1, 1, tzinfo=UTC)))
     await store.preload(files.config)
     store.activate(files.config)

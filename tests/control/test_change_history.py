@@ -36,13 +36,13 @@ KEY = "10.0.0.1:80"
 PATH = f"/v1/upstreams/app/backends/{KEY}"
 
 
-class Group:
+class RegistryWithHistory:
     """A registry and a history that subscribes to it."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, workdir: Path) -> None:
         self.now = AT
         self.registry = Registry(id="g", upstreams={"app": UpstreamEntry(0, {})})
-        self.history = ChangeHistory(folder, self.registry, lambda: self.now)
+        self.history = ChangeHistory(workdir, self.registry, lambda: self.now)
 
     def do(self, command: Command, **more: Any) -> None:
         self.registry, reply = apply(self.registry, command)
@@ -55,15 +55,15 @@ class Group:
 
 
 @pytest.fixture
-def group(tmp_path: Path) -> Group:
-    return Group(tmp_path)
+def group(tmp_path: Path) -> RegistryWithHistory:
+    return RegistryWithHistory(tmp_path)
 
 
 def add(key: str = KEY, at: float = AT) -> PutBackend:
     return PutBackend(upstream="app", key=key, fields=BackendFields(weight=3), by=OPS, at=at)
 
 
-def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> None:
+def test_change_is_recorded_with_its_author_and_undo_request(group: RegistryWithHistory) -> None:
     group.do(add())
     group.do(
         PatchBackend(
@@ -87,7 +87,7 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> No
     assert undo[4][2]["weight"] == 3
 
 
-def test_undo_of_several_splits_lasts_until_one_of_them_changes(group: Group) -> None:
+def test_undo_of_several_splits_lasts_until_one_of_them_changes(group: RegistryWithHistory) -> None:
     new = (("new", 1.0),)
     group.do(SetSplit(route="r", shares=(("app", 1.0),), by=OPS, at=AT))
     group.do(SetSplits(splits=(("r", new), ("s", new)), by=OPS, at=AT))
@@ -102,14 +102,14 @@ def test_undo_of_several_splits_lasts_until_one_of_them_changes(group: Group) ->
     ]
 
 
-def test_undo_restores_the_previous_value(group: Group) -> None:
+def test_undo_restores_the_previous_value(group: RegistryWithHistory) -> None:
     group.do(add())
     group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=BackendFields(weight=7)))
 
     assert group.told()[-1]["undo"] == ["PATCH", PATH, {"weight": 3}]
 
 
-def test_reload_is_recorded_and_only_the_last_can_be_undone(group: Group) -> None:
+def test_reload_is_recorded_and_only_the_last_can_be_undone(group: RegistryWithHistory) -> None:
     group.history.record_reload(["route.api removed"], OPS, undo=False)
     group.history.record_reload([], OPS, undo=False)
     group.history.record_reload(["route.b added"], OPS, undo=False)
@@ -119,7 +119,7 @@ def test_reload_is_recorded_and_only_the_last_can_be_undone(group: Group) -> Non
     assert (first["undo"], second["undo"][0]) == (None, "POST")
 
 
-def test_undone_reload_cannot_be_undone_again(group: Group) -> None:
+def test_undone_reload_cannot_be_undone_again(group: RegistryWithHistory) -> None:
     """A second undo would restore the wrong config."""
     group.history.record_reload(["route.api removed"], OPS, undo=False)
     group.history.record_reload(["route.api added"], OPS, undo=True)
@@ -127,7 +127,7 @@ def test_undone_reload_cannot_be_undone_again(group: Group) -> None:
     assert [each["undo"] for each in group.told()] == [None, None]
 
 
-def test_later_change_without_an_undo_disables_earlier_undos(group: Group) -> None:
+def test_later_change_without_an_undo_disables_earlier_undos(group: RegistryWithHistory) -> None:
     """An API change to a backend is followed by a config change or a bulk change."""
     other = "10.0.0.2:80"
     group.do(add())
@@ -144,7 +144,7 @@ def test_later_change_without_an_undo_disables_earlier_undos(group: Group) -> No
     assert "touched" not in group.told()[-1]
 
 
-def test_changes_can_be_filtered_by_kind(group: Group) -> None:
+def test_changes_can_be_filtered_by_kind(group: RegistryWithHistory) -> None:
     group.history.record("rollout", "rollout 7 is committed", at=AT)
     for number in range(9):
         group.history.record("note", f"number {number}", at=AT)
@@ -152,7 +152,7 @@ def test_changes_can_be_filtered_by_kind(group: Group) -> None:
     assert [each["kind"] for each in group.history.latest_changes(0.0, 2, "rollout")] == ["rollout"]
 
 
-def test_missed_changes_do_not_hide_recorded_ones(group: Group) -> None:
+def test_missed_changes_do_not_hide_recorded_ones(group: RegistryWithHistory) -> None:
     group.history.record("start", "started", at=AT - 60)
     group.do(add(at=AT - 7200))
     group.do(add("10.0.0.2:80", at=AT - 30))
@@ -160,7 +160,9 @@ def test_missed_changes_do_not_hide_recorded_ones(group: Group) -> None:
     assert [each["text"] for each in group.told(AT - 3600)] == ["started", "app: 10.0.0.2:80 added"]
 
 
-def test_history_survives_a_restart_and_drops_month_old_changes(group: Group, tmp_path: Path) -> None:
+def test_history_survives_a_restart_and_drops_month_old_changes(
+    group: RegistryWithHistory, tmp_path: Path
+) -> None:
     group.do(add(at=AT - 40 * 86_400))
     group.do(add("10.0.0.2:80"))
     group.history.flush()
@@ -176,7 +178,7 @@ def test_history_survives_a_restart_and_drops_month_old_changes(group: Group, tm
 
 @pytest.mark.parametrize("torn", ['{"at":1,"text":"cut o', "7", '{"at":1}'])
 def test_line_truncated_by_a_full_disk_does_not_affect_others(
-    group: Group, tmp_path: Path, torn: str
+    group: RegistryWithHistory, tmp_path: Path, torn: str
 ) -> None:
     """Earlier versions appended the next record to the same line."""
     (tmp_path / CHANGES_FILE).write_text(f'{torn}{{"at":{AT},"text":"next","undo":null}}\n{torn}')
@@ -192,7 +194,7 @@ def test_line_truncated_by_a_full_disk_does_not_affect_others(
 
 
 def test_failed_write_leaves_the_next_line_intact(
-    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    group: RegistryWithHistory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Full(io.BytesIO):
         def write(self, data: Any) -> int:
@@ -211,7 +213,7 @@ def test_failed_write_leaves_the_next_line_intact(
     assert [each["text"] for each in after.latest_changes(0.0, 9)] == ["kept"]
 
 
-def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path) -> None:
+def test_line_added_during_a_write_is_written_next(group: RegistryWithHistory, tmp_path: Path) -> None:
     """A thread writes while the event loop may already hold the list."""
     unwritten = group.history._unwritten
     group.history.record("note", "first")
@@ -222,7 +224,9 @@ def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path)
     assert (tmp_path / CHANGES_FILE).read_text().count("\n") == 2
 
 
-def test_file_size_is_limited(group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_size_is_limited(
+    group: RegistryWithHistory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(change_history, "HISTORY_BYTES_MAX", 2_000)
     for number in range(100):
         group.history.record("note", f"number {number}")
@@ -234,7 +238,7 @@ def test_file_size_is_limited(group: Group, tmp_path: Path, monkeypatch: pytest.
     assert json.loads(lines[-1])["text"] == "number 99"
 
 
-def test_log_replay_does_not_duplicate_changes(group: Group) -> None:
+def test_log_replay_does_not_duplicate_changes(group: RegistryWithHistory) -> None:
     group.do(add(), replayed=True)
     assert group.told() == []
 

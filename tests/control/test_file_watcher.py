@@ -22,7 +22,7 @@ def loaded_of(path: Path, text: str) -> LoadedConfig:
     return LoadedConfig(Config(), (str(path),), sha256(text.encode()).hexdigest())
 
 
-class Scene:
+class WatchedFile:
     """One file, its watcher, and the recorded notifications and actions."""
 
     def __init__(self, path: Path, interval: float = POLL_S) -> None:
@@ -67,131 +67,131 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path: Path) -> Scene:
+def watched_file(tmp_path: Path) -> WatchedFile:
     path = tmp_path / "lb.toml"
     path.write_text("one")
-    scene = Scene(path)
-    scene.follow()
-    return scene
+    watched_file = WatchedFile(path)
+    watched_file.follow()
+    return watched_file
 
 
-async def test_unchanged_files_are_validated_once(scene: Scene) -> None:
+async def test_unchanged_files_are_validated_once(watched_file: WatchedFile) -> None:
     for _ in range(3):
-        assert await scene.rest() == "same"
-    assert scene.validations == 1
-    assert scene.told == []
+        assert await watched_file.rest() == "same"
+    assert watched_file.validations == 1
+    assert watched_file.told == []
 
 
-async def test_only_a_new_name_in_the_directory_causes_a_parse(scene: Scene) -> None:
-    certificate, draft = scene.path.with_name("site.pem"), scene.path.with_name("draft")
-    await scene.rest()
+async def test_only_a_new_name_in_the_directory_causes_a_parse(watched_file: WatchedFile) -> None:
+    certificate, draft = watched_file.path.with_name("site.pem"), watched_file.path.with_name("draft")
+    await watched_file.rest()
     certificate.write_text("first")
-    os.utime(scene.path.parent, (1, 1))  # The clock of file timestamps may not have advanced.
-    await scene.rest()
-    assert scene.validations == 2
+    os.utime(watched_file.path.parent, (1, 1))  # The clock of file timestamps may not have advanced.
+    await watched_file.rest()
+    assert watched_file.validations == 2
 
     draft.write_text("renewed")
     draft.replace(certificate)
-    await scene.rest()
-    assert scene.validations == 2
+    await watched_file.rest()
+    assert watched_file.validations == 2
 
 
-async def test_applied_config_is_not_validated_again(scene: Scene) -> None:
-    scene.path.write_text("two!")
-    read = await scene.watcher.read_config()
-    scene.watcher.set_active_config(read)
-    assert await scene.rest() == "same"
-    assert scene.validations == 1
+async def test_applied_config_is_not_validated_again(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("two!")
+    read = await watched_file.watcher.read_config()
+    watched_file.watcher.set_active_config(read)
+    assert await watched_file.rest() == "same"
+    assert watched_file.validations == 1
 
-    read = await scene.watcher.read_config()
-    scene.path.write_text("three")
-    scene.watcher.set_active_config(read)
-    assert await scene.rest() == "changed"
-
-
-async def test_config_read_but_not_applied_counts_as_changed(scene: Scene) -> None:
-    scene.path.write_text("two!")
-    await scene.watcher.read_config()
-    scene.follow_text("one")
-    assert await scene.rest() == "changed"
+    read = await watched_file.watcher.read_config()
+    watched_file.path.write_text("three")
+    watched_file.watcher.set_active_config(read)
+    assert await watched_file.rest() == "changed"
 
 
-async def test_changed_file_is_reported_once(scene: Scene) -> None:
-    scene.path.write_text("two!")
-    assert await scene.rest() == "changed"
-    assert await scene.rest() == "changed"
-    assert scene.told == ["changed"]
+async def test_config_read_but_not_applied_counts_as_changed(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("two!")
+    await watched_file.watcher.read_config()
+    watched_file.follow_text("one")
+    assert await watched_file.rest() == "changed"
 
 
-async def test_undone_config_shows_as_changed_but_is_not_reapplied(scene: Scene) -> None:
-    scene.path.write_text("a mistake")
-    read = await scene.watcher.read_config()
-    scene.watcher.set_active_config(loaded_of(scene.path, "one"), undone=read.digest)
-    assert await scene.rest() == "changed"
-    assert scene.told == []
-    scene.path.write_text("the cure")
-    assert await scene.rest() == "changed"
-    assert scene.told == ["changed"]
+async def test_changed_file_is_reported_once(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("two!")
+    assert await watched_file.rest() == "changed"
+    assert await watched_file.rest() == "changed"
+    assert watched_file.told == ["changed"]
 
 
-async def test_a_file_still_being_written_is_left_alone(scene: Scene) -> None:
-    await scene.rest()
+async def test_undone_config_shows_as_changed_but_is_not_reapplied(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("a mistake")
+    read = await watched_file.watcher.read_config()
+    watched_file.watcher.set_active_config(loaded_of(watched_file.path, "one"), undone=read.digest)
+    assert await watched_file.rest() == "changed"
+    assert watched_file.told == []
+    watched_file.path.write_text("the cure")
+    assert await watched_file.rest() == "changed"
+    assert watched_file.told == ["changed"]
+
+
+async def test_a_file_still_being_written_is_left_alone(watched_file: WatchedFile) -> None:
+    await watched_file.rest()
     for length in range(2, 6):
-        scene.path.write_text("x" * length)
-        await scene.watcher.poll()
-    assert scene.validations == 1
-    assert await scene.rest() == "changed"
+        watched_file.path.write_text("x" * length)
+        await watched_file.watcher.poll()
+    assert watched_file.validations == 1
+    assert await watched_file.rest() == "changed"
 
 
-async def test_invalid_file_reports_the_reason(scene: Scene) -> None:
-    scene.path.write_text("wrong")
-    assert await scene.rest() == "invalid: lb.toml: this is wrong"
-    scene.path.write_text("one")
-    assert await scene.rest() == "same"
+async def test_invalid_file_reports_the_reason(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("wrong")
+    assert await watched_file.rest() == "invalid: lb.toml: this is wrong"
+    watched_file.path.write_text("one")
+    assert await watched_file.rest() == "same"
 
 
-async def test_certificate_added_later_makes_the_config_valid(scene: Scene) -> None:
+async def test_certificate_added_later_makes_the_config_valid(watched_file: WatchedFile) -> None:
     """Otherwise the "invalid" state and its alert persist until the config is touched."""
-    scene.lacks = "example.pem"
-    scene.path.write_text("two!")
-    assert await scene.rest() == "invalid: lb.toml: example.pem: no such file"
-    scene.lacks = ""
+    watched_file.lacks = "example.pem"
+    watched_file.path.write_text("two!")
+    assert await watched_file.rest() == "invalid: lb.toml: example.pem: no such file"
+    watched_file.lacks = ""
     for _ in range(RETRY_POLLS):
-        await scene.watcher.poll()
-    assert scene.watcher.on_disk == "changed"
-    assert scene.validations == 2
+        await watched_file.watcher.poll()
+    assert watched_file.watcher.on_disk == "changed"
+    assert watched_file.validations == 2
 
 
-async def test_machine_pause_does_not_affect_the_file_state(scene: Scene) -> None:
-    scene.path.write_text("two!")
-    scene.stands_still = True
-    assert await scene.rest() == "unknown: lb.toml was not parsed within 30 s"
-    scene.stands_still = False
+async def test_machine_pause_does_not_affect_the_file_state(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("two!")
+    watched_file.stands_still = True
+    assert await watched_file.rest() == "unknown: lb.toml was not parsed within 30 s"
+    watched_file.stands_still = False
     for _ in range(RETRY_POLLS):
-        await scene.watcher.poll()
-    assert scene.watcher.on_disk == "changed"
-    assert scene.validations == 2
-    assert scene.told == ["changed"]
+        await watched_file.watcher.poll()
+    assert watched_file.watcher.on_disk == "changed"
+    assert watched_file.validations == 2
+    assert watched_file.told == ["changed"]
 
 
-async def test_config_that_failed_to_apply_is_retried(scene: Scene) -> None:
-    scene.path.write_text("two!")
-    scene.port_in_use = True
-    assert await scene.rest() == "changed"
-    scene.port_in_use = False
+async def test_config_that_failed_to_apply_is_retried(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("two!")
+    watched_file.port_in_use = True
+    assert await watched_file.rest() == "changed"
+    watched_file.port_in_use = False
     for _ in range(3 * RETRY_POLLS):
-        await scene.watcher.poll()
-    assert scene.told == ["changed", "changed"]
+        await watched_file.watcher.poll()
+    assert watched_file.told == ["changed", "changed"]
 
 
-async def test_a_rename_over_the_file_is_seen(scene: Scene) -> None:
-    await scene.rest()
-    spare = scene.path.with_suffix(".new")
+async def test_a_rename_over_the_file_is_seen(watched_file: WatchedFile) -> None:
+    await watched_file.rest()
+    spare = watched_file.path.with_suffix(".new")
     spare.write_text("two")
-    times = scene.path.stat()
+    times = watched_file.path.stat()
     os.utime(spare, ns=(times.st_atime_ns, times.st_mtime_ns))
-    spare.replace(scene.path)
-    assert await scene.rest() == "changed"
+    spare.replace(watched_file.path)
+    assert await watched_file.rest() == "changed"
 
 
 async def test_changed_token_is_a_config_change(tmp_path: Path) -> None:
@@ -203,17 +203,17 @@ async def test_changed_token_is_a_config_change(tmp_path: Path) -> None:
         '[admin]\ntokens = { name = "ops", role = "admin", token_file = "secrets/ops.token" }\n'
         '[listener.web]\naddress = ":80"\n'
     )
-    scene = Scene(path)
-    scene.read = lambda: load(str(path), {})  # type: ignore[method-assign]
-    scene.follow()
-    assert await scene.rest() == "same"
-    assert scene.validations == 1
+    watched_file = WatchedFile(path)
+    watched_file.read = lambda: load(str(path), {})  # type: ignore[method-assign]
+    watched_file.follow()
+    assert await watched_file.rest() == "same"
+    assert watched_file.validations == 1
     (token.parent / "another.token").write_text("b" * 32)
-    assert await scene.rest() == "same"
-    assert scene.validations == 1, "that directory is not watched"
+    assert await watched_file.rest() == "same"
+    assert watched_file.validations == 1, "that directory is not watched"
     token.write_text("c" * 32)
-    assert await scene.rest() == "changed"
-    assert scene.told == ["changed"]
+    assert await watched_file.rest() == "changed"
+    assert watched_file.told == ["changed"]
 
 
 async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
@@ -224,17 +224,17 @@ async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
         '[admin]\ntokens = { name = "ops", role = "admin", token_file = "ops.token" }\n'
         '[listener.web]\naddress = ":80"\n'
     )
-    scene = Scene(path)
-    scene.read = lambda: load(str(path), {})  # type: ignore[method-assign]
-    loaded = scene.read()
+    watched_file = WatchedFile(path)
+    watched_file.read = lambda: load(str(path), {})  # type: ignore[method-assign]
+    loaded = watched_file.read()
     before = replace(loaded, digest=loaded.digest.partition(".")[0])
-    scene.watcher.set_active_config(before)
-    assert await scene.rest() == "same"
+    watched_file.watcher.set_active_config(before)
+    assert await watched_file.rest() == "same"
 
     path.write_text(path.read_text() + "# Another.\n")
-    scene.watcher.set_active_config(before, undone=scene.read().digest.partition(".")[0])
-    assert await scene.rest() == "changed"
-    assert scene.told == [], "this version was rolled back"
+    watched_file.watcher.set_active_config(before, undone=watched_file.read().digest.partition(".")[0])
+    assert await watched_file.rest() == "changed"
+    assert watched_file.told == [], "this version was rolled back"
 
 
 async def test_a_swapped_symlink_is_seen(tmp_path: Path) -> None:
@@ -243,53 +243,53 @@ async def test_a_swapped_symlink_is_seen(tmp_path: Path) -> None:
         (tmp_path / name / "lb.toml").write_text(name)
     (tmp_path / "..data").symlink_to("first")
     (tmp_path / "lb.toml").symlink_to("..data/lb.toml")
-    scene = Scene(tmp_path / "lb.toml")
-    scene.follow()
-    assert await scene.rest() == "same"
+    watched_file = WatchedFile(tmp_path / "lb.toml")
+    watched_file.follow()
+    assert await watched_file.rest() == "same"
     (tmp_path / "..new").symlink_to("second")
     (tmp_path / "..new").replace(tmp_path / "..data")
-    assert await scene.rest() == "changed"
+    assert await watched_file.rest() == "changed"
 
 
-async def test_the_same_text_written_again_is_no_change(scene: Scene) -> None:
-    await scene.rest()
-    scene.path.unlink()
-    scene.path.write_text("one")
-    assert await scene.rest() == "same"
-    assert scene.told == []
+async def test_the_same_text_written_again_is_no_change(watched_file: WatchedFile) -> None:
+    await watched_file.rest()
+    watched_file.path.unlink()
+    watched_file.path.write_text("one")
+    assert await watched_file.rest() == "same"
+    assert watched_file.told == []
 
 
-async def test_reloaded_file_counts_as_unchanged(scene: Scene) -> None:
-    scene.path.write_text("two")
-    assert await scene.rest() == "changed"
-    scene.follow()
-    assert scene.watcher.on_disk == "same"
-    assert await scene.rest() == "same"
+async def test_reloaded_file_counts_as_unchanged(watched_file: WatchedFile) -> None:
+    watched_file.path.write_text("two")
+    assert await watched_file.rest() == "changed"
+    watched_file.follow()
+    assert watched_file.watcher.on_disk == "same"
+    assert await watched_file.rest() == "same"
 
 
-async def test_change_between_reading_and_watching_is_detected(scene: Scene) -> None:
-    read = scene.read()
-    scene.path.write_text("two")
-    scene.watcher.set_active_config(read)
-    assert await scene.rest() == "changed"
+async def test_change_between_reading_and_watching_is_detected(watched_file: WatchedFile) -> None:
+    read = watched_file.read()
+    watched_file.path.write_text("two")
+    watched_file.watcher.set_active_config(read)
+    assert await watched_file.rest() == "changed"
 
 
-async def test_deleted_file_is_validated(scene: Scene) -> None:
+async def test_deleted_file_is_validated(watched_file: WatchedFile) -> None:
     async def gone() -> LoadedConfig:
         raise ConfigErrors([Problem("lb.toml", 0, 0, "no such file")])
 
-    scene.watcher = FileWatcher(gone, scene.on_change, wall_time)
-    scene.follow()
-    scene.path.unlink()
-    assert await scene.rest() == "invalid: lb.toml: no such file"
+    watched_file.watcher = FileWatcher(gone, watched_file.on_change, wall_time)
+    watched_file.follow()
+    watched_file.path.unlink()
+    assert await watched_file.rest() == "invalid: lb.toml: no such file"
 
 
 async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
     path.write_text("0")
-    scene = Scene(path, interval=0.5)
-    scene.follow()
-    resting = asyncio.create_task(scene.watcher.wait_until_stable())
+    watched_file = WatchedFile(path, interval=0.5)
+    watched_file.follow()
+    resting = asyncio.create_task(watched_file.watcher.wait_until_stable())
     for piece in range(1, 8):
         if (await asyncio.wait({resting}, timeout=0.1))[0]:
             break  # If the machine paused, the writer paused too.
@@ -299,6 +299,6 @@ async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> Non
     took = []
     for _ in range(5):
         again = asyncio.get_running_loop().time()
-        await scene.watcher.wait_until_stable()
+        await watched_file.watcher.wait_until_stable()
         took.append(asyncio.get_running_loop().time() - again)
     assert min(took) < 0.5, "it rests already"

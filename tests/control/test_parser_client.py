@@ -28,7 +28,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.chdir(tmp_path)
     return ConfigDir(tmp_path)
@@ -61,19 +61,19 @@ def kill(pid: int) -> None:
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
 
-def test_result_equals_that_of_load(folder: ConfigDir) -> None:
-    folder.write(SMALLEST + "[upstream.b]\nhealth = { path = '/h', interval = '250ms' }\n")
+def test_result_equals_that_of_load(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST + "[upstream.b]\nhealth = { path = '/h', interval = '250ms' }\n")
     assert parse_once() == load("lb.toml", os.environ)
 
 
-def test_identical_config_returns_the_same_object(folder: ConfigDir) -> None:
+def test_identical_config_returns_the_same_object(workdir: ConfigDir) -> None:
     async def thrice() -> None:
         async with parsing() as parser:
-            folder.write(SMALLEST)
+            workdir.write(SMALLEST)
             first = await parser.parse()
-            folder.write("# A comment.\n" + SMALLEST)
+            workdir.write("# A comment.\n" + SMALLEST)
             second = await parser.parse()
-            folder.write(SMALLEST + "[upstream.b]\n")
+            workdir.write(SMALLEST + "[upstream.b]\n")
             third = await parser.parse()
         assert second.config is first.config
         assert second.digest != first.digest
@@ -82,8 +82,8 @@ def test_identical_config_returns_the_same_object(folder: ConfigDir) -> None:
     asyncio.run(thrice())
 
 
-def test_errors_are_returned_intact(folder: ConfigDir) -> None:
-    folder.write("x = 1\n" * 1 + "[listener.a]\n" + "".join(f"k{n} = 1\n" for n in range(200)))
+def test_errors_are_returned_intact(workdir: ConfigDir) -> None:
+    workdir.write("x = 1\n" * 1 + "[listener.a]\n" + "".join(f"k{n} = 1\n" for n in range(200)))
     with pytest.raises(ConfigErrors) as there:
         load("lb.toml", {})
     with pytest.raises(ConfigErrors) as here:
@@ -94,23 +94,23 @@ def test_errors_are_returned_intact(folder: ConfigDir) -> None:
     assert str(here.value) == str(there.value)
 
 
-async def test_one_process_parses_all_configs(folder: ConfigDir) -> None:
+async def test_one_process_parses_all_configs(workdir: ConfigDir) -> None:
     async with parsing() as parser:
-        folder.write(SMALLEST)
+        workdir.write(SMALLEST)
         await parser.parse()
         first = pid_of(parser)
         before, same = await asyncio.gather(parser.parse(), parser.parse())
         assert before == same
-        folder.write("oops")
+        workdir.write("oops")
         with pytest.raises(ConfigErrors):
             await parser.parse()
-        folder.write(SMALLEST.replace("app", "web"))
+        workdir.write(SMALLEST.replace("app", "web"))
         assert set((await parser.parse()).config.upstream) == {"web"}
         assert pid_of(parser) == first
 
 
-async def test_killed_parser_is_replaced(folder: ConfigDir) -> None:
-    folder.write(SMALLEST)
+async def test_killed_parser_is_replaced(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
     async with parsing() as parser:
         await parser.parse()
         first = pid_of(parser)
@@ -119,8 +119,8 @@ async def test_killed_parser_is_replaced(folder: ConfigDir) -> None:
         assert pid_of(parser) != first
 
 
-async def test_parser_killed_while_parsing_fails_once(folder: ConfigDir) -> None:
-    folder.write(SMALLEST)
+async def test_parser_killed_while_parsing_fails_once(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
     async with parsing() as parser:
         await parser.parse()
         os.kill(pid_of(parser), signal.SIGSTOP)
@@ -132,44 +132,44 @@ async def test_parser_killed_while_parsing_fails_once(folder: ConfigDir) -> None
         await parser.parse()
 
 
-def test_parser_startup_failure_is_reported(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.write(SMALLEST)
-    folder.write("raise SystemExit('no lb here')", "lb/__init__.py")
-    monkeypatch.setenv("PYTHONPATH", str(folder.path))
+def test_parser_startup_failure_is_reported(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    workdir.write(SMALLEST)
+    workdir.write("raise SystemExit('no lb here')", "lb/__init__.py")
+    monkeypatch.setenv("PYTHONPATH", str(workdir.path))
 
     with pytest.raises(InternalError, match="no lb here"):
         parse_once()
 
 
-def test_plugin_that_exits_the_parser_is_reported(folder: ConfigDir) -> None:
+def test_plugin_that_exits_the_parser_is_reported(workdir: ConfigDir) -> None:
     code = "from lb.plugin import Plugin\nimport os\nprint('bye', flush=True)\nos._exit(1)\n"
-    (folder.path / "plugins").mkdir()
-    folder.write(code + "class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
-    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+    (workdir.path / "plugins").mkdir()
+    workdir.write(code + "class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    workdir.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
 
     with pytest.raises(InternalError, match="died: bye"):
         parse_once()
 
 
-def test_error_includes_the_end_of_the_parser_output(folder: ConfigDir) -> None:
+def test_error_includes_the_end_of_the_parser_output(workdir: ConfigDir) -> None:
     code = "print('x' * 100_000, flush=True)\nprint('bye', flush=True)\nimport os\nos._exit(1)\n"
-    (folder.path / "plugins").mkdir()
-    folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
-    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+    (workdir.path / "plugins").mkdir()
+    workdir.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    workdir.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
 
     with pytest.raises(InternalError, match="xxx\nbye"):
         parse_once()
 
 
-def test_blocking_plugin_code_ends_with_its_parser(folder: ConfigDir) -> None:
+def test_blocking_plugin_code_ends_with_its_parser(workdir: ConfigDir) -> None:
     code = "import os, signal\nprint(os.getpid(), file=open('pid', 'w'), flush=True)\n"
     code += "assert not os.read(0, 1)\nsignal.pause()\n"
-    (folder.path / "plugins").mkdir()
-    folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
-    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+    (workdir.path / "plugins").mkdir()
+    workdir.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    workdir.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
     first = forked_and_asked()
     try:
-        written = folder.path / "pid"
+        written = workdir.path / "pid"
         pid = int(until(lambda: written.exists() and written.read_text(), "its process id"))
     finally:
         first.kill()
@@ -179,33 +179,33 @@ def test_blocking_plugin_code_ends_with_its_parser(folder: ConfigDir) -> None:
     until(lambda: not is_alive(pid), "its end")
 
 
-def test_parser_spawn_failure_is_reported(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.write(SMALLEST)
+def test_parser_spawn_failure_is_reported(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    workdir.write(SMALLEST)
     monkeypatch.setattr(sys, "executable", "/no/python")
 
     with pytest.raises(OperatorError, match="cannot start the config parser process: No such file"):
         parse_once()
 
 
-def test_parser_from_another_build_is_rejected(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.write(SMALLEST)
+def test_parser_from_another_build_is_rejected(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    workdir.write(SMALLEST)
     monkeypatch.setattr(module, "BUILD_ID", "another")
 
     with pytest.raises(OperatorError, match="differs from the running version"):
         parse_once()
 
 
-def test_hanging_parser_times_out(folder: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.write("import signal; signal.pause()", "lb/__init__.py")
-    monkeypatch.setenv("PYTHONPATH", str(folder.path))
+def test_hanging_parser_times_out(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    workdir.write("import signal; signal.pause()", "lb/__init__.py")
+    monkeypatch.setenv("PYTHONPATH", str(workdir.path))
     monkeypatch.setattr(module, "PARSE_TIMEOUT_S", 0.2)
 
     with pytest.raises(OperatorError, match="timed out after"):
         parse_once()
 
 
-async def test_parser_runs_at_a_lower_priority(folder: ConfigDir) -> None:
-    folder.write(SMALLEST)
+async def test_parser_runs_at_a_lower_priority(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
     ours = os.getpriority(os.PRIO_PROCESS, 0)
     async with parsing() as parser:
         await parser.parse()
@@ -213,8 +213,8 @@ async def test_parser_runs_at_a_lower_priority(folder: ConfigDir) -> None:
         assert theirs == min(ours + module.NICE_INCREMENT, 19)
 
 
-async def test_event_loop_runs_during_parsing(folder: ConfigDir) -> None:
-    folder.write("import signal; signal.pause()", "lb/__init__.py")
+async def test_event_loop_runs_during_parsing(workdir: ConfigDir) -> None:
+    workdir.write("import signal; signal.pause()", "lb/__init__.py")
     async with parsing() as parser:
         task = asyncio.ensure_future(parser.parse())
         await asyncio.sleep(0)
@@ -231,29 +231,29 @@ def forked_and_asked(path: str = "lb.toml") -> ForkedParser:
     return first
 
 
-async def test_first_parser_is_a_fork_that_parses_in_advance(folder: ConfigDir) -> None:
-    folder.write(SMALLEST)
+async def test_first_parser_is_a_fork_that_parses_in_advance(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
     first = forked_and_asked()
     assert select.select([first.stdout], [], [], 10)[0]  # It has read the file by now.
-    folder.write(SMALLEST.replace("app", "web"))
+    workdir.write(SMALLEST.replace("app", "web"))
     async with parsing(first=first) as parser:
         assert set((await parser.parse(at_start=True)).config.upstream) == {"app"}
         assert set((await parser.parse()).config.upstream) == {"web"}
         assert pid_of(parser) == first.pid
 
 
-async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(folder: ConfigDir) -> None:
-    folder.write("oops")
+async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(workdir: ConfigDir) -> None:
+    workdir.write("oops")
     first = forked_and_asked()
     assert select.select([first.stdout], [], [], 10)[0]
-    folder.write(SMALLEST)
+    workdir.write(SMALLEST)
     async with parsing(first=first) as parser:
         assert set((await parser.parse()).config.upstream) == {"app"}
         assert set((await parser.parse(at_start=True)).config.upstream) == {"app"}
 
 
-async def test_dead_fork_is_replaced_by_a_new_process(folder: ConfigDir) -> None:
-    folder.write(SMALLEST)
+async def test_dead_fork_is_replaced_by_a_new_process(workdir: ConfigDir) -> None:
+    workdir.write(SMALLEST)
     first = forked_and_asked()
     async with parsing(first=first) as parser:
         await parser.parse(at_start=True)
@@ -262,7 +262,7 @@ async def test_dead_fork_is_replaced_by_a_new_process(folder: ConfigDir) -> None
         assert pid_of(parser) != first.pid
 
 
-def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: ConfigDir) -> None:
+def test_fork_inherits_no_descriptors_and_exits_with_its_parent(workdir: ConfigDir) -> None:
     ours, theirs = socket.socketpair()
     first = forked_and_asked()
     try:
@@ -280,9 +280,9 @@ def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: ConfigDi
 
 
 async def test_idle_parser_is_stopped_and_replaced_on_demand(
-    folder: ConfigDir, monkeypatch: pytest.MonkeyPatch
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder.write(SMALLEST)
+    workdir.write(SMALLEST)
     monkeypatch.setattr(module, "IDLE_S", 0.001)  # A parse takes longer, and must not be interrupted.
     async with parsing() as parser:
         first = await parser.parse()

@@ -63,7 +63,7 @@ class Worker:
         return frames
 
 
-class House:
+class PublisherRig:
     """A publisher and its collaborators."""
 
     def __init__(self, config: Config, last: ConfigSnapshot | None = None) -> None:
@@ -92,8 +92,8 @@ class House:
 
 
 async def test_one_exception_does_not_stop_publishing() -> None:
-    house = House(config_of("10.0.0.1:80"))
-    sources, asked = house.sources, list[str]()
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    sources, asked = rig.sources, list[str]()
 
     def fails_once() -> SnapshotInputs:
         asked.append("the config snapshot's sources")
@@ -101,19 +101,19 @@ async def test_one_exception_does_not_stop_publishing() -> None:
             raise KeyError("a bug")
         return sources
 
-    house.publisher._sources = fails_once
+    rig.publisher._sources = fails_once
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     async with asyncio.timeout(10):
-        while not house.kept:
-            house.publisher.schedule_publish()
+        while not rig.kept:
+            rig.publisher.schedule_publish()
             await asyncio.sleep(0)
-    house.publisher.close()
+    rig.publisher.close()
     assert len(asked) == 2
 
 
 async def test_a_new_worker_gets_every_part_and_then_the_commit() -> None:
-    house, worker = House(config_of("10.0.0.1:80")), Worker()
-    house.publisher.attach(0, worker.send)
+    rig, worker = PublisherRig(config_of("10.0.0.1:80")), Worker()
+    rig.publisher.attach(0, worker.send)
     assert worker.read() == [
         ("part", "config"),
         ("part", "upstream/app/0"),
@@ -125,16 +125,16 @@ async def test_a_new_worker_gets_every_part_and_then_the_commit() -> None:
 
 
 async def test_only_what_changed_is_sent() -> None:
-    house, worker = House(config_of("10.0.0.1:80", api=["10.0.0.2:80"])), Worker()
-    house.publisher.attach(0, worker.send)
-    house.publisher.on_ack(0, 1)
+    rig, worker = PublisherRig(config_of("10.0.0.1:80", api=["10.0.0.2:80"])), Worker()
+    rig.publisher.attach(0, worker.send)
+    rig.publisher.on_ack(0, 1)
     worker.read()
-    house.set_health(Health.HEALTHY)
-    house.publisher.publish()
+    rig.set_health(Health.HEALTHY)
+    rig.publisher.publish()
     assert worker.read() == [("part", "verdicts"), ("commit", 2)]
-    house.change(config=config_of("10.0.0.1:80", "10.0.0.9:80"))
-    house.publisher.on_ack(0, 2)
-    house.publisher.publish()
+    rig.change(config=config_of("10.0.0.1:80", "10.0.0.9:80"))
+    rig.publisher.on_ack(0, 2)
+    rig.publisher.publish()
     assert worker.read() == [
         ("gone", "upstream/api/0"),
         ("part", "config"),
@@ -144,87 +144,87 @@ async def test_only_what_changed_is_sent() -> None:
 
 
 async def test_nothing_is_sent_where_nothing_changed() -> None:
-    house, worker = House(config_of("10.0.0.1:80")), Worker()
-    house.publisher.attach(0, worker.send)
+    rig, worker = PublisherRig(config_of("10.0.0.1:80")), Worker()
+    rig.publisher.attach(0, worker.send)
     worker.read()
-    house.extra = {"control/health": b"{}"}
-    assert house.publisher.publish().number == 1
+    rig.extra = {"control/health": b"{}"}
+    assert rig.publisher.publish().number == 1
     assert worker.read() == []
-    assert len(house.kept) == 1
+    assert len(rig.kept) == 1
 
 
 async def test_change_invisible_to_workers_is_saved_for_the_next_controller() -> None:
     """Otherwise a revoked token would become valid again after a controller restart."""
-    house, worker = House(config_of("10.0.0.1:80")), Worker()
-    house.publisher.attach(0, worker.send)
+    rig, worker = PublisherRig(config_of("10.0.0.1:80")), Worker()
+    rig.publisher.attach(0, worker.send)
     worker.read()
-    house.extra = {"control/config": b"{}"}
+    rig.extra = {"control/config": b"{}"}
 
-    assert house.publisher.publish().number == 1
-    assert house.publisher.publish().number == 1
+    assert rig.publisher.publish().number == 1
+    assert rig.publisher.publish().number == 1
 
     assert worker.read() == []
-    assert len(house.kept) == 2
+    assert len(rig.kept) == 2
 
 
 async def test_changes_close_together_share_one_snapshot() -> None:
-    house = House(config_of("10.0.0.1:80"))
-    worker = Worker(lambda number: house.publisher.on_ack(0, number))
-    house.publisher.attach(0, worker.send)
-    assert await house.publisher.wait_acked(1, 30) == set()
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    worker = Worker(lambda number: rig.publisher.on_ack(0, number))
+    rig.publisher.attach(0, worker.send)
+    assert await rig.publisher.wait_acked(1, 30) == set()
     for health in (Health.HEALTHY, Health.UNHEALTHY, Health.HEALTHY, Health.UNHEALTHY):
-        house.set_health(health)
-        house.publisher.schedule_publish()
-    assert await house.publisher.wait_acked(2, 30) == set()
+        rig.set_health(health)
+        rig.publisher.schedule_publish()
+    assert await rig.publisher.wait_acked(2, 30) == set()
     assert worker.changes[-1].health == {"app": {"10.0.0.1:80": Health.UNHEALTHY}}
     assert [change.number for change in worker.changes] == [1, 2]
 
 
 async def test_slow_worker_gets_only_the_newest_snapshot() -> None:
-    house, slow, quick = House(config_of("10.0.0.1:80")), Worker(), Worker()
-    house.publisher.attach(0, slow.send)
-    house.publisher.attach(1, quick.send)
-    house.publisher.on_ack(1, 1)
+    rig, slow, quick = PublisherRig(config_of("10.0.0.1:80")), Worker(), Worker()
+    rig.publisher.attach(0, slow.send)
+    rig.publisher.attach(1, quick.send)
+    rig.publisher.on_ack(1, 1)
     for turn in range(10):
-        house.set_health(Health.HEALTHY if turn % 2 else Health.UNHEALTHY)
-        house.publisher.on_ack(1, house.publisher.publish().number)
+        rig.set_health(Health.HEALTHY if turn % 2 else Health.UNHEALTHY)
+        rig.publisher.on_ack(1, rig.publisher.publish().number)
     assert [change.number for change in slow.changes] == list(range(1, UNACKED_MAX + 1))
     assert [change.number for change in quick.changes] == list(range(1, 12))
-    assert house.publisher.lagging_worker_slots(11) == {0}
-    house.publisher.on_ack(0, 1)
+    assert rig.publisher.lagging_worker_slots(11) == {0}
+    rig.publisher.on_ack(0, 1)
     assert slow.changes[-1].number == 11
     assert slow.changes[-1].health == quick.changes[-1].health
 
 
 async def test_reconnecting_worker_gets_only_missing_parts() -> None:
-    house, before, after = House(config_of("10.0.0.1:80")), Worker(), Worker()
-    house.publisher.attach(0, before.send)
-    house.publisher.detach(0)
-    house.set_health(Health.HEALTHY)
-    house.publisher.publish()
-    after.assembly.load(house.kept[0])
-    after.assembly.put("upstream/old/0", house.kept[0].parts["upstream/app/0"])
-    house.publisher.attach(0, after.send, after.assembly.digests, number=1)
+    rig, before, after = PublisherRig(config_of("10.0.0.1:80")), Worker(), Worker()
+    rig.publisher.attach(0, before.send)
+    rig.publisher.detach(0)
+    rig.set_health(Health.HEALTHY)
+    rig.publisher.publish()
+    after.assembly.load(rig.kept[0])
+    after.assembly.put("upstream/old/0", rig.kept[0].parts["upstream/app/0"])
+    rig.publisher.attach(0, after.send, after.assembly.digests, number=1)
     assert after.read() == [("gone", "upstream/old/0"), ("part", "verdicts"), ("commit", 2)]
-    parts = house.publisher.snapshot.worker_parts()
+    parts = rig.publisher.snapshot.worker_parts()
     assert after.assembly.digests == {name: digest(body) for name, body in parts.items()}
 
 
 async def test_numbering_continues_from_the_previous_controller() -> None:
     last = ConfigSnapshot(41, 0, {})
-    house, worker = House(config_of("10.0.0.1:80"), last), Worker()
-    house.publisher.attach(0, worker.send)
+    rig, worker = PublisherRig(config_of("10.0.0.1:80"), last), Worker()
+    rig.publisher.attach(0, worker.send)
     assert worker.changes[0].number == 42
     ahead = Worker()
-    house.publisher.attach(1, ahead.send, {}, number=50)
+    rig.publisher.attach(1, ahead.send, {}, number=50)
     assert ahead.changes[0].number == 51
     assert worker.changes[-1].number == 51
-    assert house.kept[-1].number == 51
+    assert rig.kept[-1].number == 51
 
 
 async def test_caller_can_wait_for_workers() -> None:
-    house = House(config_of("10.0.0.1:80"))
-    publisher = house.publisher
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    publisher = rig.publisher
     publisher.attach(0, Worker().send)
     publisher.attach(1, Worker().send)
     assert await publisher.wait_acked(1, 0.01) == {0, 1}
@@ -238,8 +238,8 @@ async def test_caller_can_wait_for_workers() -> None:
 
 
 async def test_disconnected_worker_is_not_awaited() -> None:
-    house = House(config_of("10.0.0.1:80"))
-    publisher = house.publisher
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    publisher = rig.publisher
     publisher.attach(0, Worker().send)
     publisher.attach(1, Worker().send)
     publisher.on_ack(0, 1)
@@ -254,22 +254,22 @@ async def test_disconnected_worker_is_not_awaited() -> None:
 async def test_write_beyond_the_waiter_limit_is_still_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     """If it were reported as not applied, the caller would repeat it."""
     monkeypatch.setattr("lb.control.publisher.WAITERS_MAX", 0)
-    house = House(config_of("10.0.0.1:80"))
-    house.publisher.attach(0, Worker().send)
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    rig.publisher.attach(0, Worker().send)
 
-    assert await house.publisher.wait_routed(1, 30) is False
-    assert await house.publisher.wait_acked(1, 0.01) == {0}
+    assert await rig.publisher.wait_routed(1, 30) is False
+    assert await rig.publisher.wait_acked(1, 0.01) == {0}
 
 
 async def test_a_revision_is_routed_once_every_worker_has_it() -> None:
-    house = House(config_of("10.0.0.1:80"))
-    publisher = house.publisher
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    publisher = rig.publisher
     assert not await publisher.wait_routed(1, 0.01)
     publisher.attach(0, Worker(lambda number: publisher.on_ack(0, number)).send)
     silent = Worker()
     publisher.attach(1, silent.send)
     assert await publisher.wait_acked(1, 0.01) == {1}
-    house.change(registry=Registry("r", revision=7))
+    rig.change(registry=Registry("r", revision=7))
     publisher.schedule_publish()
     assert not await publisher.wait_routed(7, 0.05)
     assert silent.changes[-1].number == 2
@@ -283,20 +283,20 @@ async def test_a_revision_is_routed_once_every_worker_has_it() -> None:
 
 
 async def test_closed_publisher_releases_all_waiters() -> None:
-    house = House(config_of("10.0.0.1:80"))
-    house.publisher.attach(0, Worker().send)
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    rig.publisher.attach(0, Worker().send)
 
     async def close() -> None:
-        house.publisher.close()
+        rig.publisher.close()
 
-    behind, _ = await asyncio.gather(house.publisher.wait_acked(1, 30), close())
+    behind, _ = await asyncio.gather(rig.publisher.wait_acked(1, 30), close())
     assert behind == {0}
-    house.publisher.schedule_publish()
+    rig.publisher.schedule_publish()
 
 
 async def test_only_the_newest_parts_of_a_controller_are_kept_for_the_next() -> None:
-    house, worker = House(config_of("10.0.0.1:80")), Worker()
-    house.extra = {"control/config": b"{}"}
-    house.publisher.attach(0, worker.send)
-    assert house.kept[0].parts["control/config"] == b"{}"
+    rig, worker = PublisherRig(config_of("10.0.0.1:80")), Worker()
+    rig.extra = {"control/config": b"{}"}
+    rig.publisher.attach(0, worker.send)
+    assert rig.kept[0].parts["control/config"] == b"{}"
     assert "control/config" not in worker.assembly.digests

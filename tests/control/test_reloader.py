@@ -69,12 +69,12 @@ class Supervisor(SupervisorClient):
 class Worker:
     """A fake worker that applies snapshots immediately unless it is unresponsive."""
 
-    def __init__(self, house: House, slot: int) -> None:
+    def __init__(self, rig: ReloaderRig, slot: int) -> None:
         self.assembly = SnapshotAssembler()
         self.silent = False
         self.upstreams: dict[str, list[str]] = {}
         self.addresses: list[str] = []
-        self._house = house
+        self._house = rig
         self._slot = slot
 
     def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
@@ -94,12 +94,12 @@ class Worker:
             loop.call_soon(self._house.publisher.on_ack, self._slot, change.number)
 
 
-class House:
+class ReloaderRig:
     """A reloader with real components, except for the supervisor, worker and resolver."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "lb.toml"
-        self.data_dir = folder / "data"
+    def __init__(self, workdir: Path) -> None:
+        self.path = workdir / "lb.toml"
+        self.data_dir = workdir / "data"
         self.data_dir.mkdir(exist_ok=True)
         self.names: dict[str, list[str]] = {}
         self.supervisor = Supervisor()
@@ -167,32 +167,32 @@ class House:
 
 
 @asynccontextmanager
-async def house_of(folder: Path, text: str = FILE) -> AsyncIterator[House]:
-    house = House(folder)
-    house.write(text)
-    await house.begin()
+async def house_of(workdir: Path, text: str = FILE) -> AsyncIterator[ReloaderRig]:
+    rig = ReloaderRig(workdir)
+    rig.write(text)
+    await rig.begin()
     try:
-        yield house
+        yield rig
     finally:
-        await house.end()
+        await rig.end()
 
 
-def backends(house: House, upstream: str = "app") -> dict[str, int]:
-    entry = house.store.registry.upstreams[upstream]
+def backends(rig: ReloaderRig, upstream: str = "app") -> dict[str, int]:
+    entry = rig.store.registry.upstreams[upstream]
     return {key: each.weight for key, each in entry.backends.items()}
 
 
 async def test_startup_loads_the_file_into_the_registry(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        assert backends(house) == {"10.0.0.1:80": 1, "10.0.0.2:80": 1}
-        assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
+    async with house_of(tmp_path) as rig:
+        assert backends(rig) == {"10.0.0.1:80": 1, "10.0.0.2:80": 1}
+        assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
 
 
 async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.write(FILE.replace("10.0.0.2", "10.0.0.3") + 'panic_threshold = "50%"\n')
-        reply = await house.reloader.reload(BY)
-        assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE.replace("10.0.0.2", "10.0.0.3") + 'panic_threshold = "50%"\n')
+        reply = await rig.reloader.reload(BY)
+        assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
         assert reply["generation"] == 2
         assert reply["changed"] == [
             'upstream.app.panic_threshold "30%" -> "50%"',
@@ -200,134 +200,134 @@ async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) 
             "upstream.app.backends + 10.0.0.3:80",
         ]
         assert (reply["refused"], reply["stale"]) == ([], [])
-        assert reply["edition"] == house.publisher.acked_snapshot_number(0)
+        assert reply["edition"] == rig.publisher.acked_snapshot_number(0)
         assert "pending" not in reply
-        assert house.reloader.active.generation == 2
+        assert rig.reloader.active.generation == 2
 
 
 async def test_listeners_come_and_go_with_their_sockets(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.supervisor.held = {"127.0.0.1:8080"}
-        house.write(FILE.replace("8080", "8081"))
-        await house.reloader.reload(BY)
-        assert house.supervisor.held == {"127.0.0.1:8081"}
-        assert house.worker.addresses == ["127.0.0.1:8081"]
+    async with house_of(tmp_path) as rig:
+        rig.supervisor.held = {"127.0.0.1:8080"}
+        rig.write(FILE.replace("8080", "8081"))
+        await rig.reloader.reload(BY)
+        assert rig.supervisor.held == {"127.0.0.1:8081"}
+        assert rig.worker.addresses == ["127.0.0.1:8081"]
 
 
 async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
+    async with house_of(tmp_path) as rig:
         with pytest.raises(RefusedError, match="there is no reload to undo"):
-            await house.reloader.reload(BY, undo=True)
-        house.write(FILE.replace("8080", "8081").replace("10.0.0.", "10.9.9."))
-        await house.reloader.reload(BY)
-        await house.reloader.reload(BY)  # A redundant second reload.
-        assert set(backends(house)) == {"10.9.9.1:80", "10.9.9.2:80"}
+            await rig.reloader.reload(BY, undo=True)
+        rig.write(FILE.replace("8080", "8081").replace("10.0.0.", "10.9.9."))
+        await rig.reloader.reload(BY)
+        await rig.reloader.reload(BY)  # A redundant second reload.
+        assert set(backends(rig)) == {"10.9.9.1:80", "10.9.9.2:80"}
 
-        reply = await house.reloader.reload(BY, undo=True)
+        reply = await rig.reloader.reload(BY, undo=True)
 
         assert reply["generation"] == 4
-        kept = ActiveConfig.from_snapshot_part(house.in_force.part)
-        assert kept.undone == (await house.parse()).digest
-        assert house.worker.addresses == ["127.0.0.1:8080"]
-        assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
+        kept = ActiveConfig.from_snapshot_part(rig.in_force.part)
+        assert kept.undone == (await rig.parse()).digest
+        assert rig.worker.addresses == ["127.0.0.1:8080"]
+        assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
         with pytest.raises(RefusedError, match="has already been undone"):
-            await house.reloader.reload(BY, undo=True)  # The undo is sent twice.
-        assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
-        await house.reloader.reload(BY)
-        assert house.worker.upstreams == {"app": ["10.9.9.1:80", "10.9.9.2:80"]}
+            await rig.reloader.reload(BY, undo=True)  # The undo is sent twice.
+        assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
+        await rig.reloader.reload(BY)
+        assert rig.worker.upstreams == {"app": ["10.9.9.1:80", "10.9.9.2:80"]}
 
 
 async def test_undo_does_not_restore_a_rollout(tmp_path: Path) -> None:
     """It would be active on this instance only, after the cluster had rolled back."""
-    async with house_of(tmp_path) as house:
-        house.write(FILE.replace("8080", "8081"))
-        rolled_out = replace(await house.parse(), rollout=AppliedRollout(7, "new.toml", ""))
-        await house.reloader.apply_rollout(rolled_out)
-        house.write(FILE)
-        await house.reloader.reload(BY)
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE.replace("8080", "8081"))
+        rolled_out = replace(await rig.parse(), rollout=AppliedRollout(7, "new.toml", ""))
+        await rig.reloader.apply_rollout(rolled_out)
+        rig.write(FILE)
+        await rig.reloader.reload(BY)
         with pytest.raises(RefusedError, match="or the last rollout ended"):
-            await house.reloader.reload(BY, undo=True)
+            await rig.reloader.reload(BY, undo=True)
 
 
 # Failures
 
 
 async def test_a_bad_file_changes_nothing(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.write(FILE + "wieght = 3\n")
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE + "wieght = 3\n")
         with pytest.raises(ConfigErrors, match="wieght"):
-            await house.reloader.reload(BY)
-        assert house.adopted == []
-        assert house.reloader.active.generation == 1
-        house.write(FILE)
-        assert (await house.reloader.reload(BY))["generation"] == 2
+            await rig.reloader.reload(BY)
+        assert rig.adopted == []
+        assert rig.reloader.active.generation == 1
+        rig.write(FILE)
+        assert (await rig.reloader.reload(BY))["generation"] == 2
 
 
 async def test_a_port_in_use_changes_nothing(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.supervisor.held = {"127.0.0.1:8080"}
-        house.supervisor.taken = {"127.0.0.1:8082"}
+    async with house_of(tmp_path) as rig:
+        rig.supervisor.held = {"127.0.0.1:8080"}
+        rig.supervisor.taken = {"127.0.0.1:8082"}
         more = 'address = ["127.0.0.1:8080", "127.0.0.1:8081", "127.0.0.1:8082"]'
-        house.write(FILE.replace('address = "127.0.0.1:8080"', more).replace("10.0.0.2", "10.0.0.9"))
+        rig.write(FILE.replace('address = "127.0.0.1:8080"', more).replace("10.0.0.2", "10.0.0.9"))
         with pytest.raises(StartError, match="8082 is in use"):
-            await house.reloader.reload(BY)
-        assert house.supervisor.held == {"127.0.0.1:8080"}
-        assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
-        assert house.adopted == []
+            await rig.reloader.reload(BY)
+        assert rig.supervisor.held == {"127.0.0.1:8080"}
+        assert set(backends(rig)) == {"10.0.0.1:80", "10.0.0.2:80"}
+        assert rig.adopted == []
 
 
 async def test_reload_is_undone_if_its_snapshot_cannot_be_built(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with house_of(tmp_path) as house:
-        house.supervisor.held = {"127.0.0.1:8080"}
-        composes = house.sources
+    async with house_of(tmp_path) as rig:
+        rig.supervisor.held = {"127.0.0.1:8080"}
+        composes = rig.sources
 
         def fails() -> SnapshotInputs:
-            if house.in_force.generation > 1:
+            if rig.in_force.generation > 1:
                 raise KeyError("a bug")
             return composes()
 
-        monkeypatch.setattr(house.publisher, "_sources", fails)
-        house.write(FILE.replace("8080", "8081").replace("10.0.0.2", "10.0.0.9"))
+        monkeypatch.setattr(rig.publisher, "_sources", fails)
+        rig.write(FILE.replace("8080", "8081").replace("10.0.0.2", "10.0.0.9"))
         with pytest.raises(KeyError, match="a bug"):
-            await house.reloader.reload(BY)
-        assert house.adopted == [2, 1]
-        assert house.reloader.active.generation == 1
-        assert house.supervisor.held == {"127.0.0.1:8080"}
-        assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
+            await rig.reloader.reload(BY)
+        assert rig.adopted == [2, 1]
+        assert rig.reloader.active.generation == 1
+        assert rig.supervisor.held == {"127.0.0.1:8080"}
+        assert set(backends(rig)) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
 async def test_unresponsive_worker_is_replaced_and_the_reload_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reloaders, "APPLY_TIMEOUT_S", 0.05)
-    async with house_of(tmp_path) as house:
-        silent = Worker(house, 1)
+    async with house_of(tmp_path) as rig:
+        silent = Worker(rig, 1)
         silent.silent = True
-        house.publisher.attach(1, silent.send)
-        house.write(FILE.replace("10.0.0.2", "10.0.0.3"))
-        reply = await house.reloader.reload(BY)
+        rig.publisher.attach(1, silent.send)
+        rig.write(FILE.replace("10.0.0.2", "10.0.0.3"))
+        reply = await rig.reloader.reload(BY)
         assert reply["replaced"] == [1]
-        assert house.supervisor.replaced == [1]
-        assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
+        assert rig.supervisor.replaced == [1]
+        assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
 
 
 # Registry rejections
 
 
 async def test_emptied_upstream_keeps_its_backends_and_the_rest_applies(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic_threshold = "0%"\n')
-        reply = await house.reloader.reload(BY)
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic_threshold = "0%"\n')
+        reply = await rig.reloader.reload(BY)
         assert [each["upstream"] for each in reply["refused"]] == ["app"]
         assert reply["refused"][0]["reason"] == "would-empty"
-        assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
-        assert house.reloader.active.loaded.config.upstream["app"].panic_threshold == 0.0
+        assert set(backends(rig)) == {"10.0.0.1:80", "10.0.0.2:80"}
+        assert rig.reloader.active.loaded.config.upstream["app"].panic_threshold == 0.0
         # The last-applied config is unchanged, so the next reload retries and force succeeds.
-        assert (await house.reloader.reload(BY))["refused"]
-        assert not (await house.reloader.reload(BY, force=True))["refused"]
-        assert backends(house) == {}
+        assert (await rig.reloader.reload(BY))["refused"]
+        assert not (await rig.reloader.reload(BY, force=True))["refused"]
+        assert backends(rig) == {}
 
 
 async def test_oversized_upstream_is_rejected_and_the_rest_applies(
@@ -338,11 +338,11 @@ async def test_oversized_upstream_is_rejected_and_the_rest_applies(
     async def propose(command: Command) -> Reply:
         raise RefusedError("too-large", "this takes 2 MB in the log", "write less at once")
 
-    async with house_of(tmp_path) as house:
-        monkeypatch.setattr(house.store, "propose", propose)
-        house.supervisor.held = {"127.0.0.1:8080"}
-        house.write(FILE.replace("8080", "8081").replace("10.0.0.2", "10.0.0.9"))
-        reply = await house.reloader.reload(BY)
+    async with house_of(tmp_path) as rig:
+        monkeypatch.setattr(rig.store, "propose", propose)
+        rig.supervisor.held = {"127.0.0.1:8080"}
+        rig.write(FILE.replace("8080", "8081").replace("10.0.0.2", "10.0.0.9"))
+        reply = await rig.reloader.reload(BY)
         assert reply["refused"] == [
             {
                 "upstream": "app",
@@ -351,29 +351,29 @@ async def test_oversized_upstream_is_rejected_and_the_rest_applies(
                 "hint": "write less at once",
             }
         ]
-        assert house.supervisor.held == {"127.0.0.1:8081"}
-        await house.reloader.start()
+        assert rig.supervisor.held == {"127.0.0.1:8081"}
+        await rig.reloader.start()
 
 
 async def test_manual_changes_survive_a_reload_and_a_restart(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
+    async with house_of(tmp_path) as rig:
         weight = PatchBackend(
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
-        await house.store.propose(weight)
-        house.write(FILE + 'panic_threshold = "50%"\n')
-        await house.reloader.reload(BY)
-        assert backends(house)["10.0.0.1:80"] == 7
-    async with house_of(tmp_path, FILE) as house:
-        assert backends(house)["10.0.0.1:80"] == 7
+        await rig.store.propose(weight)
+        rig.write(FILE + 'panic_threshold = "50%"\n')
+        await rig.reloader.reload(BY)
+        assert backends(rig)["10.0.0.1:80"] == 7
+    async with house_of(tmp_path, FILE) as rig:
+        assert backends(rig)["10.0.0.1:80"] == 7
 
 
 async def test_a_new_upstream_is_served_whatever_the_registry_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reloaders, "PENDING_RETRY_S", 0.01)
-    async with house_of(tmp_path) as house:
-        propose, failing = house.store.propose, [2]
+    async with house_of(tmp_path) as rig:
+        propose, failing = rig.store.propose, [2]
 
         async def fails(command: Command) -> Reply:
             if failing[0]:
@@ -381,42 +381,42 @@ async def test_a_new_upstream_is_served_whatever_the_registry_does(
                 raise WriteNotStored("the disk is full", "make room")
             return await propose(command)
 
-        monkeypatch.setattr(house.store, "propose", fails)
-        house.write(FILE + '\n[upstream.api]\nbackends = ["10.0.0.9:80"]\n')
+        monkeypatch.setattr(rig.store, "propose", fails)
+        rig.write(FILE + '\n[upstream.api]\nbackends = ["10.0.0.9:80"]\n')
         known = asyncio.Event()
-        house.store.subscribe(lambda _: known.set())
-        reply = await house.reloader.reload(BY)
+        rig.store.subscribe(lambda _: known.set())
+        reply = await rig.reloader.reload(BY)
         assert reply["pending"] == {"upstreams": ["api"], "reason": "the disk is full"}
-        assert house.worker.upstreams["api"] == ["10.0.0.9:80"]
-        assert "api" not in house.store.registry.upstreams
+        assert rig.worker.upstreams["api"] == ["10.0.0.9:80"]
+        assert "api" not in rig.store.registry.upstreams
         await known.wait()
-        assert set(backends(house, "api")) == {"10.0.0.9:80"}
+        assert set(backends(rig, "api")) == {"10.0.0.9:80"}
 
 
 async def test_new_names_are_resolved_in_the_first_snapshot(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.names["new.example"] = ["10.0.0.7"]
+    async with house_of(tmp_path) as rig:
+        rig.names["new.example"] = ["10.0.0.7"]
         seen: list[list[str]] = []
 
         def note(kind: str, body: bytes = b"", **fields: Any) -> None:
-            house.worker.send(kind, body, **fields)
-            seen.append(house.worker.upstreams["app"])
+            rig.worker.send(kind, body, **fields)
+            seen.append(rig.worker.upstreams["app"])
 
-        house.publisher.attach(0, note, house.worker.assembly.digests)
+        rig.publisher.attach(0, note, rig.worker.assembly.digests)
         text = FILE.replace('"10.0.0.1:80", "10.0.0.2:80"', '"new.example:80"')
-        house.write(text)
-        await house.reloader.reload(BY)
+        rig.write(text)
+        await rig.reloader.reload(BY)
         assert seen[-1] == ["10.0.0.7:80"]
         assert [] not in seen
 
 
 async def test_reported_changes_are_those_the_registry_accepted(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]"))
-        refused = await house.reloader.reload(BY)
-        forced = await house.reloader.reload(BY, force=True)
-        house.write(FILE + '[upstream.more]\nbackends = ["10.0.0.9:80"]\n')
-        back = await house.reloader.reload(BY)
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]"))
+        refused = await rig.reloader.reload(BY)
+        forced = await rig.reloader.reload(BY, force=True)
+        rig.write(FILE + '[upstream.more]\nbackends = ["10.0.0.9:80"]\n')
+        back = await rig.reloader.reload(BY)
 
         assert (refused["changed"], refused["refused"][0]["upstream"]) == ([], "app")
         assert forced["changed"] == [
@@ -434,9 +434,9 @@ async def test_reported_changes_are_those_the_registry_accepted(tmp_path: Path) 
 
 
 async def test_dry_run_reports_changes_without_applying_them(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]").replace("8080", "81"))
-        reply = await house.reloader.reload(BY, dry_run=True)
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]").replace("8080", "81"))
+        reply = await rig.reloader.reload(BY, dry_run=True)
         assert reply["dry_run"]
         assert reply["changed"] == ['listener.web.address ["127.0.0.1:8080"] -> ["127.0.0.1:81"]']
         assert reply["refused"][0]["reason"] == "would-empty"
@@ -444,17 +444,17 @@ async def test_dry_run_reports_changes_without_applying_them(tmp_path: Path) -> 
             "10.0.0.1:80: in the running instance, but not in the config file (changed by "
             in reply["live"][0]
         )
-        reply = await house.reloader.reload(BY, dry_run=True, force=True)
+        reply = await rig.reloader.reload(BY, dry_run=True, force=True)
         assert "upstream.app.backends - 10.0.0.1:80" in reply["changed"]
-        assert house.adopted == []
-        assert house.supervisor.held == set()
-        assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
+        assert rig.adopted == []
+        assert rig.supervisor.held == set()
+        assert set(backends(rig)) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
 async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
+    async with house_of(tmp_path) as rig:
         replies = await asyncio.gather(
-            *(house.reloader.reload(BY) for _ in range(RELOADS_MAX + 2)), return_exceptions=True
+            *(rig.reloader.reload(BY) for _ in range(RELOADS_MAX + 2)), return_exceptions=True
         )
         done = [each["generation"] for each in replies if isinstance(each, dict)]
         refused = [each for each in replies if isinstance(each, OperatorError)]
@@ -463,30 +463,30 @@ async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path)
 
 
 async def test_keys_that_need_a_restart_are_reported_until_the_restart(tmp_path: Path) -> None:
-    async with house_of(tmp_path, FILE + "\n[node]\nworkers = 2\n") as house:
-        house.write(FILE + '\n[node]\nworkers = 3\ndrain_timeout = "9s"\n')
+    async with house_of(tmp_path, FILE + "\n[node]\nworkers = 2\n") as rig:
+        rig.write(FILE + '\n[node]\nworkers = 3\ndrain_timeout = "9s"\n')
         for _ in range(2):
-            reply = await house.reloader.reload(BY)
+            reply = await rig.reloader.reload(BY)
             assert reply["needs_restart"] == ["node.workers 2 -> 3"]
-        node = house.reloader.active.loaded.config.node
+        node = rig.reloader.active.loaded.config.node
         assert (node.workers, node.drain_timeout) == (2, 9.0)
 
 
 async def test_identical_reload_keeps_the_same_config_object(tmp_path: Path) -> None:
     """Components use object identity to skip work."""
-    async with house_of(tmp_path) as house:
-        house.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
-        loaded = await house.parse()
+    async with house_of(tmp_path) as rig:
+        rig.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
+        loaded = await rig.parse()
 
         async def parse() -> LoadedConfig:
             return loaded
 
-        house.reloader._deps = replace(house.reloader._deps, parse=parse)
-        first = await house.reloader.reload(BY)
-        config = house.reloader.active.loaded.config
-        again = await house.reloader.reload(BY)
+        rig.reloader._deps = replace(rig.reloader._deps, parse=parse)
+        first = await rig.reloader.reload(BY)
+        config = rig.reloader.active.loaded.config
+        again = await rig.reloader.reload(BY)
 
-        assert house.reloader.active.loaded.config is config
+        assert rig.reloader.active.loaded.config is config
         assert again["changed"] == []
         assert again["needs_restart"] == first["needs_restart"] != []
         assert again["generation"] == first["generation"] + 1
@@ -503,29 +503,29 @@ def test_the_restart_keys_of_a_config_are_kept(tmp_path: Path) -> None:
 
 
 async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
+    async with house_of(tmp_path) as rig:
         weight = PatchBackend(
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
-        await house.store.propose(weight)
-        foreseen = await house.reloader.sync(BY, dry_run=True)
+        await rig.store.propose(weight)
+        foreseen = await rig.reloader.sync(BY, dry_run=True)
         assert foreseen["dry_run"]
-        reply = await house.reloader.sync(BY)
+        reply = await rig.reloader.sync(BY)
         assert reply["changed"] == foreseen["changed"]
         assert (reply["refused"], reply["dry_run"]) == ([], False)
-        assert reply["revision"] == house.store.registry.revision
+        assert reply["revision"] == rig.store.registry.revision
 
 
 async def test_the_file_is_parsed_in_a_child(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as house:
-        parser = ParserClient(str(house.path))
-        house.parse = parser.parse  # type: ignore[method-assign]
-        await house.end()
-        house.store = FileStore(house.data_dir)
-        await house.begin()
-        house.write(FILE.replace("10.0.0.2", "10.0.0.3"))
-        await house.reloader.reload(BY)
-        assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.3:80"}
+    async with house_of(tmp_path) as rig:
+        parser = ParserClient(str(rig.path))
+        rig.parse = parser.parse  # type: ignore[method-assign]
+        await rig.end()
+        rig.store = FileStore(rig.data_dir)
+        await rig.begin()
+        rig.write(FILE.replace("10.0.0.2", "10.0.0.3"))
+        await rig.reloader.reload(BY)
+        assert set(backends(rig)) == {"10.0.0.1:80", "10.0.0.3:80"}
         parser.close()
 
 
@@ -548,13 +548,13 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small")
 async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) -> None:
     """Regression: after thousands of previews, old upstreams had to be removed by hand."""
-    async with house_of(tmp_path, preview("a0", "a1")) as house:
+    async with house_of(tmp_path, preview("a0", "a1")) as rig:
         for build in range(1, 6):
-            house.write(preview(f"b{build}", f"c{build}"))
-            foreseen = await house.reloader.reload(BY, dry_run=True)
-            reply = await house.reloader.reload(BY)
+            rig.write(preview(f"b{build}", f"c{build}"))
+            foreseen = await rig.reloader.reload(BY, dry_run=True)
+            reply = await rig.reloader.reload(BY)
             assert foreseen["refused"] == reply["refused"] == []
-        known = house.store.registry.upstreams
+        known = rig.store.registry.upstreams
         assert {"app", "b5", "c5"} <= set(known)
         assert len(known) == 5
         assert "b4" in known, "the oldest go first, and no more than it takes"
@@ -562,17 +562,17 @@ async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) 
 
 @pytest.mark.usefixtures("small")
 async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -> None:
-    async with house_of(tmp_path, preview("theirs", "filled", "free")) as house:
-        house.others = {"b": {"upstreams": ["app", "theirs"]}}
+    async with house_of(tmp_path, preview("theirs", "filled", "free")) as rig:
+        rig.others = {"b": {"upstreams": ["app", "theirs"]}}
         by = Actor(member="a", source="api")
         put = PutBackend(upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=BackendFields())
-        await house.store.propose(put)
-        house.write(preview("new1", "new2"))
-        assert (await house.reloader.reload(BY))["refused"] == []
-        assert set(house.store.registry.upstreams) == {"app", "theirs", "filled", "new1", "new2"}
+        await rig.store.propose(put)
+        rig.write(preview("new1", "new2"))
+        assert (await rig.reloader.reload(BY))["refused"] == []
+        assert set(rig.store.registry.upstreams) == {"app", "theirs", "filled", "new1", "new2"}
 
-        house.write(preview("new3", "new4"))
-        house.others["c"] = {"error": "it does not answer"}
-        refused = (await house.reloader.reload(BY))["refused"]
+        rig.write(preview("new3", "new4"))
+        rig.others["c"] = {"error": "it does not answer"}
+        refused = (await rig.reloader.reload(BY))["refused"]
         assert [each["upstream"] for each in refused] == ["new3", "new4"]
-        assert "theirs" in house.store.registry.upstreams
+        assert "theirs" in rig.store.registry.upstreams

@@ -12,10 +12,10 @@ from lb.control.rollouts import RolloutManager
 from lb.registry import Actor, Command, ProposeRollout, Registry, Reply, apply
 from lb.registry.values import BACKENDS_MAX
 
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
-class Group:
+class SingleMemberCluster:
     """A single-member cluster, `a`, that commits immediately."""
 
     name = "a"
@@ -25,7 +25,7 @@ class Group:
         self.registry, _ = apply(Registry("0" * 32), offer)
         self.on_change: Callable[[Registry], None] = lambda _: None
 
-    def require_replica(self) -> Group:
+    def require_replica(self) -> SingleMemberCluster:
         return self
 
     async def read_barrier(self) -> None:
@@ -40,8 +40,8 @@ class Group:
 class Reloader:
     """A fake reloader whose socket release takes as long as the test chooses."""
 
-    def __init__(self, folder: Path) -> None:
-        node = SimpleNamespace(data_dir=str(folder))
+    def __init__(self, workdir: Path) -> None:
+        node = SimpleNamespace(data_dir=str(workdir))
         loaded = SimpleNamespace(config=SimpleNamespace(node=node), rollout=None)
         self.active = SimpleNamespace(loaded=loaded, generation=1)
         self.letting_go = asyncio.Event()
@@ -69,17 +69,17 @@ def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(tmp_path: Path) -> N
     asyncio.run(offer_too_much(tmp_path))
 
 
-async def offer_too_much(folder: Path) -> None:
-    group, reloader = Group(), Reloader(folder)
+async def offer_too_much(workdir: Path) -> None:
+    group, reloader = SingleMemberCluster(), Reloader(workdir)
     parts: Any = (group, reloader, Parser(), lambda: 1.0, lambda *_: None)
     rollouts = RolloutManager(*parts)
     group.on_change = rollouts.on_registry_change
     running = asyncio.get_running_loop().create_task(rollouts.run())
 
-    await asyncio.wait_for(reloader.letting_go.wait(), PATIENCE)
+    await asyncio.wait_for(reloader.letting_go.wait(), WAIT_TIMEOUT_S)
     [rollout] = group.registry.rollouts
     assert rollout.why == f"a: an upstream can have at most {BACKENDS_MAX} backends"
 
     running.cancel()
-    await asyncio.wait({running}, timeout=PATIENCE)
+    await asyncio.wait({running}, timeout=WAIT_TIMEOUT_S)
     assert running.cancelled()

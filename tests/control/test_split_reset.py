@@ -27,7 +27,7 @@ BY = Actor(token="ops")
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     monkeypatch.chdir(tmp_path)
     return ConfigDir(tmp_path)
 
@@ -42,14 +42,14 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     ],
 )
 async def test_reload_ends_a_split_only_if_its_route_changed(
-    folder: ConfigDir, before: str, after: str, written: float, stays: bool, says: str
+    workdir: ConfigDir, before: str, after: str, written: float, stays: bool, says: str
 ) -> None:
     store = MemoryStore()
     split = SetSplit(route="r", shares=(("new", 1.0),), by=BY, at=100.0)
     assert (await store.propose(split)).refusal is None
 
-    running = folder.load(before).config
-    told = await reset_superseded_splits(store, running, folder.load(after), written, BY, 300.0)
+    running = workdir.load(before).config
+    told = await reset_superseded_splits(store, running, workdir.load(after), written, BY, 300.0)
 
     assert ("r" in store.registry.splits) is stays
     assert says in " ".join(told)
@@ -58,18 +58,18 @@ async def test_reload_ends_a_split_only_if_its_route_changed(
 
 @pytest.mark.parametrize(("level", "writes"), [(2, 2), (3, 1)])
 async def test_reload_resets_routes_together_if_the_cluster_supports_it(
-    folder: ConfigDir, level: int, writes: int
+    workdir: ConfigDir, level: int, writes: int
 ) -> None:
     store = MemoryStore()
     await store.propose(RaiseFeatureLevel(level=level, by=BY, at=100.0))
     for route in "st":
         await store.propose(SetSplit(route=route, shares=(("new", 1.0),), by=BY, at=100.0))
-    running = folder.load(
+    running = workdir.load(
         OLD + "".join(f"[route.{each}]\npath = '/{each}'\nupstream = 'new'\n" for each in "st")
     )
     revision = store.registry.revision
 
-    messages = await reset_superseded_splits(store, running.config, folder.load(OLD), 200.0, BY, 300.0)
+    messages = await reset_superseded_splits(store, running.config, workdir.load(OLD), 200.0, BY, 300.0)
 
     assert (len(messages), store.registry.splits, store.registry.revision) == (2, {}, revision + writes)
 

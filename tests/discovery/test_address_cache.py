@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.test_resolver import Changes, Names
+from discovery.test_resolver import Changes, FakeDns
 from lb.discovery import resolver as resolving
 from lb.discovery.address_cache import NAMES_FILE, AddressCache
 from lb.discovery.dns import LookupFailedError
@@ -23,7 +23,7 @@ def test_saved_addresses_are_read_after_a_restart(tmp_path: Path) -> None:
 
 
 async def test_never_resolved_name_delays_startup_temporarily(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = Names(known=["10.0.0.1"])
+    names = FakeDns(known=["10.0.0.1"])
     names.failures["silent"] = LookupFailedError(0, "no answer")
     resolver = Resolver(Changes(), names)
     resolver.watch(["known:80", "silent:80", "wrong:80"])

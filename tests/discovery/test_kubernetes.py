@@ -143,7 +143,7 @@ class Api:
 
 @asynccontextmanager
 async def cluster(
-    monkeypatch: pytest.MonkeyPatch, folder: Path, address: str = WEB, prefix: str = ""
+    monkeypatch: pytest.MonkeyPatch, workdir: Path, address: str = WEB, prefix: str = ""
 ) -> AsyncIterator[tuple[Api, Any]]:
     """Serve a fake API, and yield it with a watcher for one service."""
     monkeypatch.setattr(kubernetes, "LIST_INTERVAL_S", 0.01)
@@ -154,10 +154,10 @@ async def cluster(
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
-    (folder / "token").write_text("secret\n")
+    (workdir / "token").write_text("secret\n")
     client = KubernetesClient()
     url = f"http://127.0.0.1:{runner.addresses[0][1]}{prefix}"
-    client.configure(Kubernetes(server=url, token_file=str(folder / "token")))
+    client.configure(Kubernetes(server=url, token_file=str(workdir / "token")))
     try:
         async with aclosing(client.watch_service(address)) as answers:
             yield api, answers

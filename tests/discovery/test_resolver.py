@@ -16,7 +16,7 @@ from lb.errors import OperatorError
 from lb.registry import Registry
 
 
-class Names:
+class FakeDns:
     """Fake DNS results by host. Tests set TTLs and failures later."""
 
     def __init__(self, **hosts: list[str]) -> None:
@@ -58,7 +58,7 @@ class Changes:
 
 
 async def test_names_resolve_to_endpoints_in_a_stable_order() -> None:
-    names = Names(app=["10.0.0.2", "::1", "10.0.0.1", "10.0.0.2", "fe80::1%eth0"])
+    names = FakeDns(app=["10.0.0.2", "::1", "10.0.0.1", "10.0.0.2", "fe80::1%eth0"])
     resolver = Resolver(Changes(), names)
     resolver.watch(["app:80", "app:81"])
     assert await resolver.wait_first_lookups(5)
@@ -71,7 +71,7 @@ async def test_names_resolve_to_endpoints_in_a_stable_order() -> None:
 
 
 async def test_a_failure_keeps_the_last_good_answer() -> None:
-    names, changes = Names(app=["10.0.0.1"]), Changes()
+    names, changes = FakeDns(app=["10.0.0.1"]), Changes()
     names.ttl = 0.0
     resolver = Resolver(changes, names, retry=0.01)
     resolver.watch(["app:80"])
@@ -92,7 +92,7 @@ async def test_a_failure_keeps_the_last_good_answer() -> None:
 
 
 async def test_a_name_that_was_never_resolved_has_no_endpoints_and_a_reason() -> None:
-    resolver = Resolver(Changes(), Names())
+    resolver = Resolver(Changes(), FakeDns())
     resolver.watch(["app:80"])
     assert await resolver.wait_first_lookups(5)
     assert resolver.resolved == {}
@@ -102,7 +102,7 @@ async def test_a_name_that_was_never_resolved_has_no_endpoints_and_a_reason() ->
 
 async def test_removed_names_are_forgotten() -> None:
     changes = Changes()
-    resolver = Resolver(changes, Names(app=["10.0.0.1"], api=["10.0.0.2"]))
+    resolver = Resolver(changes, FakeDns(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80", "api:80"])
     assert await resolver.wait_first_lookups(5)
     resolver.watch(["api:80"])
@@ -111,7 +111,7 @@ async def test_removed_names_are_forgotten() -> None:
 
 
 async def test_upcoming_names_are_held_while_needed() -> None:
-    resolver = Resolver(Changes(), Names(app=["10.0.0.1"], api=["10.0.0.2"]))
+    resolver = Resolver(Changes(), FakeDns(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80"])
     with resolver.temporarily_resolve(["api:80", "10.0.0.9:80"]):
         assert await resolver.wait_first_lookups(5)
@@ -123,10 +123,10 @@ async def test_upcoming_names_are_held_while_needed() -> None:
 
 
 async def test_results_survive_a_controller_restart() -> None:
-    before = Resolver(Changes(), Names(app=["10.0.0.1"]))
+    before = Resolver(Changes(), FakeDns(app=["10.0.0.1"]))
     before.watch(["app:80"])
     assert await before.wait_first_lookups(5)
-    after = Resolver(Changes(), Names())
+    after = Resolver(Changes(), FakeDns())
     after.restore(before.to_dict())
     after.watch(["app:80"])
     assert await after.wait_first_lookups(5)
@@ -155,7 +155,7 @@ async def test_hanging_lookup_blocks_nothing() -> None:
 
 async def test_name_is_resolved_again_when_its_ttl_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
-    names = Names(app=["10.0.0.1"], api=["10.0.0.2"])
+    names = FakeDns(app=["10.0.0.1"], api=["10.0.0.2"])
     names.ttl = 0.0
     resolver = Resolver(Changes(), names)
     resolver.watch(["app:80"])
@@ -167,7 +167,7 @@ async def test_name_is_resolved_again_when_its_ttl_expires(monkeypatch: pytest.M
 async def test_nxdomain_is_trusted_only_if_it_persists(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
     monkeypatch.setattr(resolving, "NXDOMAIN_SPAN_S", 0.2)
-    names, changes = Names(app=["10.0.0.1"]), Changes()
+    names, changes = FakeDns(app=["10.0.0.1"]), Changes()
     names.ttl = 0.0
     resolver = Resolver(changes, names, retry=0.01)
     resolver.watch(["app:80"])
@@ -186,7 +186,7 @@ async def test_dns_outage_removes_no_endpoints(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
     loop = asyncio.get_running_loop()
     passed, real = 0.0, loop.time
-    names, changes = Names(app=["10.0.0.1"]), Changes()
+    names, changes = FakeDns(app=["10.0.0.1"]), Changes()
     names.ttl = 0.0
     resolver = Resolver(changes, names, retry=0.01)
     clock = SimpleNamespace(
@@ -237,7 +237,7 @@ async def test_name_is_resolved_again_after_an_unexpected_error() -> None:
 
 async def test_services_provide_their_ports() -> None:
     service = "srv://_http._tcp.app"
-    names = Names()
+    names = FakeDns()
     names.hosts[service] = ["10.0.0.2:81", "[::1]:82", "10.0.0.2:80"]
     resolver = Resolver(Changes(), names)
     resolver.watch([service])
@@ -248,7 +248,7 @@ async def test_services_provide_their_ports() -> None:
 
 async def test_long_address_list_is_truncated() -> None:
     many = [f"10.0.{index >> 8}.{index & 255}" for index in range(ADDRESSES_MAX + 1)]
-    resolver = Resolver(Changes(), Names(app=many))
+    resolver = Resolver(Changes(), FakeDns(app=many))
     resolver.watch(["app:80"])
     assert await resolver.wait_first_lookups(5)
     assert len(resolver.resolved["app:80"]) == ADDRESSES_MAX
@@ -272,7 +272,7 @@ async def test_simultaneous_results_are_reported_together() -> None:
 
 
 async def test_there_is_no_wait_without_names() -> None:
-    resolver = Resolver(Changes(), Names())
+    resolver = Resolver(Changes(), FakeDns())
     resolver.watch([])
     assert await resolver.wait_first_lookups(0.01)
     with pytest.raises(OperatorError, match="not a hostname"):

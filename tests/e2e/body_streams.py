@@ -22,7 +22,7 @@ SIP = 512
 END = b"\r\n\r\n"
 
 
-class Tally:
+class ByteCounter:
     """A byte counter that another process can read."""
 
     def __init__(self, path: str) -> None:
@@ -44,7 +44,7 @@ def read_head(sock: socket.socket) -> bytes:
     return data.partition(END)[2]
 
 
-def swallow(sock: socket.socket, tally: Tally, rest: bytes, end: bytes = b"") -> None:
+def swallow(sock: socket.socket, tally: ByteCounter, rest: bytes, end: bytes = b"") -> None:
     """Read a huge body, up to the last chunk if it is chunked."""
     tally.add(len(rest))
     room = memoryview(bytearray(len(PIECE)))
@@ -57,7 +57,7 @@ def swallow(sock: socket.socket, tally: Tally, rest: bytes, end: bytes = b"") ->
             last = (last + bytes(room[max(0, got - len(end)) : got]))[-len(end) :]
 
 
-def pour(sock: socket.socket, tally: Tally, *, chunked: bool) -> None:
+def pour(sock: socket.socket, tally: ByteCounter, *, chunked: bool) -> None:
     """Write a huge body."""
     piece = b"%x\r\n%b\r\n" % (len(PIECE), PIECE) if chunked else PIECE
     for _ in range(HUGE // len(PIECE)):
@@ -79,7 +79,7 @@ def say(text: str) -> None:
     print(text, flush=True)
 
 
-def backend(role: str, tally: Tally, chunked: bool) -> None:
+def backend(role: str, tally: ByteCounter, chunked: bool) -> None:
     """Receive or send one huge body as the backend."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         say(str(server.getsockname()[1]))
@@ -96,7 +96,7 @@ def backend(role: str, tally: Tally, chunked: bool) -> None:
         sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndone")
 
 
-def client(role: str, tally: Tally, port: int, chunked: bool) -> None:
+def client(role: str, tally: ByteCounter, port: int, chunked: bool) -> None:
     """Download or upload one huge body as the client."""
     with socket.create_connection(("127.0.0.1", port)) as sock:
         if role == "asker":
@@ -114,7 +114,7 @@ def client(role: str, tally: Tally, port: int, chunked: bool) -> None:
 
 def main(role: str, progress: str, how: str, port: str = "") -> None:
     """Run the role given on the command line."""
-    tally = Tally(progress)
+    tally = ByteCounter(progress)
     chunked = how == "chunked"
     if port:
         client(role, tally, int(port), chunked)
@@ -122,11 +122,11 @@ def main(role: str, progress: str, how: str, port: str = "") -> None:
         backend(role, tally, chunked)
 
 
-class End:
+class PeerProcess:
     """A test's handle on a client or backend process."""
 
-    def __init__(self, folder: Path, role: str, how: str, port: int | None = None) -> None:
-        self._progress = folder / f"{role}.progress"
+    def __init__(self, workdir: Path, role: str, how: str, port: int | None = None) -> None:
+        self._progress = workdir / f"{role}.progress"
         words = [role, str(self._progress), how, *([] if port is None else [str(port)])]
         self.process = subprocess.Popen(
             [sys.executable, __file__, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -155,9 +155,9 @@ class End:
 
 
 @contextlib.contextmanager
-def end_of(folder: Path, role: str, how: str, port: int | None = None) -> Iterator[End]:
+def end_of(workdir: Path, role: str, how: str, port: int | None = None) -> Iterator[PeerProcess]:
     """Run a client or backend process for the duration of the block."""
-    end = End(folder, role, how, port)
+    end = PeerProcess(workdir, role, how, port)
     try:
         yield end
     finally:

@@ -31,14 +31,14 @@ class Network(Protocol):
 class Instance(Daemon):
     """A cluster member. Its peers connect to `peer_address`."""
 
-    def __init__(self, folder: Path, name: str, *, network: Network | None = None, **more: Any) -> None:
+    def __init__(self, workdir: Path, name: str, *, network: Network | None = None, **more: Any) -> None:
         [self.peer_port] = free_ports(1)
         self.peer_address = f"127.0.0.1:{self.peer_port}"
         if network is not None:
             self.peer_address = network.expect(name, ("127.0.0.1", self.peer_port))
         more.setdefault("workers", 1)
         more.setdefault("node", NODE)
-        super().__init__(folder, "", name=name, **more)
+        super().__init__(workdir, "", name=name, **more)
 
     def configure(
         self, config: str, members: Mapping[str, str], *, secret: str = SECRET, more: str = ""
@@ -112,7 +112,7 @@ class Cluster:
 
     def __init__(
         self,
-        folder: Path,
+        workdir: Path,
         config: str,
         names: Iterable[str] = "abc",
         *,
@@ -122,7 +122,7 @@ class Cluster:
         make: type[Instance] = Instance,
         **options: Any,
     ) -> None:
-        self.instances = {name: make(folder / name, name, network=network, **options) for name in names}
+        self.instances = {name: make(workdir / name, name, network=network, **options) for name in names}
         self.members = {each.name: each.peer_address for each in self.instances.values()}
         self.config = config
         for instance in self:
@@ -162,7 +162,7 @@ class Cluster:
 
         until(agreed, lambda: f"{sorted(wanted)} vote\n{self.log()}", FORMING_SECONDS)
 
-    def leader(self, patience: float = ELECTION_SECONDS) -> Instance:
+    def leader(self, wait_timeout_s: float = ELECTION_SECONDS) -> Instance:
         """Wait until all running instances agree on a leader, and return it."""
 
         def one() -> Instance | None:
@@ -173,7 +173,7 @@ class Cluster:
                 return self.instances.get(names.pop())
             return None
 
-        found = until(one, lambda: f"a leader\n{self.log()}", patience)
+        found = until(one, lambda: f"a leader\n{self.log()}", wait_timeout_s)
         assert found is not None
         return found
 

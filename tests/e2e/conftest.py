@@ -116,8 +116,8 @@ def alone(tmp_path: Path) -> Iterator[Callable[[str], Instance]]:
     """Return a factory for instances that are not in any cluster yet: `alone("d")`."""
     with contextlib.ExitStack() as stack:
 
-        def make(name: str, folder: str = "") -> Instance:
-            made = Instance(tmp_path / (folder or f"{name}-alone"), name)
+        def make(name: str, workdir: str = "") -> Instance:
+            made = Instance(tmp_path / (workdir or f"{name}-alone"), name)
             stack.callback(made.end)
             return made
 

@@ -24,7 +24,7 @@ from waiting import until as until  # noqa: PLC0414  # Tests import it with the 
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = "a-token-of-the-tests-0123456789"
-PATIENCE = 60.0  # Timeout in seconds, generous enough for a slow, busy machine.
+WAIT_TIMEOUT_S = 60.0  # Timeout in seconds, generous enough for a slow, busy machine.
 BREATH = 0.01  # Seconds between the requests of a load client.
 PORTS = range(10_000, 32_000)  # Below the kernel's ephemeral port range.
 
@@ -61,7 +61,7 @@ def free_ports(count: int) -> list[int]:
 
 def started(
     command: Sequence[str],
-    folder: Path,
+    workdir: Path,
     environ: Mapping[str, str],
     out: int = subprocess.DEVNULL,
     err: int = subprocess.DEVNULL,
@@ -70,7 +70,7 @@ def started(
     """Start a program in a new session, as a shell would, with the package importable."""
     return subprocess.Popen(
         command,
-        cwd=folder,
+        cwd=workdir,
         stdin=subprocess.DEVNULL,
         stdout=out,
         stderr=err,
@@ -99,7 +99,7 @@ class HttpResponse:
 class UnixConnection(http.client.HTTPConnection):
     """HTTP over a unix socket."""
 
-    def __init__(self, path: str, timeout: float = PATIENCE) -> None:
+    def __init__(self, path: str, timeout: float = WAIT_TIMEOUT_S) -> None:
         super().__init__("localhost", timeout=timeout)
         self._path = path
 
@@ -124,7 +124,7 @@ def ask(
     body: object = None,
     fields: Mapping[str, str] | None = None,
     host: str = "127.0.0.1",
-    timeout: float = PATIENCE,
+    timeout: float = WAIT_TIMEOUT_S,
 ) -> HttpResponse:
     """Send one request over a new connection. `fields` are extra headers."""
     connection = connection_to(port, timeout, host)
@@ -145,7 +145,7 @@ class Daemon:
 
     def __init__(
         self,
-        folder: Path,
+        workdir: Path,
         config: str,
         *,
         name: str = "a",
@@ -156,15 +156,15 @@ class Daemon:
     ) -> None:
         self.name = name
         self.token = token  # If set, the admin API requires it and `admin` sends it.
-        self.directory = folder
-        folder.mkdir(parents=True, exist_ok=True)
+        self.directory = workdir
+        workdir.mkdir(parents=True, exist_ok=True)
         self.port, self.admin_port = free_ports(2)
         self.workers_count = workers
         self.node = node
         self.environ = environ or {}
-        self.path = folder / "lb.toml"
-        self.data_dir = folder / "state"
-        self.out, self.err = folder / "out.log", folder / "err.log"
+        self.path = workdir / "lb.toml"
+        self.data_dir = workdir / "state"
+        self.out, self.err = workdir / "out.log", workdir / "err.log"
         self.process: subprocess.Popen[bytes] | Fork | None = None
         self.supervisor = 0  # The supervisor's PID, which changes after an upgrade.
         self.write(config)
@@ -267,9 +267,9 @@ class Daemon:
         """Send a signal to the whole process group, as a terminal does."""
         os.killpg(self._running().pid, number)
 
-    def wait(self, patience: float = PATIENCE) -> int:
+    def wait(self, wait_timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Wait for the daemon to exit, and return its exit status."""
-        return self._running().wait(patience)
+        return self._running().wait(wait_timeout_s)
 
     def children(self, role: str) -> list[int]:
         """Return the process ids of its workers or its controller, oldest first."""
@@ -296,19 +296,19 @@ class Daemon:
         # A child may be orphaned, but the session contains exactly this daemon's processes.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait(PATIENCE)
+        self.process.wait(WAIT_TIMEOUT_S)
 
     def _running(self) -> subprocess.Popen[bytes] | Fork:
         assert self.process is not None, "launch it first"
         return self.process
 
 
-def copy_of_package(folder: Path) -> Path:
+def copy_of_package(workdir: Path) -> Path:
     """Copy the package so that a test can modify it, and return the copy's location."""
     for name in ("lb", "conf"):
         # Include the compiled files, which take seconds to regenerate.
-        shutil.copytree(ROOT / name, folder / name)
-    return folder
+        shutil.copytree(ROOT / name, workdir / name)
+    return workdir
 
 
 def child_pids(parent: int) -> list[int]:
@@ -403,7 +403,7 @@ class Backend:
             status = f"{path[1:].decode()} As asked"
         if path == b"/hold":
             self.holding.set()
-            self.hold.wait(PATIENCE)
+            self.hold.wait(WAIT_TIMEOUT_S)
         body = self.name.encode()
         head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n"
         handler.wfile.write(head.encode() + body)
@@ -414,7 +414,7 @@ class Backend:
         self.hold.set()
         self._server.shutdown()
         self._server.server_close()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
 
 
 class Load:
@@ -449,10 +449,10 @@ class Load:
         """Stop, and wait for in-flight requests."""
         self._stopping.set()
         for thread in self._threads:
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT_S)
 
     def _run(self) -> None:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_TIMEOUT_S)
         while not self._stopping.wait(BREATH):
             try:
                 connection.request("GET", "/")

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from e2e.fork_server import Fork, fork_server
-from e2e.harness import PATIENCE, Daemon, ask, free_ports, started, until
+from e2e.harness import WAIT_TIMEOUT_S, Daemon, ask, free_ports, started, until
 
 ASKED = (
     *("$request_method", "$server_protocol", "$http_upgrade", "$http_http2_settings"),
@@ -36,11 +36,11 @@ def program(name: str) -> str:
 class Server:
     """A third-party server that runs in the foreground and can be killed and restarted."""
 
-    def __init__(self, command: list[str], port: int, folder: Path) -> None:
+    def __init__(self, command: list[str], port: int, workdir: Path) -> None:
         self.command = command
         self.port = port
         self.address = f"127.0.0.1:{port}"
-        self.directory = folder
+        self.directory = workdir
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -55,10 +55,10 @@ class Server:
         """Kill the server as in a crash, aborting in-flight requests."""
         if self.process is not None:
             self.process.kill()
-            self.process.wait(PATIENCE)
+            self.process.wait(WAIT_TIMEOUT_S)
 
 
-def nginx(folder: Path, name: str) -> Server:
+def nginx(workdir: Path, name: str) -> Server:
     """
     Create an nginx backend. It runs as a single process, so one kill stops it completely.
 
@@ -68,13 +68,13 @@ def nginx(folder: Path, name: str) -> Server:
     - `/asked` reports request headers that a proxy should have stripped.
     """
     port, sink = free_ports(2)
-    for each in (folder, folder / "files"):
+    for each in (workdir, workdir / "files"):
         each.mkdir(parents=True, exist_ok=True)
-    paths = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in TEMPORARY)
-    config = folder / "nginx.conf"
+    paths = "\n  ".join(f"{kind}_temp_path {workdir}/{kind};" for kind in TEMPORARY)
+    config = workdir / "nginx.conf"
     config.write_text(f"""daemon off;
 master_process off;
-pid {folder}/nginx.pid;
+pid {workdir}/nginx.pid;
 error_log stderr warn;
 events {{ worker_connections 2048; }}
 http {{
@@ -89,7 +89,7 @@ http {{
   server {{
     listen 127.0.0.1:{port} backlog=4096;
     location / {{ return 200 "{name}"; }}
-    location /files/ {{ root {folder}; dav_methods PUT; }}
+    location /files/ {{ root {workdir}; dav_methods PUT; }}
     location /sink {{ proxy_pass http://127.0.0.1:{sink}; }}
     location /asked {{
       return 200 "{"|".join(ASKED)}";
@@ -101,15 +101,15 @@ http {{
   }}
 }}
 """)
-    return Server([program("nginx"), "-c", str(config), "-p", str(folder)], port, folder)
+    return Server([program("nginx"), "-c", str(config), "-p", str(workdir)], port, workdir)
 
 
-def file_server(folder: Path) -> Server:
+def file_server(workdir: Path) -> Server:
     """Create a `python -m http.server` for a directory."""
-    folder.mkdir(parents=True, exist_ok=True)
+    workdir.mkdir(parents=True, exist_ok=True)
     (port,) = free_ports(1)
     words = ("-m", "http.server", str(port), "--bind", "127.0.0.1")
-    return Server([sys.executable, *words], port, folder)
+    return Server([sys.executable, *words], port, workdir)
 
 
 @contextlib.contextmanager
@@ -138,9 +138,9 @@ class Reply:
         return self.body.decode()
 
 
-def curl(folder: Path, *words: str, stdin: bytes | None = None) -> Reply:
+def curl(workdir: Path, *words: str, stdin: bytes | None = None) -> Reply:
     """Run curl with these arguments, capturing headers and body separately."""
-    head, body = folder / "curl.head", folder / "curl.body"
+    head, body = workdir / "curl.head", workdir / "curl.body"
     for path in (head, body):
         path.write_bytes(b"")
     fixed = ("-sS", "-m", "20", "-D", str(head), "-o", str(body))
@@ -149,7 +149,7 @@ def curl(folder: Path, *words: str, stdin: bytes | None = None) -> Reply:
         [program("curl"), *fixed, *figures, *words],
         input=b"" if stdin is None else stdin,
         capture_output=True,
-        timeout=2 * PATIENCE,
+        timeout=2 * WAIT_TIMEOUT_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr.decode()
@@ -205,7 +205,7 @@ class Wrk:
 
     def result(self) -> tuple[int, list[str]]:
         """Return wrk's response count and its error lines."""
-        said, _ = self._process.communicate(timeout=self._seconds + PATIENCE)
+        said, _ = self._process.communicate(timeout=self._seconds + WAIT_TIMEOUT_S)
         count = re.search(r"(\d+) requests in", said)
         assert self._process.returncode == 0, said
         assert count is not None, said
@@ -231,7 +231,7 @@ def pressed(
 
 
 @dataclass(frozen=True)
-class Said:
+class CommandResult:
     """What a command printed, and its exit status."""
 
     status: int
@@ -247,18 +247,18 @@ class Command:
 
     process: subprocess.Popen[bytes] | Fork
 
-    def __init__(self, folder: Path, *words: str, program: bool = False) -> None:
+    def __init__(self, workdir: Path, *words: str, program: bool = False) -> None:
         """If `program` is set, start a new interpreter instead of using the fork server."""
-        self._temporary = folder / "tmp"
+        self._temporary = workdir / "tmp"
         self._temporary.mkdir(exist_ok=True)
         environ = {"TMPDIR": str(self._temporary)}
-        with tempfile.NamedTemporaryFile(dir=folder, suffix=".said", delete=False) as said:
+        with tempfile.NamedTemporaryFile(dir=workdir, suffix=".said", delete=False) as said:
             self._path, to = Path(said.name), said.fileno()
             if program:
                 command = [sys.executable, "-P", "-m", "lb.cli", *words]
-                self.process = started(command, folder, environ, to, to)
+                self.process = started(command, workdir, environ, to, to)
             else:
-                self.process = fork_server().start(words, folder, environ, to, to)
+                self.process = fork_server().start(words, workdir, environ, to, to)
 
     @property
     def said(self) -> str:
@@ -270,17 +270,17 @@ class Command:
 
     def done(self) -> str:
         """Wait for the command to finish, and return its output."""
-        assert self.process.wait(PATIENCE) == 0, self.said
+        assert self.process.wait(WAIT_TIMEOUT_S) == 0, self.said
         return self.said
 
     def end(self) -> None:
         """Stop the process and clean up."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait(PATIENCE)
+        self.process.wait(WAIT_TIMEOUT_S)
 
 
-def lb(daemon: Daemon, *words: str, config: bool = True) -> Said:
+def lb(daemon: Daemon, *words: str, config: bool = True) -> CommandResult:
     """Run an `lb` command against a daemon, located by its config file or by $LB_ADMIN."""
     environ = {"LB_ADMIN": f"127.0.0.1:{daemon.admin_port}"}
     if config:
@@ -288,9 +288,9 @@ def lb(daemon: Daemon, *words: str, config: bool = True) -> Said:
     environ["LB_TOKEN"] = daemon.token
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
         command = fork_server().start(words, daemon.directory, environ, out.fileno(), err.fileno())
-        status = command.wait(4 * PATIENCE)
+        status = command.wait(4 * WAIT_TIMEOUT_S)
         for each in (out, err):
             each.seek(0)
-        said = Said(status, out.read(), err.read())
+        said = CommandResult(status, out.read(), err.read())
     assert "Traceback" not in said.err, said.err
     return said

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from soak.netns import ip
 
-from e2e.harness import PATIENCE, ROOT, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, until
 
 CLEAN = ("env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "TERM=dumb")
 # $1 is a directory that receives the written files.
@@ -72,7 +72,7 @@ class Machine:
         subprocess.run(
             self.command("sh", "-c", f'mkdir -p "$(dirname {path})"; cat > {path}'),
             input=text.encode(),
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_S,
             check=True,
         )
 
@@ -84,14 +84,14 @@ def cgroups() -> Path | None:
 
 
 @contextmanager
-def machine(folder: Path) -> Iterator[Machine]:
+def machine(workdir: Path) -> Iterator[Machine]:
     """Start a test machine, and stop all of its processes afterwards."""
     above = cgroups()
     assert above is not None, "no cgroup2 is mounted here"
-    group = above / f"lb-test-{os.getpid()}-{folder.name}"
+    group = above / f"lb-test-{os.getpid()}-{workdir.name}"
     group.mkdir()
     starter = subprocess.Popen(
-        ["bash", "-c", BOOT, "boot", str(folder), str(group)], stdin=subprocess.DEVNULL
+        ["bash", "-c", BOOT, "boot", str(workdir), str(group)], stdin=subprocess.DEVNULL
     )
     try:
         init = until(lambda: _first_child(starter.pid), "systemd")
@@ -100,7 +100,7 @@ def machine(folder: Path) -> Iterator[Machine]:
         yield inside
     finally:
         starter.send_signal(signal.SIGKILL)
-        starter.wait(PATIENCE)
+        starter.wait(WAIT_TIMEOUT_S)
         until(lambda: _removed(group), "its control groups are free")
 
 

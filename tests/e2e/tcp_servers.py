@@ -16,7 +16,7 @@ from typing import Any
 
 import trustme
 
-from e2e.harness import PATIENCE, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, free_ports, until
 
 CA = trustme.CA()
 
@@ -41,7 +41,9 @@ def write_certificate(path: Path, name: str) -> Path:
 def run(*command: object, check: bool = True, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run a client program to its end, and capture its output."""
     words = [str(each) for each in command]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=4 * PATIENCE, check=False, **options)
+    done = subprocess.run(
+        words, capture_output=True, text=True, timeout=4 * WAIT_TIMEOUT_S, check=False, **options
+    )
     assert not (check and done.returncode), done.stdout + done.stderr
     return done
 
@@ -57,14 +59,14 @@ def background(
             yield process
         finally:
             process.send_signal(stop)
-            process.wait(PATIENCE)
+            process.wait(WAIT_TIMEOUT_S)
 
 
 def wait_for_port(port: int, host: str = "127.0.0.1") -> None:
     """Wait until a server accepts connections."""
 
     def is_open() -> bool:
-        with socket.create_connection((host, port), PATIENCE):
+        with socket.create_connection((host, port), WAIT_TIMEOUT_S):
             return True
 
     until(is_open, f"port {port}")

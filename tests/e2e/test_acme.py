@@ -20,7 +20,7 @@ from acme_servers import Pebble
 from dns_server import DnsServer
 
 from e2e.conftest import Make, MakeGroup
-from e2e.harness import PATIENCE, Backend, Daemon, ask, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, ask, free_ports, until
 from e2e.programs import Command, lb
 from lb.control.acme.renewal import BACKOFFS_S
 
@@ -65,7 +65,7 @@ def shown(daemon: Daemon, name: str, root: str) -> dict[str, Any]:
 def shown_at(port: int, name: str, root: str) -> dict[str, Any]:
     trust = ssl.create_default_context(cadata=root)
     with trust.wrap_socket(
-        socket.create_connection(("127.0.0.1", port), PATIENCE), server_hostname=name
+        socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S), server_hostname=name
     ) as sock:
         return dict(sock.getpeercert() or {})
 
@@ -233,7 +233,7 @@ class Runs:
         try:
             yield each, port
             each.process.send_signal(signal.SIGINT)
-            assert each.process.wait(PATIENCE) == 0
+            assert each.process.wait(WAIT_TIMEOUT_S) == 0
             assert each.left_on_disk == []
         finally:
             each.end()

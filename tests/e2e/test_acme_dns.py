@@ -21,7 +21,7 @@ from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
 from e2e.conftest import NO_BACKENDS, Make, MakeGroup
-from e2e.harness import PATIENCE, TOKEN, Daemon, until
+from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Daemon, until
 from e2e.programs import lb
 from e2e.test_acme import ordered_before, serves, shown
 from lb.control.acme.renewal import LOCK_TTL_S
@@ -158,7 +158,7 @@ def test_another_member_takes_over_only_after_the_ordering_member_is_killed(
 
     ordering.end()
     killed = time.monotonic()
-    until(lambda: len(zone.primary.lookup(CHALLENGE)) == 2, three.log, LOCK_TTL_S + PATIENCE)
+    until(lambda: len(zone.primary.lookup(CHALLENGE)) == 2, three.log, LOCK_TTL_S + WAIT_TIMEOUT_S)
     print(f"another member published its record {time.monotonic() - killed:.1f} s after the kill")
     zone.catch_up()
     ordering.launch()

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, ROOT, Backend, Daemon, free_ports, under_load, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Daemon, free_ports, under_load, until
 
 REFUSING = "127.0.0.1:1"
 
@@ -45,7 +45,7 @@ class Process:
 
     def close(self) -> None:
         self.process.kill()
-        self.process.wait(PATIENCE)
+        self.process.wait(WAIT_TIMEOUT_S)
         assert self.process.stdout is not None
         self.process.stdout.close()
 
@@ -159,14 +159,14 @@ def test_saturated_backend_has_a_bounded_queue(backends: list[Backend], daemon: 
     one = daemon(config, workers=1).start()
     with ThreadPoolExecutor(8) as pool:
         holding = pool.submit(one.ask, "/hold")
-        assert full.holding.wait(PATIENCE)
+        assert full.holding.wait(WAIT_TIMEOUT_S)
         more = [pool.submit(one.ask, "/") for _ in range(5)]
         assert {one.ask("/other").text for _ in range(10)} == {"b"}
-        answers = [each.result(PATIENCE) for each in more]
+        answers = [each.result(WAIT_TIMEOUT_S) for each in more]
         assert {each.status for each in answers} == {503}
         assert all(each.headers["Retry-After"] for each in answers)
         full.hold.set()
-        assert holding.result(PATIENCE).status == 200
+        assert holding.result(WAIT_TIMEOUT_S).status == 200
     assert not is_out_of(one, "full", full.address), "the proxy's limits do not count against the backend"
 
 

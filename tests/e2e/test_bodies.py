@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.body_streams import HUGE, End, end_of
+from e2e.body_streams import HUGE, PeerProcess, end_of
 from e2e.conftest import Make
 from e2e.harness import Daemon, ask, until
 
@@ -28,7 +28,7 @@ def forget_height(pid: int) -> None:
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
-def until_still(end: End) -> int:
+def until_still(end: PeerProcess) -> int:
     """Wait until backpressure stalls the sender, and return the bytes sent."""
     before, looks = -1, 0
 

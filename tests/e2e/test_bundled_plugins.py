@@ -20,13 +20,13 @@ from email.message import Message
 import bcrypt
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 
 PAGE = b"It is all the same to me. " * 200
 
 
 @dataclass
-class Asked:
+class ReceivedRequest:
     """A request that a server received."""
 
     method: str
@@ -42,7 +42,7 @@ class Recorder:
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
-    asked: list[Asked] = field(default_factory=list)
+    asked: list[ReceivedRequest] = field(default_factory=list)
     address: str = ""
 
 
@@ -58,7 +58,7 @@ class Keeper(http.server.BaseHTTPRequestHandler):
                 body += self.rfile.read(size)
                 self.rfile.readline()
             self.rfile.readline()
-        asked = Asked(self.command, self.path, self.headers, body)
+        asked = ReceivedRequest(self.command, self.path, self.headers, body)
         recorder = self.recorder
         recorder.asked.append(asked)
         self.send_response(recorder.status)
@@ -87,7 +87,7 @@ def recording(recorder: Recorder) -> Iterator[Recorder]:
     finally:
         server.shutdown()
         server.server_close()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT_S)
 
 
 def with_route(to: str, plugins: str) -> str:
@@ -118,10 +118,10 @@ def test_all_workers_count_together(daemon: Make, backends: list[Backend]) -> No
     assert made.ask().status == 429, "a reload forgets nothing"
 
 
-def sent_raw(port: int, octets: bytes) -> bytes:
+def sent_raw(port: int, raw_bytes: bytes) -> bytes:
     """Send a complete request in one write, over a single-use connection."""
-    with socket.create_connection(("127.0.0.1", port), PATIENCE) as sock:
-        sock.sendall(octets)
+    with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as sock:
+        sock.sendall(raw_bytes)
         got = b""
         while piece := sock.recv(65536):
             got += piece

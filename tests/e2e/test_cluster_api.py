@@ -14,7 +14,7 @@ import pytest
 from chaos.clients import read_frame
 from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import PATIENCE, TOKEN, Backend, HttpResponse, until
+from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Backend, HttpResponse, until
 
 BACKEND = "10.9.8.1:80"
 SPARE = '\n[upstream.spare]\nbackends = ["127.0.0.1:9"]\n'
@@ -38,7 +38,7 @@ def has_decided(instance: Instance) -> bool:
 @contextlib.contextmanager
 def events(instance: Instance, query: str = "") -> Iterator[http.client.HTTPResponse]:
     """Open a stream of an instance's events."""
-    connection = http.client.HTTPConnection("127.0.0.1", instance.admin_port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("127.0.0.1", instance.admin_port, timeout=WAIT_TIMEOUT_S)
     with contextlib.closing(connection):
         connection.request("GET", f"/v1/events{query}", headers=instance.credentials)
         with contextlib.closing(connection.getresponse()) as response:
@@ -129,7 +129,7 @@ def no_quorum(asked: Instance) -> None:
     until(lambda: not asked.status()["quorum"], "no quorum any more")
     tries: tuple[Callable[[], HttpResponse], ...] = (
         lambda: asked.put(BACKEND, state="disabled", weight=3),
-        lambda: asked.admin("/v1/upstreams/app?consistent=true", timeout=PATIENCE),
+        lambda: asked.admin("/v1/upstreams/app?consistent=true", timeout=WAIT_TIMEOUT_S),
     )
     for attempt in tries:
         began = monotonic()

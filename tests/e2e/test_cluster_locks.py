@@ -20,7 +20,7 @@ from e2e.conftest import config_of
 from e2e.harness import Backend, HttpResponse, until
 
 DOCS = Path(__file__).parents[2] / "docs/how-to/locks.md"
-PATIENCE = 90.0
+WAIT_TIMEOUT_S = 90.0
 
 
 @pytest.fixture(scope="module")
@@ -31,11 +31,11 @@ def three(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iter
 
 def take(instance: Instance, name: str, owner: str, wait: str = "0s") -> HttpResponse:
     body = {"owner": owner, "ttl": "5s"}
-    return instance.admin(f"/v1/locks/{name}?wait={wait}", "PUT", body=body, timeout=PATIENCE)
+    return instance.admin(f"/v1/locks/{name}?wait={wait}", "PUT", body=body, timeout=WAIT_TIMEOUT_S)
 
 
 def give_up(instance: Instance, name: str, token: int) -> HttpResponse:
-    return instance.admin(f"/v1/locks/{name}?token={token}", "DELETE", timeout=PATIENCE)
+    return instance.admin(f"/v1/locks/{name}?token={token}", "DELETE", timeout=WAIT_TIMEOUT_S)
 
 
 def holder(instance: Instance, name: str) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def test_the_cron_job_of_the_docs_runs_once(three: Cluster, tmp_path: Path) -> N
         for job in jobs:  # The first job has finished but still holds the lock.
             if job.poll() is None:
                 os.killpg(job.pid, signal.SIGKILL)
-            job.wait(PATIENCE)
+            job.wait(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.long
@@ -103,7 +103,7 @@ def test_lock_queue_survives_leader_loss(three: Cluster) -> None:
     three.wait_formed()
 
 
-class Shelf:
+class FencedResource:
     """A resource that stores a set as a whole. With `fenced`, it rejects old fencing tokens."""
 
     def __init__(self, *, fenced: bool) -> None:
@@ -125,26 +125,28 @@ class Shelf:
     def sleep_through(self, writes: int) -> None:
         """Wait until other clients have made the given number of writes."""
         awake = self.writes + writes
-        until(lambda: self.writes >= awake, "the lock passes to the next holder", PATIENCE)
+        until(lambda: self.writes >= awake, "the lock passes to the next holder", WAIT_TIMEOUT_S)
 
 
-def add(instance: Instance, shelf: Shelf, lock: str, item: str, *, sleeps: bool = False) -> str:
+def add(
+    instance: Instance, fenced_resource: FencedResource, lock: str, item: str, *, sleeps: bool = False
+) -> str:
     """Read, optionally pause, and write the set under a lock; retry until accepted."""
     while True:
         answer = take(instance, lock, item, "60s")
         assert answer.status == 201, answer.text
         token = answer.json()["token"]
-        seen = shelf.items
+        seen = fenced_resource.items
         if sleeps:
-            shelf.sleep_through(2)
+            fenced_resource.sleep_through(2)
         sleeps = False
-        done = shelf.write(seen | {item}, token)
+        done = fenced_resource.write(seen | {item}, token)
         give_up(instance, lock, token)
         if done:
             return item
 
 
-def add_all(three: Cluster, shelf: Shelf, lock: str) -> set[str]:
+def add_all(three: Cluster, fenced_resource: FencedResource, lock: str) -> set[str]:
     """Run three clients that each pause once while the others continue; return their additions."""
     slept = [threading.Event() for _ in range(3)]
 
@@ -153,11 +155,11 @@ def add_all(three: Cluster, shelf: Shelf, lock: str) -> set[str]:
         for sleeper, over in enumerate(slept):
             if sleeper == number:
                 try:
-                    kept.add(add(instance, shelf, lock, f"{number} slept", sleeps=True))
+                    kept.add(add(instance, fenced_resource, lock, f"{number} slept", sleeps=True))
                 finally:
                     over.set()
             while not over.is_set():
-                kept.add(add(instance, shelf, lock, f"{number}.{len(kept)}"))
+                kept.add(add(instance, fenced_resource, lock, f"{number}.{len(kept)}"))
         return kept
 
     with ThreadPoolExecutor(3) as pool:
@@ -166,7 +168,7 @@ def add_all(three: Cluster, shelf: Shelf, lock: str) -> set[str]:
 
 @pytest.mark.long
 def test_fencing_loses_no_update_when_a_lock_expires_mid_write(three: Cluster) -> None:
-    fenced, bare = Shelf(fenced=True), Shelf(fenced=False)
+    fenced, bare = FencedResource(fenced=True), FencedResource(fenced=False)
     with ThreadPoolExecutor(2) as pool:
         safe = pool.submit(add_all, three, fenced, "fenced")
         unsafe = pool.submit(add_all, three, bare, "bare")

@@ -179,14 +179,14 @@ def bearer(token: str) -> dict[str, str]:
 # --- Certificates -------------------------------------------------------------------------------
 
 
-class Papers:
+class CertificateFiles:
     """A CA and the certificates that it has signed, as files."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        self._directory = folder
+    def __init__(self, workdir: Path) -> None:
+        workdir.mkdir()
+        self._directory = workdir
         self._authority = trustme.CA()
-        self.authority = folder / "ca.pem"
+        self.authority = workdir / "ca.pem"
         self._authority.cert_pem.write_to_path(self.authority)
 
     def of(self, name: str) -> str:
@@ -201,26 +201,26 @@ class Papers:
 
 
 @pytest.fixture
-def papers(tmp_path: Path) -> Papers:
-    return Papers(tmp_path / "papers")
+def certificate_files(tmp_path: Path) -> CertificateFiles:
+    return CertificateFiles(tmp_path / "papers")
 
 
 @pytest.mark.long
 def test_members_authenticate_each_other_with_certificates(
-    group: MakeGroup, alone: Alone, papers: Papers, plain: str, tmp_path: Path
+    group: MakeGroup, alone: Alone, certificate_files: CertificateFiles, plain: str, tmp_path: Path
 ) -> None:
     three = group(plain, secret="")
     for each in three:
-        each.configure(plain, three.members, secret="", more=papers.of(each.name))
+        each.configure(plain, three.members, secret="", more=certificate_files.of(each.name))
     three.start()
     assert three["b"].put("127.0.0.1:9", state="disabled").status == 201
     three.wait_on_all(lambda each: "127.0.0.1:9" in each.backends(), "known")
     join = f'join = ["{three["a"].peer_address}"]\n'
     # A certificate from another CA, one for another name, and none at all.
-    strangers = Papers(tmp_path / "strangers")
+    strangers = CertificateFiles(tmp_path / "strangers")
     for name, more in [
         ("x", strangers.of("x")),
-        ("y", papers.of("z")),
+        ("y", certificate_files.of("z")),
         ("w", 'secret = "a-secret-of-the-tests-0123456789"'),
     ]:
         other = alone(name)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from soak.netns import Wires, leave_the_network
+from soak.netns import NamespaceNetwork, leave_the_network
 
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import HttpResponse, until
@@ -37,11 +37,11 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-class Apart(Instance):
+class NamespacedInstance(Instance):
     """An instance in its own network namespace."""
 
-    def __init__(self, folder: Path, name: str, *, network: Wires, **more: Any) -> None:
-        super().__init__(folder, name, network=network, **more)
+    def __init__(self, workdir: Path, name: str, *, network: NamespaceNetwork, **more: Any) -> None:
+        super().__init__(workdir, name, network=network, **more)
         self._place = network.places[name]
 
     def write(self, config: str) -> None:
@@ -54,10 +54,10 @@ class Apart(Instance):
         return self._place.within(lambda: Instance.admin(self, path, method, **more))
 
 
-class Web:
+class PartitionableCluster:
     """A cluster and the links between its members."""
 
-    def __init__(self, group: Cluster, wires: Wires) -> None:
+    def __init__(self, group: Cluster, wires: NamespaceNetwork) -> None:
         self.group = group
         self._wires = wires
         self._writes = 0
@@ -92,20 +92,22 @@ class Web:
 
 
 @pytest.fixture
-def web(tmp_path: Path) -> Iterator[Callable[[str], Web]]:
+def web(tmp_path: Path) -> Iterator[Callable[[str], PartitionableCluster]]:
     """Create and start a cluster with each member in its own network namespace."""
     with contextlib.ExitStack() as stack:
 
-        def make(names: str) -> Web:
-            wires = Wires()
+        def make(names: str) -> PartitionableCluster:
+            wires = NamespaceNetwork()
             stack.callback(wires.close)
             switch = stack.enter_context(ThreadPoolExecutor(1))
             switch.submit(leave_the_network).result()
             more = f"voters = {len(names)}"
-            parts = partial(Cluster, tmp_path, CONFIG, names, network=wires, make=Apart, more=more)
+            parts = partial(
+                Cluster, tmp_path, CONFIG, names, network=wires, make=NamespacedInstance, more=more
+            )
             group = switch.submit(parts).result()
             stack.callback(group.end)
-            return Web(group.start(), wires)
+            return PartitionableCluster(group.start(), wires)
 
         yield make
 
@@ -120,7 +122,7 @@ def lost_touch(one: Instance, leader: str) -> Callable[[], bool]:
     return lambda: one.status()["leader"] != leader
 
 
-def test_any_link_of_three_fails(web: Callable[[str], Web]) -> None:
+def test_any_link_of_three_fails(web: Callable[[str], PartitionableCluster]) -> None:
     three = web("abc")
     leader = three.group.leader().name
     one, other = sorted(set("abc") - {leader})
@@ -141,7 +143,7 @@ def test_any_link_of_three_fails(web: Callable[[str], Web]) -> None:
         one, other = sorted(set("abc") - {leader})
 
 
-def test_only_one_of_five_reaches_the_others(web: Callable[[str], Web]) -> None:
+def test_only_one_of_five_reaches_the_others(web: Callable[[str], PartitionableCluster]) -> None:
     """
     Quorum loss, then constrained election: the leader loses its quorum and then disappears.
 

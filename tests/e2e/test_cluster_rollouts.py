@@ -146,7 +146,7 @@ def test_a_certificate_that_one_instance_lacks(three: Cluster, config: str) -> N
     assert three["a"].routes(3) == {"old"}
 
 
-class Offer(threading.Thread):
+class PendingRollout(threading.Thread):
     """An operator who waits for the outcome of a rollout."""
 
     def __init__(self, instance: Instance, config: str) -> None:
@@ -176,7 +176,7 @@ def awaited(asked: Instance) -> list[str]:
 def test_member_that_dies_before_voting_is_not_awaited(three: Cluster, config: str) -> None:
     asked, slow = three.followers()
     put(slow, GOOD, OTHER)  # A mismatched key pair is retried briefly, which delays the vote.
-    operator = Offer(asked, config)
+    operator = PendingRollout(asked, config)
     until(lambda: awaited(asked) == [slow.name], lambda: f"two votes\n{three.log()}")
     slow.end()
     operator.join(DECIDED_SECONDS)
@@ -194,7 +194,7 @@ def test_the_leader_dies_while_others_vote(three: Cluster, config: str) -> None:
     """Its vote is in the log, so it counts. After a restart it applies the outcome."""
     leader, (asked, slow) = three.leader(), three.followers()
     put(slow, GOOD, OTHER)  # A mismatched key pair is retried briefly, which delays the vote.
-    operator = Offer(asked, config)
+    operator = PendingRollout(asked, config)
 
     until(lambda: awaited(asked) == [slow.name], lambda: f"two votes\n{three.log()}")
     leader.end()

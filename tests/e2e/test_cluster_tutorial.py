@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import PATIENCE, ROOT, free_ports, started, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, free_ports, started, until
 
 PAGE = ROOT / "docs/tutorials/cluster.md"
 PORT = re.compile(r"\b(?:808|900|991|992)\d\b")
@@ -43,7 +43,7 @@ class Terminal:
             env={**self.environ, "PYTHONPATH": str(ROOT)},
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_S,
             check=False,
         )
 

@@ -20,15 +20,15 @@ for _kind in (AcquireLock, ReleaseLock, EndLocks):
 """
 
 
-def make_next_version(folder: Path) -> dict[str, str]:
+def make_next_version(workdir: Path) -> dict[str, str]:
     """Create the simulated next version, and return its environment."""
-    copy_of_package(folder)
-    values, package = (folder / "lb" / "registry" / name for name in ("values.py", "__init__.py"))
+    copy_of_package(workdir)
+    values, package = (workdir / "lb" / "registry" / name for name in ("values.py", "__init__.py"))
     text = values.read_text()
     assert SAYS.format(FEATURE_LEVEL) in text
     values.write_text(text.replace(SAYS.format(FEATURE_LEVEL), SAYS.format(NEXT)))
     package.write_text(package.read_text() + BRINGS)
-    return {"PYTHONPATH": str(folder)}
+    return {"PYTHONPATH": str(workdir)}
 
 
 def take(instance: Instance, name: str) -> HttpResponse:

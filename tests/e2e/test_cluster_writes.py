@@ -12,7 +12,7 @@ import pytest
 from chaos.clients import read_frame
 from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
-from e2e.harness import PATIENCE, Backend, HttpResponse, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, HttpResponse, until
 
 UNUSED = "127.0.0.1:9"
 MORE = """
@@ -185,7 +185,9 @@ class Stream:
     """An instance's event stream, starting at a given revision."""
 
     def __init__(self, instance: Instance, path: str, last: int | None = None) -> None:
-        self._connection = http.client.HTTPConnection("127.0.0.1", instance.admin_port, timeout=PATIENCE)
+        self._connection = http.client.HTTPConnection(
+            "127.0.0.1", instance.admin_port, timeout=WAIT_TIMEOUT_S
+        )
         fields = {} if last is None else {"Last-Event-ID": str(last)}
         self._connection.request("GET", path, headers=fields)
         self.answer = self._connection.getresponse()

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import PATIENCE, ROOT, Backend, ask, free_ports, is_alive, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, ask, free_ports, is_alive, until
 from e2e.programs import Command
 
-GROUP_PATIENCE = 60.0  # Three instances start concurrently on a possibly busy machine.
+CLUSTER_TIMEOUT_S = 60.0  # Three instances start concurrently on a possibly busy machine.
 
 
 def session(command: Command) -> set[int]:
@@ -61,7 +61,7 @@ def test_the_demo_serves_and_ends_with_ctrl_c(start: list[Command], tmp_path: Pa
 
     assert answers == {"a\n", "b\n", "c\n"}
     assert page.body.startswith(b"<!doctype html>")
-    assert each.process.wait(PATIENCE) == 0
+    assert each.process.wait(WAIT_TIMEOUT_S) == 0
     until(lambda: not session(each), "the end of every process")
     assert each.left_on_disk == []
     assert "Traceback" not in each.said
@@ -95,7 +95,7 @@ def test_demo_cleans_up_however_it_exits(
     each, _, _ = demo(start, tmp_path)
 
     each.process.send_signal(number)
-    each.process.wait(PATIENCE)
+    each.process.wait(WAIT_TIMEOUT_S)
 
     until(lambda: not session(each), "the end of every process")
 
@@ -108,7 +108,7 @@ def test_demo_reports_which_port_is_in_use(
     each = Command(tmp_path, *words, program=True)
     start.append(each)
 
-    assert each.process.wait(PATIENCE) == 7
+    assert each.process.wait(WAIT_TIMEOUT_S) == 7
     assert f"127.0.0.1:{backends[0].port}" in each.said
     assert "Traceback" not in each.said
     assert "Accord is running" not in each.said
@@ -122,7 +122,7 @@ def test_second_demo_reports_that_the_first_is_running(start: list[Command], tmp
     second = Command(directory, "demo", "--port", str(proxy), "--admin-port", str(admin), program=True)
     start.append(second)
 
-    assert second.process.wait(PATIENCE) == 7
+    assert second.process.wait(WAIT_TIMEOUT_S) == 7
     assert f"see http://127.0.0.1:{admin}/" in second.said
     assert "Accord is running" not in second.said
     assert second.left_on_disk == []
@@ -142,7 +142,7 @@ def test_run_without_a_file_serves_and_cleans_up(
     each.process.send_signal(signal.SIGINT)
 
     assert answers == {"a", "b"}
-    assert each.process.wait(PATIENCE) == 0
+    assert each.process.wait(WAIT_TIMEOUT_S) == 0
     assert each.left_on_disk == []
 
 
@@ -172,7 +172,7 @@ def group_demo(started: list[Command], directory: Path) -> tuple[Command, list[i
         assert each.process.poll() is None, each.said
         return "Press Ctrl-C to stop the demo" in each.said
 
-    until(greeted, "what to try next", GROUP_PATIENCE)
+    until(greeted, "what to try next", CLUSTER_TIMEOUT_S)
     return each, proxies, admins
 
 
@@ -235,13 +235,13 @@ def test_cluster_demo_replicates_survives_leader_loss_and_stops_on_ctrl_c(
 
     leader = ask(admins[0], "/v1/status").json()["cluster"]["leader"]
     os.kill(int(advice(each, "kill -9").split()[2]), signal.SIGKILL)
-    until(lambda: "is now the leader" in each.said, "another leader", GROUP_PATIENCE)
+    until(lambda: "is now the leader" in each.said, "another leader", CLUSTER_TIMEOUT_S)
     other = next(port for port, name in zip(admins, "abc", strict=True) if name != leader)
     fixed = tried(f"{sys.executable} -m lb.cli backend enable demo b --admin :{other}", tmp_path)
     assert fixed.returncode == 0, fixed.stderr
 
     os.killpg(each.process.pid, signal.SIGINT)
-    assert each.process.wait(PATIENCE) == 0
+    assert each.process.wait(WAIT_TIMEOUT_S) == 0
     until(lambda: not session(each), "the end of every process")
     assert each.left_on_disk == []
     assert "Traceback" not in each.said
@@ -252,7 +252,7 @@ def test_killed_cluster_demo_leaves_no_processes(start: list[Command], tmp_path:
     each, _, _ = group_demo(start, tmp_path)
 
     each.process.kill()
-    each.process.wait(PATIENCE)
+    each.process.wait(WAIT_TIMEOUT_S)
 
     until(lambda: not session(each), "the end of every process")
 
@@ -267,7 +267,7 @@ def test_cluster_demo_reports_which_port_is_in_use(
     )
     start.append(each)
 
-    assert each.process.wait(PATIENCE) == 7
+    assert each.process.wait(WAIT_TIMEOUT_S) == 7
     assert f"127.0.0.1:{port}" in each.said
     assert "Traceback" not in each.said
     until(lambda: not session(each), "the end of every process")
@@ -286,5 +286,5 @@ def test_demo_does_not_import_code_from_the_working_directory(start: list[Comman
     started = Command(directory, "demo", *map(str, words), program=True)
     start.append(started)
 
-    until(lambda: "Press Ctrl-C to stop the demo" in started.said, "the demo to serve", GROUP_PATIENCE)
+    until(lambda: "Press Ctrl-C to stop the demo" in started.said, "the demo to serve", CLUSTER_TIMEOUT_S)
     assert not ran.exists(), ran.read_text()

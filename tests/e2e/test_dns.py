@@ -10,7 +10,7 @@ import pytest
 from dns_server import DnsServer
 
 from e2e.conftest import Make
-from e2e.harness import PATIENCE, Backend, Daemon, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 
 
 @pytest.fixture
@@ -83,12 +83,12 @@ def test_requests_to_a_removed_address_complete(dns: DnsServer, daemon: Make) ->
         one = daemon(config_of(address), node=f'resolver = ["{dns.address}"]').start()
         with ThreadPoolExecutor() as pool:
             running = pool.submit(one.ask, "/hold")
-            assert old.holding.wait(PATIENCE)
+            assert old.holding.wait(WAIT_TIMEOUT_S)
             dns.records = {("app.test.", "A"): [new.name]}
             until(lambda: answers(one) == {new.name}, "the change is followed")
             assert not running.done()
             old.hold.set()
-            assert running.result(PATIENCE).text == old.name
+            assert running.result(WAIT_TIMEOUT_S).text == old.name
     finally:
         for backend in backends:
             backend.close()

@@ -18,7 +18,7 @@ import pytest
 
 from discovery.container_recordings import ENGINES, EXPECTED_PORTS, load_steps
 from e2e.fork_server import fork_server
-from e2e.harness import PATIENCE, TOKEN, Daemon, free_ports, until
+from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Daemon, free_ports, until
 from lb.cli.docker import LIST_INTERVAL_S
 
 AGENT_TOKEN = "the-token-of-the-container-hosts"
@@ -111,7 +111,7 @@ class Agent:
     def stop(self) -> int:
         if self.process.poll() is None:
             os.kill(self.process.pid, signal.SIGTERM)
-        return self.process.wait(PATIENCE)
+        return self.process.wait(WAIT_TIMEOUT_S)
 
 
 StartAgent = Callable[..., Agent]
@@ -142,7 +142,7 @@ def docker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplayedDocker]
         yield server
         server.go_down()
         server.shutdown()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT_S)
 
 
 @pytest.fixture
@@ -343,7 +343,7 @@ def test_check_prints_the_plan_and_changes_nothing(
 ) -> None:
     docker.play(load_steps("docker")["start"])
     good = start_agent("--check", "--name", "rack7", "-o", "json")
-    assert good.process.wait(PATIENCE) == 0, good.log()
+    assert good.process.wait(WAIT_TIMEOUT_S) == 0, good.log()
     [backend] = json.loads(good.log())["backends"]
     assert (backend["container"], backend["address"], backend["name"][:6]) == (
         "web",
@@ -353,16 +353,16 @@ def test_check_prints_the_plan_and_changes_nothing(
 
     docker.play(step_with_labels({"lb.upstream": "shop"}))
     bad = start_agent("--check")
-    assert bad.process.wait(PATIENCE) == 1
+    assert bad.process.wait(WAIT_TIMEOUT_S) == 1
     assert 'the label lb.upstream is "shop"' in bad.log()
 
     docker.go_down()
     down = start_agent("--check")
-    assert down.process.wait(PATIENCE) == 1
+    assert down.process.wait(WAIT_TIMEOUT_S) == 1
     assert f"cannot read the containers from {docker.url}" in down.log()
     assert not backends(instance)
 
 
 @pytest.mark.parametrize("options", [("--name", "a/b"), ("--advertise", "10.0.0.1:80"), ("-o", "json")])
 def test_invalid_options_are_usage_errors(start_agent: StartAgent, options: tuple[str, str]) -> None:
-    assert start_agent(*options).process.wait(PATIENCE) == 2
+    assert start_agent(*options).process.wait(WAIT_TIMEOUT_S) == 2

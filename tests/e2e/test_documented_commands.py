@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import PATIENCE, ROOT, TOKEN
+from e2e.harness import ROOT, TOKEN, WAIT_TIMEOUT_S
 
 PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
 # Other tests run the commands on these pages, which cannot share one setup.
@@ -89,7 +89,7 @@ def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProces
             stdin=terminal,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_S,
             check=False,
         )
     finally:

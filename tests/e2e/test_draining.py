@@ -5,7 +5,7 @@ from __future__ import annotations
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from e2e.conftest import Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, until
 from e2e.programs import Command
 
 
@@ -65,7 +65,7 @@ def test_now_aborts_in_flight_requests(backends: list[Backend], shared: Shared) 
         running = hold(one, backends[0], pool)
         command(one, "backend", "remove", "app", backends[0].address, "--now").done()
         backends[1].hold.set()
-        statuses = {each.result(PATIENCE).status for each in running}
+        statuses = {each.result(WAIT_TIMEOUT_S).status for each in running}
         assert 503 in statuses, "told, not left hanging"
 
 

@@ -17,7 +17,7 @@ import pytest
 import trustme
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, under_load, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, under_load, until
 
 OLD = datetime.datetime(2001, 1, 1, tzinfo=datetime.UTC)
 SLOW = "/slow"
@@ -45,7 +45,7 @@ class Raw:
         with contextlib.suppress(OSError):
             while not self._stopping.is_set():
                 sock, _ = self._server.accept()
-                sock.settimeout(PATIENCE)
+                sock.settimeout(WAIT_TIMEOUT_S)
                 self._threads.append(threading.Thread(target=self._run, args=(sock,)))
                 self._threads[-1].start()
 
@@ -79,7 +79,7 @@ class Raw:
         self._server.shutdown(socket.SHUT_RDWR)
         self._server.close()
         for thread in self._threads:
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT_S)
 
 
 MakeRaw = Callable[..., Raw]
@@ -117,7 +117,7 @@ def test_late_response_times_out_with_504(backends: list[Backend], daemon: Make)
     """Fault 6: the connection is not reused, and other requests are unaffected."""
     late = backends[0]
     late.answer = lambda handler: bool(  # type: ignore[method-assign]
-        handler.rfile.readline() and late.hold.wait(PATIENCE)
+        handler.rfile.readline() and late.hold.wait(WAIT_TIMEOUT_S)
     )
     one = daemon(config_with_slow(backends, late.address, 'response_header = "400ms"'), workers=1).start()
     with under_load(one.port) as load:
@@ -157,7 +157,7 @@ def test_trickled_response_body_times_out_only_when_it_stalls(
 
     def trickle(sock: socket.socket) -> None:
         # Lasts until the final byte of this response.
-        silence = PATIENCE if stops.is_set() else 0.15
+        silence = WAIT_TIMEOUT_S if stops.is_set() else 0.15
         sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\n")
         for octet in b"a long story":
             sock.sendall(bytes((octet,)))

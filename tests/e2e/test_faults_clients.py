@@ -26,7 +26,7 @@ from websockets.sync.client import connect
 from websockets.sync.server import ServerConnection, serve
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, until
 from e2e.programs import program
 
 CA = trustme.CA()
@@ -52,7 +52,7 @@ def context() -> ssl.SSLContext:
 
 def median_of(one: Daemon, count: int) -> float:
     """Return the median latency of requests over one keep-alive connection."""
-    sock = socket.create_connection(("127.0.0.1", one.port), PATIENCE)
+    sock = socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S)
     connection = http.client.HTTPConnection("a.example")
     connection.sock = context().wrap_socket(sock, server_hostname="a.example")
     took = []
@@ -90,7 +90,7 @@ def test_handshake_flood_does_not_starve_connected_clients(secure: str, daemon: 
     alone = median_of(one, ASKED)
     with flooded(one, kind) as floods:
         assert median_of(one, ASKED) < max(BUSY * alone, NOISE_S)
-        said = [each.communicate(timeout=PATIENCE)[0] for each in floods]
+        said = [each.communicate(timeout=WAIT_TIMEOUT_S)[0] for each in floods]
     assert all("connections in" in each for each in said)
     assert median_of(one, 10) < max(BUSY * alone, NOISE_S)
     assert "Traceback" not in one.log()
@@ -103,7 +103,7 @@ def test_tls_renegotiation_is_refused(secure: str, daemon: Make) -> None:
     client = subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
-    watchdog = threading.Timer(PATIENCE, client.kill)
+    watchdog = threading.Timer(WAIT_TIMEOUT_S, client.kill)
     watchdog.start()
     try:
         said, _ = client.communicate(b"R\n" * 3)
@@ -131,7 +131,7 @@ class Uploaded:
 
     def __init__(self) -> None:
         self._server = socket.create_server(("127.0.0.1", 0))
-        self._server.settimeout(PATIENCE)
+        self._server.settimeout(WAIT_TIMEOUT_S)
         self.address = f"127.0.0.1:{self._server.getsockname()[1]}"
         self.ended: list[bytes] = []  # The bytes received on each finished connection.
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -142,14 +142,14 @@ class Uploaded:
             while True:
                 sock, _ = self._server.accept()
                 with sock:
-                    sock.settimeout(PATIENCE)
+                    sock.settimeout(WAIT_TIMEOUT_S)
                     self.ended.append(_all_of(sock))
         except OSError:
             return
 
     def close(self) -> None:
         self._server.shutdown(socket.SHUT_RDWR)  # Wakes the blocked thread.
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
         self._server.close()
 
 
@@ -164,10 +164,10 @@ def _all_of(sock: socket.socket) -> bytes:
     return taken
 
 
-class Field:
+class FullInstance:
     """An instance with all kinds of listeners and backends."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, workdir: Path) -> None:
         self._stack = ExitStack()
         self.backends = [Backend(name) for name in "ab"]
         self.uploaded = Uploaded()
@@ -177,12 +177,12 @@ class Field:
         self.chat = self._stack.enter_context(serve(_echo, "127.0.0.1", 0))
         chats = threading.Thread(target=self.chat.serve_forever)
         chats.start()
-        self._stack.callback(chats.join, PATIENCE)
+        self._stack.callback(chats.join, WAIT_TIMEOUT_S)
         self._stack.callback(self.chat.shutdown)
         self.tls_port, self.proxied_port = free_ports(2)
-        cert = folder / "a.pem"
+        cert = workdir / "a.pem"
         CA.issue_cert("a.example").private_key_and_cert_chain_pem.write_to_path(cert)
-        self.one = Daemon(folder / "one", self.config(cert), workers=1, node='drain_timeout = "2s"')
+        self.one = Daemon(workdir / "one", self.config(cert), workers=1, node='drain_timeout = "2s"')
         self._stack.callback(self.one.end)
         self.one.start()
         self.worker = self.one.workers()[0]
@@ -228,8 +228,8 @@ def _echo(connection: ServerConnection) -> None:
 
 
 @pytest.fixture(scope="module")
-def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
-    made = Field(tmp_path_factory.mktemp("field"))
+def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FullInstance]:
+    made = FullInstance(tmp_path_factory.mktemp("field"))
     try:
         yield made
     finally:
@@ -237,7 +237,7 @@ def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
 
 
 @pytest.fixture
-def field(lasting: Field) -> Iterator[Field]:
+def field(lasting: FullInstance) -> Iterator[FullInstance]:
     """Provide the instance without clients before and after, and check that it still serves."""
     for each in lasting.backends:
         each.hold.clear()
@@ -253,9 +253,9 @@ def field(lasting: Field) -> Iterator[Field]:
     assert "is ejected" not in lasting.one.log()
 
 
-def knock(port: int, octets: bytes = b"", source: str = "127.0.0.1") -> socket.socket:
-    sock = socket.create_connection(("127.0.0.1", port), PATIENCE, (source, 0))
-    sock.sendall(octets)
+def knock(port: int, raw_bytes: bytes = b"", source: str = "127.0.0.1") -> socket.socket:
+    sock = socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S, (source, 0))
+    sock.sendall(raw_bytes)
     return sock
 
 
@@ -265,10 +265,10 @@ def leave_at_once(sock: socket.socket) -> None:
     sock.close()
 
 
-def test_silent_clients_time_out(field: Field) -> None:
+def test_silent_clients_time_out(field: FullInstance) -> None:
     """Fault 21: silent clients are disconnected, while an active client stays."""
     with ExitStack() as stack:
-        live = http.client.HTTPConnection("127.0.0.1", field.one.port, timeout=PATIENCE)
+        live = http.client.HTTPConnection("127.0.0.1", field.one.port, timeout=WAIT_TIMEOUT_S)
         stack.callback(live.close)
         live.request("GET", "/")
         assert live.getresponse().read() in (b"a", b"b")
@@ -305,7 +305,7 @@ def _is_over(sock: socket.socket) -> bool:
         return False
 
 
-def test_resets_at_any_stage_leak_nothing(field: Field) -> None:
+def test_resets_at_any_stage_leak_nothing(field: FullInstance) -> None:
     """Fault 23."""
     assert field.one.ask().status == 200
     before = field.open()
@@ -317,7 +317,7 @@ def test_resets_at_any_stage_leak_nothing(field: Field) -> None:
     until(lambda: field.open() <= before + len(field.backends), "descriptors")
 
 
-def test_aborted_upload_never_looks_complete_to_the_backend(field: Field) -> None:
+def test_aborted_upload_never_looks_complete_to_the_backend(field: FullInstance) -> None:
     """Fault 24."""
     seen = len(field.uploaded.ended)
     with knock(field.one.port, POST.replace(b" / ", b" /sink ") + b"x" * 50_000):
@@ -328,7 +328,7 @@ def test_aborted_upload_never_looks_complete_to_the_backend(field: Field) -> Non
     assert len(body) <= 50_000
 
 
-def test_queue_slot_is_freed_when_the_client_disconnects(field: Field) -> None:
+def test_queue_slot_is_freed_when_the_client_disconnects(field: FullInstance) -> None:
     """Fault 25: the abandoned request is not sent, and the next one proceeds."""
     hold = b"GET /hold HTTP/1.1\r\nHost: a\r\nX-Who: %s\r\n\r\n"
     backend = field.backends[0]
@@ -349,7 +349,7 @@ def test_queue_slot_is_freed_when_the_client_disconnects(field: Field) -> None:
     assert backend.asked["x-who"] == "last"
 
 
-def test_invalid_tls_handshakes_are_closed_and_counted(field: Field) -> None:
+def test_invalid_tls_handshakes_are_closed_and_counted(field: FullInstance) -> None:
     """Fault 26: the client gets an alert or a close. A partial handshake times out."""
     before = field.metric("lb_tls_handshakes_total")
     with knock(field.tls_port, GET) as plain, knock(field.tls_port, b"\x16\x03\x01\x02") as half:
@@ -359,7 +359,7 @@ def test_invalid_tls_handshakes_are_closed_and_counted(field: Field) -> None:
     command = [program("openssl"), "s_client", "-tls1_1", "-cipher", "ALL:@SECLEVEL=0"]
     old = subprocess.run(
         [*command, "-connect", f"127.0.0.1:{field.tls_port}"],
-        input=b"", capture_output=True, timeout=PATIENCE, check=False,
+        input=b"", capture_output=True, timeout=WAIT_TIMEOUT_S, check=False,
     )  # fmt: skip
     assert b"alert" in old.stderr
     until(lambda: field.metric("lb_tls_handshakes_total") >= before + 3, "all are counted")
@@ -369,7 +369,7 @@ def test_invalid_tls_handshakes_are_closed_and_counted(field: Field) -> None:
         assert sock.recv(4096).startswith(b"HTTP/1.1 200 ")
 
 
-def test_tunnels_time_out_when_idle_and_survive_route_removal(field: Field) -> None:
+def test_tunnels_time_out_when_idle_and_survive_route_removal(field: FullInstance) -> None:
     """Fault 29: the idle timeout closes a tunnel, but a reload does not."""
     at = f"ws://127.0.0.1:{field.one.port}"
     config = field.one.config
@@ -381,12 +381,12 @@ def test_tunnels_time_out_when_idle_and_survive_route_removal(field: Field) -> N
         field.one.write(config[:route] + config[config.index("[upstream.small]") :])
         assert field.one.admin("/v1/config/reload", "POST").status == 200
         talks.send("still here")
-        assert talks.recv(PATIENCE) == "still here", "without its route"
+        assert talks.recv(WAIT_TIMEOUT_S) == "still here", "without its route"
         with pytest.raises(ConnectionClosed):
-            silent.recv(PATIENCE)
+            silent.recv(WAIT_TIMEOUT_S)
         assert silent.close_code == 1006, "the end came without a word"
         talks.send("and here")
-        assert talks.recv(PATIENCE) == "and here"
+        assert talks.recv(WAIT_TIMEOUT_S) == "and here"
     field.one.write(config)
     assert field.one.admin("/v1/config/reload", "POST").status == 200
 
@@ -395,7 +395,7 @@ PROXIED = b"PROXY TCP4 192.0.2.7 198.51.100.1 4711 80\r\n"
 
 
 @pytest.mark.parametrize(
-    ("source", "octets", "reason"),
+    ("source", "raw_bytes", "reason"),
     [
         ("127.0.0.1", PROXIED + GET, "proxy_untrusted"),
         ("127.0.0.2", b"PROXY TCP4 192.0.2.7 19", "proxy_timeout"),
@@ -405,11 +405,11 @@ PROXIED = b"PROXY TCP4 192.0.2.7 198.51.100.1 4711 80\r\n"
     ],
 )
 def test_untrusted_proxy_protocol_header_is_rejected(
-    field: Field, source: str, octets: bytes, reason: str
+    field: FullInstance, source: str, raw_bytes: bytes, reason: str
 ) -> None:
     """Fault 30: bad headers are rejected and counted, and a valid one is accepted."""
     counted = field.metric("lb_connections_refused_total", f'reason="{reason}"')
-    with knock(field.proxied_port, octets, source) as sock:
+    with knock(field.proxied_port, raw_bytes, source) as sock:
         assert _all_of(sock) == b""
     refused = ("lb_connections_refused_total", f'reason="{reason}"')
     until(lambda: field.metric(*refused) == counted + 1, "it is counted")
@@ -424,7 +424,7 @@ def test_untrusted_proxy_protocol_header_is_rejected(
 BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9"
 
 
-def test_admin_api_rejects_oversized_and_stale_requests(field: Field) -> None:
+def test_admin_api_rejects_oversized_and_stale_requests(field: FullInstance) -> None:
     """Fault 53: the error gives the reason, and nothing is applied."""
     one = field.one
     made = one.admin(BACKEND, "PUT", body={"state": "disabled", "weight": 2})
@@ -442,7 +442,7 @@ def test_admin_api_rejects_oversized_and_stale_requests(field: Field) -> None:
 
 
 @pytest.mark.long
-def test_admin_api_times_out_slow_requests(field: Field) -> None:
+def test_admin_api_times_out_slow_requests(field: FullInstance) -> None:
     """Fault 53: the error comes after ten seconds, and other clients are served meanwhile."""
     head = f"PUT {BACKEND} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
     with ExitStack() as stack:

@@ -20,7 +20,7 @@ import pytest
 
 from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import MakeGroup, config_of
-from e2e.harness import PATIENCE, Backend, Load, copy_of_package, under_load, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Load, copy_of_package, under_load, until
 
 UNUSED = "127.0.0.1:9"
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
@@ -99,7 +99,7 @@ def slow_disk(*instances: Instance) -> Iterator[None]:
     finally:
         for each in tracers:
             each.send_signal(signal.SIGINT)  # The tracer detaches on SIGINT.
-            each.communicate(timeout=PATIENCE)
+            each.communicate(timeout=WAIT_TIMEOUT_S)
 
 
 def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Cluster) -> None:

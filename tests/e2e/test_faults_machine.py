@@ -22,7 +22,7 @@ import pytest
 import trustme
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, ROOT, Backend, Daemon, free_ports, under_load, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Daemon, free_ports, under_load, until
 from e2e.programs import nginx, pressed, program, serving
 from e2e.test_overload import memory
 
@@ -86,7 +86,7 @@ def without_ports(directory: Path) -> None:
         def ask(path: str) -> bytes:
             """Send a request from a port outside that range, as a remote client would."""
             with socket.socket() as sock:
-                sock.settimeout(PATIENCE)
+                sock.settimeout(WAIT_TIMEOUT_S)
                 sock.bind(("127.0.0.2", next(sources)))
                 sock.connect(("127.0.0.1", one.port))
                 sock.sendall(b"GET %b HTTP/1.1\r\nHost: a\r\n\r\n" % path.encode())
@@ -99,7 +99,7 @@ def without_ports(directory: Path) -> None:
             until(lambda: backend.connections >= PORTS - 1, "all ports in use")
             until(lambda: ask("/") == b"HTTP/1.1 503 ", "one more has none")
             backend.hold.set()
-            assert b"HTTP/1.1 200 " in {each.result(PATIENCE) for each in held}
+            assert b"HTTP/1.1 200 " in {each.result(WAIT_TIMEOUT_S) for each in held}
         assert {ask("/") for _ in range(PORTS)} == {b"HTTP/1.1 200 "}
         assert "net.ipv4.ip_local_port_range" in one.log()
         assert "is ejected" not in one.log()
@@ -228,7 +228,7 @@ def starved(one: Daemon, rest: float = 0.36, work: float = 0.04) -> Iterator[Non
         yield
     finally:
         over.set()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT_S)
         one.send_all(signal.SIGCONT)
 
 
@@ -294,7 +294,7 @@ def with_slow_downloads(tmp_path: Path, daemon: Make) -> None:
         for number in range(DOWNLOADS):
             sock = stack.enter_context(socket.socket())
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            sock.settimeout(PATIENCE)
+            sock.settimeout(WAIT_TIMEOUT_S)
             sock.bind((f"127.0.0.{2 + number % 4}", 0))
             sock.connect(("127.0.0.1", one.port))
             sock.sendall(b"GET /files/big HTTP/1.1\r\nHost: a\r\n\r\n")

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, child_pids, is_alive, under_load, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, child_pids, is_alive, under_load, until
 from e2e.programs import lb, pressed
 
 RELOADS = int(os.environ.get("RELOADS", "16"))
@@ -80,7 +80,7 @@ def test_stale_socket_of_a_killed_supervisor_does_not_block_a_restart(
     one.start()  # Restart immediately, while the old children may still be exiting.
     until(lambda: not any(map(is_alive, children)), "the old ones end")
     with socket.socket(socket.AF_UNIX) as client:
-        client.settimeout(PATIENCE)
+        client.settimeout(WAIT_TIMEOUT_S)
         client.connect(str(path))
         client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         assert client.recv(4096).startswith(b"HTTP/1.1 200")
@@ -132,7 +132,7 @@ def test_privileged_port_without_permission_is_an_error(daemon: Make, plain: str
 # --- Reloads --------------------------------------------------------------------------------------
 
 
-class Posting:
+class PostLoad:
     """Clients that send POST requests, which are never retried, until stopped."""
 
     def __init__(self, port: int) -> None:
@@ -144,7 +144,7 @@ class Posting:
         self._thread.start()
 
     def _run(self) -> None:
-        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=WAIT_TIMEOUT_S)
         while not self._over.is_set():
             try:
                 connection.request("POST", "/", b"x" * 1000)
@@ -161,12 +161,12 @@ class Posting:
 
     def stop(self) -> None:
         self._over.set()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
 
 
 @contextlib.contextmanager
-def posting(port: int) -> Iterator[Posting]:
-    made = Posting(port)
+def posting(port: int) -> Iterator[PostLoad]:
+    made = PostLoad(port)
     try:
         yield made
     finally:
@@ -252,7 +252,7 @@ def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]
             thread.start()
             one.send(signal.SIGHUP)
         for thread in threads:
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT_S)
         load.wait_for_more(20)
     assert load.failures == []
     assert {answer.status for answer in answers} == {200}
@@ -329,7 +329,7 @@ def test_full_disk_drops_log_lines_but_no_requests(daemon: Make, plain: str, sma
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'
     one = daemon(logs + plain).start()
     with under_load(one.port) as load:
-        until(lambda: dropped(one) > 0, "lines are dropped, and counted", 3 * PATIENCE)
+        until(lambda: dropped(one) > 0, "lines are dropped, and counted", 3 * WAIT_TIMEOUT_S)
         one.send(signal.SIGHUP)  # The reload writes to the full log.
         load.wait_for_more(200)
         count = dropped(one)

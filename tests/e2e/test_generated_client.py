@@ -24,7 +24,7 @@ import jsonschema_rs
 import pytest
 
 from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import PATIENCE, Backend, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, until
 from lb.admin.server import openapi_document
 
 # `make test` installs the generator in the tools environment, inside the virtual environment.
@@ -86,7 +86,7 @@ class GeneratedClient:
         with importlib.import_module(PACKAGE).AuthenticatedClient(
             f"http://127.0.0.1:{self.instance.admin_port}",
             token=self.instance.token,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT_S,
             verify_ssl=False,  # The calls use plain HTTP, and loading the CAs is slow.
             httpx_args={"trust_env": False, "event_hooks": {"response": [self.responded.append]}},
         ) as client:
@@ -229,7 +229,7 @@ def read_status(call: GeneratedClient) -> None:
 def check_events(instance: Instance, first: int, last: int) -> None:
     """Validate the events from revision `first` to revision `last`."""
     schema = OPERATIONS["get_events"]["responses"]["200"]["content"]["text/event-stream"]["x-itemSchema"]
-    with closing(HTTPConnection("127.0.0.1", instance.admin_port, timeout=PATIENCE)) as connection:
+    with closing(HTTPConnection("127.0.0.1", instance.admin_port, timeout=WAIT_TIMEOUT_S)) as connection:
         connection.request("GET", f"/v1/events?from={first}", headers=instance.credentials)
         with connection.getresponse() as stream:
             events = (json.loads(line[5:]) for line in stream if re.match(rb'data: .*"kind"', line))

@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from soak.netns import NETWORK, Place, leave_the_network
+from soak.netns import NETWORK, MemberNamespace, leave_the_network
 
-from e2e.harness import PATIENCE, ROOT, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, until
 from e2e.programs import program
 
 CONFIG = """\
@@ -34,19 +34,19 @@ MACHINES = "abc"  # The last is the client.
 
 
 @contextlib.contextmanager
-def machines() -> Iterator[dict[str, Place]]:
+def machines() -> Iterator[dict[str, MemberNamespace]]:
     """Connect the namespaces with a bridge, using the interface name from the config file."""
     with ThreadPoolExecutor(1) as switch, contextlib.ExitStack() as stack:
         switch.submit(leave_the_network).result()
         places = {}
         for number, name in enumerate(MACHINES, 1):
-            places[name] = switch.submit(Place, number).result()
+            places[name] = switch.submit(MemberNamespace, number).result()
             stack.callback(places[name].close)
         yield places
 
 
 @contextlib.contextmanager
-def running(place: Place, log: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
+def running(place: MemberNamespace, log: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}
     with log.open("ab") as out:
         process = place.within(
@@ -57,7 +57,7 @@ def running(place: Place, log: Path, *command: str) -> Iterator[subprocess.Popen
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
-        process.wait(PATIENCE)
+        process.wait(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.long
@@ -96,7 +96,7 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
 
         until(moved, "the second has it")
         assert "" not in heard  # No request was refused during the move.
-        instances["a"].wait(PATIENCE)
+        instances["a"].wait(WAIT_TIMEOUT_S)
 
         instances["a"] = serve("a")
         until(lambda: answer() == "a", "the first has it again")

@@ -37,10 +37,10 @@ backends = ["{python}"]
 class Job:
     """The daemon and its backends."""
 
-    def __init__(self, folder: Path) -> None:
-        self.directory = folder
-        self.a, self.b = (nginx(folder / name, name) for name in "ab")
-        self.python = file_server(folder / "python")
+    def __init__(self, workdir: Path) -> None:
+        self.directory = workdir
+        self.a, self.b = (nginx(workdir / name, name) for name in "ab")
+        self.python = file_server(workdir / "python")
         self.movie = random.Random(3).randbytes(MOVIE_BYTES)
         for server in (self.a, self.b):
             (server.directory / "files" / "text.txt").write_bytes(TEXT)
@@ -49,7 +49,7 @@ class Job:
         within = self.python.directory / "python"
         within.mkdir(exist_ok=True)
         (within / "text.txt").write_bytes(TEXT)
-        self.daemon = Daemon(folder / "daemon", self.config())
+        self.daemon = Daemon(workdir / "daemon", self.config())
 
     def config(self, more: str = "") -> str:
         """Return the config with extra lines appended."""

@@ -12,7 +12,7 @@ import pytest
 from many_certificates import issue, site_name, sites_config
 
 from e2e.conftest import Make
-from e2e.harness import PATIENCE, Daemon, until
+from e2e.harness import WAIT_TIMEOUT_S, Daemon, until
 
 CLIENT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 CLIENT.check_hostname, CLIENT.verify_mode = False, ssl.CERT_NONE
@@ -24,7 +24,7 @@ class Visit:
     def __init__(self, daemon: Daemon, site: int, session: ssl.SSLSession | None = None) -> None:
         name = site_name(site)
         with (
-            socket.create_connection(("127.0.0.1", daemon.port), PATIENCE) as raw,
+            socket.create_connection(("127.0.0.1", daemon.port), WAIT_TIMEOUT_S) as raw,
             CLIENT.wrap_socket(raw, server_hostname=name, session=session) as sock,
         ):
             sock.sendall(f"GET /p{site}/ HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())

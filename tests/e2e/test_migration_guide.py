@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make
-from e2e.harness import PATIENCE, ROOT, Backend, HttpResponse, ask, free_ports, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, HttpResponse, ask, free_ports, until
 from e2e.programs import program
 
 PAGE = (ROOT / "docs/how-to/migrating.md").read_text()
@@ -46,7 +46,7 @@ def running(*command: str | Path) -> Iterator[None]:
         yield
     finally:
         process.terminate()
-        process.wait(PATIENCE)
+        process.wait(WAIT_TIMEOUT_S)
 
 
 def answers(port: int) -> dict[str, object]:

@@ -20,7 +20,7 @@ from schemathesis.generation import GenerationMode
 from schemathesis.specs.openapi import checks
 
 from e2e.cluster_harness import Cluster
-from e2e.harness import PATIENCE, Daemon
+from e2e.harness import WAIT_TIMEOUT_S, Daemon
 from lb.admin.server import openapi_document
 
 EXAMPLES = int(os.environ.get("API_EXAMPLES", "6"))  # Per operation.
@@ -107,7 +107,7 @@ def hold_to(instance: Daemon, label: str) -> None:
         request.path_parameters.update(
             {name: text for name, text in there.items() if text and name in request.path_parameters}
         )
-        answer = request.call(base_url=f"http://127.0.0.1:{instance.admin_port}", timeout=PATIENCE)
+        answer = request.call(base_url=f"http://127.0.0.1:{instance.admin_port}", timeout=WAIT_TIMEOUT_S)
         assert answer.status_code != 500, answer.text
         request.validate_response(answer, checks=CHECKS)
 

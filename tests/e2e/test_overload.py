@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 from e2e.programs import lb
 from lb.proxy.clients.idle_eviction import NETWORK_IDLE_MIN
 
@@ -23,8 +23,8 @@ TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def connect(one: Daemon) -> socket.socket:
-    sock = socket.create_connection(("127.0.0.1", one.port), PATIENCE)
-    sock.settimeout(PATIENCE)
+    sock = socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S)
+    sock.settimeout(WAIT_TIMEOUT_S)
     return sock
 
 
@@ -109,7 +109,7 @@ def test_descriptor_limit_drops_below_the_open_count(backends: list[Backend], da
                 sock.recv(1)
         resource.prlimit(worker, resource.RLIMIT_NOFILE, before)
         for sock in waiting:
-            sock.settimeout(PATIENCE)
+            sock.settimeout(WAIT_TIMEOUT_S)
             assert sock.recv(4096).startswith(b"HTTP/1.1 200 "), "the waiting client is accepted"
     until(lambda: one.ask().status == 200, "as before")
     assert "Traceback" not in one.log()
@@ -130,7 +130,7 @@ def memory_of_idle_clients(one: Daemon, count: int) -> tuple[int, int]:
         for number in range(count):
             sock = socket.socket()
             stack.enter_context(sock)
-            sock.settimeout(PATIENCE)
+            sock.settimeout(WAIT_TIMEOUT_S)
             sock.bind((f"127.0.0.{2 + number % 4}", 0))
             sock.connect(("127.0.0.1", one.port))
             assert served(sock)

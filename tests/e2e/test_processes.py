@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, is_alive, under_load, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, is_alive, under_load, until
 from e2e.programs import refuses
 
 HEALTH = 'health = { path = "/healthz", interval = "60s" }'
@@ -73,7 +73,7 @@ def test_killed_worker_is_replaced_immediately(daemon: Make, plain: str) -> None
     killed_at = time.monotonic()
     os.kill(before, signal.SIGKILL)
     assert one.ask().status == 200  # The listening socket stayed open, so no connection is refused.
-    assert time.monotonic() - killed_at < PATIENCE / 2
+    assert time.monotonic() - killed_at < WAIT_TIMEOUT_S / 2
     assert one.workers() != [before]
     status = until(lambda: one.admin("/v1/status").json(), "a status")
     assert status["workers"][0]["restarts"] == 1
@@ -129,14 +129,14 @@ def test_crashing_worker_backs_off_and_its_clients_are_served(daemon: Make, plai
         until(lambda: "consecutive crash" in one.log(), "the crash loop is logged")
         until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
         for _ in range(30):
-            assert one.ask(timeout=PATIENCE / 2).status == 200
+            assert one.ask(timeout=WAIT_TIMEOUT_S / 2).status == 200
     finally:
         over.set()
-        killer.join(PATIENCE)
+        killer.join(WAIT_TIMEOUT_S)
     until(
         lambda: all(worker["up"] for worker in one.admin("/v1/status").json()["workers"]),
         "both workers serve",
-        2 * PATIENCE,
+        2 * WAIT_TIMEOUT_S,
     )
     assert answers(one, 20) == {"a", "b"}
 
@@ -231,7 +231,7 @@ def test_stop_completes_in_flight_requests_and_reports_not_ready(
     until(lambda: refuses(one.port), "no more clients are accepted")
     for backend in backends:
         backend.hold.set()
-    client.join(PATIENCE)
+    client.join(WAIT_TIMEOUT_S)
     assert [answer.status for answer in got] == [200]
     assert one.wait() == 0
 
@@ -239,7 +239,7 @@ def test_stop_completes_in_flight_requests_and_reports_not_ready(
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
 def test_a_second_signal_stops_now(daemon: Make, backends: list[Backend], second: signal.Signals) -> None:
     one = daemon(config_of(backends), node='shutdown_delay = "0s"\ndrain_timeout = "5m"').start()
-    with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
+    with socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as client:
         client.sendall(b"GET /hold HTTP/1.1\r\nHost: x\r\n\r\n")
         until(lambda: any(backend.holding.is_set() for backend in backends), "the request is in flight")
         one.send(signal.SIGTERM)
@@ -252,11 +252,11 @@ def test_a_second_signal_stops_now(daemon: Make, backends: list[Backend], second
 def test_immediate_stop_aborts_partial_responses(daemon: Make) -> None:
     """A response delimited by connection close would look complete after a normal close."""
     with socket.create_server(("127.0.0.1", 0)) as server:
-        server.settimeout(PATIENCE)
+        server.settimeout(WAIT_TIMEOUT_S)
         address = f"127.0.0.1:{server.getsockname()[1]}"
         config = '[listener.web]\naddress = "127.0.0.1:{port}"\n[upstream.app]\n'
         one = daemon(f'{config}backends = ["{address}"]\n', node='shutdown_delay = "0s"').start()
-        with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
+        with socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as client:
             client.sendall(b"GET /half HTTP/1.0\r\n\r\n")
             backend, _ = server.accept()
             with backend:
@@ -332,7 +332,7 @@ def test_admin_api_on_a_unix_socket(daemon: Make, plain: str, tmp_path: Path) ->
     until(lambda: one.ask().status == 200, "it serves")
     assert path.stat().st_mode & 0o777 == 0o660
     with socket.socket(socket.AF_UNIX) as client:
-        client.settimeout(PATIENCE)
+        client.settimeout(WAIT_TIMEOUT_S)
         client.connect(str(path))
         client.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         assert client.recv(4096).startswith(b"HTTP/1.1 200")
@@ -359,7 +359,7 @@ def test_a_unix_listener_is_shared_by_all_workers(
     one = daemon(config).start()
     for _ in range(10):
         with socket.socket(socket.AF_UNIX) as client:
-            client.settimeout(PATIENCE)
+            client.settimeout(WAIT_TIMEOUT_S)
             client.connect(str(path))
             client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             assert client.recv(4096).startswith(b"HTTP/1.1 200")

@@ -16,7 +16,7 @@ import pytest
 
 from e2e.body_streams import HUGE, end_of
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, ask, free_ports, under_load, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, ask, free_ports, under_load, until
 from e2e.programs import lb, refuses
 
 LISTENER = '[listener.{name}]\naddress = "127.0.0.1:{port}"\nupstream = "app"\n'
@@ -39,7 +39,7 @@ def generation(daemon: Daemon) -> int:
 @contextmanager
 def kept(port: int) -> Iterator[http.client.HTTPConnection]:
     """Open a keep-alive connection."""
-    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_S)) as connection:
         connection.connect()
         yield connection
 
@@ -62,7 +62,7 @@ def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list
             yield answers
         finally:
             backend.hold.set()
-            client.join(PATIENCE)
+            client.join(WAIT_TIMEOUT_S)
 
 
 # --- Triggering a reload, and its output ---
@@ -291,7 +291,8 @@ def test_the_queue_of_a_removed_listener_is_accepted_to_its_end(
             os.kill(pid, signal.SIGSTOP)
             stack.callback(os.kill, pid, signal.SIGCONT)
         waiting = [
-            stack.enter_context(socket.create_connection(("127.0.0.1", other), PATIENCE)) for _ in range(60)
+            stack.enter_context(socket.create_connection(("127.0.0.1", other), WAIT_TIMEOUT_S))
+            for _ in range(60)
         ]
         for sock in waiting:
             sock.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")

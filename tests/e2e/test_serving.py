@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import PATIENCE, Backend, Daemon, HttpResponse, ask, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, ask, free_ports, until
 from e2e.programs import lb, refuses
 
 NAMES = ("app", "api", "canary", "blog")
@@ -78,17 +78,17 @@ def upstream(name: str, *addresses: object, more: str = "") -> str:
 class Shop:
     """A daemon with many routes, whose backends identify their upstream."""
 
-    def __init__(self, folder: Path, backends: Mapping[str, Backend]) -> None:
+    def __init__(self, workdir: Path, backends: Mapping[str, Backend]) -> None:
         self.backends = backends
         (self.other,) = free_ports(1)
-        self.access_log = folder / "access.log"
+        self.access_log = workdir / "access.log"
         config = f'[access_log]\noutput = "{self.access_log}"\n' + ROUTES.format(other=self.other)
         config += "".join(upstream(name, each.address) for name, each in backends.items())
-        self.daemon = Daemon(folder / "daemon", config)
+        self.daemon = Daemon(workdir / "daemon", config)
 
     def get(self, path: str, method: str = "GET", **fields: str) -> HttpResponse:
         """Send a GET with these headers, writing `_` for `-`."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.daemon.port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", self.daemon.port, timeout=WAIT_TIMEOUT_S)
         with contextlib.closing(connection):
             named = {name.replace("_", "-"): value for name, value in fields.items()}
             connection.request(method, path, headers={"Connection": "close", **named})
@@ -228,7 +228,7 @@ def test_counters_match_the_requests_sent(shop: Shop) -> None:
     body = "x" * 1000
     sent = ask(daemon.port, "/api/write", "POST", body=body)
     assert sent.text == "api"
-    connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=WAIT_TIMEOUT_S)
     with contextlib.closing(connection):
         connection.request("POST", "/api/write", body, {"X-Canary": "1", "Connection": "close"})
         assert HttpResponse(connection.getresponse()).text == "canary"
@@ -331,7 +331,7 @@ def test_explain(shop: Shop) -> None:
 
 def shares(daemon: Daemon, count: int, path: str = "/", **fields: str) -> Counter[str]:
     """Count responses per backend over one connection."""
-    connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=WAIT_TIMEOUT_S)
     answers: Counter[str] = Counter()
     with contextlib.closing(connection):
         for number in range(count):
@@ -403,7 +403,7 @@ def test_a_drained_backend_gets_nothing_and_a_backup_steps_in(
 
 def test_combined_lines_on_stdout(daemon: Make, backends: list[Backend]) -> None:
     one = daemon('[access_log]\nformat = "combined"\n' + config_of(backends)).start()
-    connection = http.client.HTTPConnection("127.0.0.1", one.port, timeout=PATIENCE)
+    connection = http.client.HTTPConnection("127.0.0.1", one.port, timeout=WAIT_TIMEOUT_S)
     with contextlib.closing(connection):
         fields = {"User-Agent": 'a "b"', "Referer": "http://r.example/"}
         connection.request("GET", "/x?y=1", headers=fields)
@@ -416,11 +416,11 @@ def test_combined_lines_on_stdout(daemon: Make, backends: list[Backend]) -> None
     ), line
 
 
-def over_unix(path: Path, octets: bytes) -> bytes:
+def over_unix(path: Path, raw_bytes: bytes) -> bytes:
     with socket.socket(socket.AF_UNIX) as client:
-        client.settimeout(PATIENCE)
+        client.settimeout(WAIT_TIMEOUT_S)
         client.connect(str(path))
-        client.sendall(octets)
+        client.sendall(raw_bytes)
         data = b""
         while more := client.recv(65536):
             data += more

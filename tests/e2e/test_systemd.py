@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, config_of
-from e2e.harness import PATIENCE, ROOT, Backend, Daemon, ask, free_ports, started, under_load, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Daemon, ask, free_ports, started, under_load, until
 from e2e.programs import lb, refuses
 from lb.telemetry.line_writer import FILE_MODE
 
@@ -65,7 +65,7 @@ class Manager:
     def close(self) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as end:
             end.sendto(b"", self._sock.getsockname())
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
         self._sock.close()
 
 
@@ -192,7 +192,7 @@ def test_inherited_sockets_are_used_and_refuse_no_connection(
             one.write(config_of(backends, listener='upstream = "app"') + more)
             assert lb(one, "reload").status == 0  # And with it again.
             with socket.socket(socket.AF_UNIX) as client:
-                client.settimeout(PATIENCE)
+                client.settimeout(WAIT_TIMEOUT_S)
                 client.connect(str(path))
                 client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
                 assert client.recv(4096).startswith(b"HTTP/1.1 200")
@@ -202,10 +202,10 @@ def test_inherited_sockets_are_used_and_refuse_no_connection(
         until(lambda: not Path(f"/proc/{now}").exists(), "it stops")
         assert one.wait() == 0
         assert path.exists()  # The socket file belongs to systemd.
-        with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
+        with socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as client:
             client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             activate(one, [web, file])
-            client.settimeout(PATIENCE)
+            client.settimeout(WAIT_TIMEOUT_S)
             assert client.recv(4096).startswith(b"HTTP/1.1 200")  # The queued client is served.
 
 
@@ -233,7 +233,7 @@ def test_a_listener_removed_and_added_on_a_given_port(daemon: Make, backends: li
 def refuses_at_once(port: int) -> bool:
     """Whether no process has the port bound."""
     try:
-        socket.create_connection(("127.0.0.1", port), PATIENCE).close()
+        socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S).close()
     except ConnectionRefusedError:
         return True
     return False

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Make, MakeGroup, Shared
-from e2e.harness import PATIENCE, TOKEN, Daemon, free_ports, until
+from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Daemon, free_ports, until
 from e2e.programs import lb, program
 from e2e.tcp_servers import background, run, tcp_config, wait_for_port, write_certificate
 from lb.cli.top_view import TopViewState
@@ -31,7 +31,7 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def connect(daemon: Daemon) -> socket.socket:
     """Open a connection to Redis through the daemon."""
-    sock = socket.create_connection(("127.0.0.1", daemon.port), PATIENCE)
+    sock = socket.create_connection(("127.0.0.1", daemon.port), WAIT_TIMEOUT_S)
     ping(sock)
     return sock
 

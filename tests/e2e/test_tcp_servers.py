@@ -19,7 +19,7 @@ import pytest
 from soak.netns import ip, leave_the_network
 
 from e2e.conftest import Make, MakeGroup
-from e2e.harness import PATIENCE, ROOT, Daemon, free_ports, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Daemon, free_ports, until
 from e2e.programs import lb, program
 from e2e.tcp_servers import (
     Postgres,
@@ -270,11 +270,11 @@ def check_mariadb(daemon: Make) -> None:
                 )
                 return float(found[1]) if found else 0.0
 
-            until(lambda: passed_checks() >= 250, "250 health checks", 4 * PATIENCE)
+            until(lambda: passed_checks() >= 250, "250 health checks", 4 * WAIT_TIMEOUT_S)
             assert run(*client, "-Ne", "SELECT 6 * 7").stdout == "42\n"
 
             for _ in range(120):  # An ordinary connect-and-close check does cause the lockout.
-                with socket.create_connection((host, port), PATIENCE) as sock:
+                with socket.create_connection((host, port), WAIT_TIMEOUT_S) as sock:
                     sock.recv(1024)
             assert "is blocked" in run(*client, "-Ne", "SELECT 1", check=False).stderr
 
@@ -318,6 +318,6 @@ def test_ssh_session_carries_data_in_both_directions(daemon: Make, tmp_path: Pat
             run(*ssh, "sha256sum", input=text).stdout.split()[0] == hashlib.sha256(text.encode()).hexdigest()
         )
         assert run(*ssh, "cat", input=text).stdout == text
-        with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as sock:
+        with socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as sock:
             sock.shutdown(socket.SHUT_WR)
             assert sock.recv(8) == b"SSH-2.0-", "the server speaks first"

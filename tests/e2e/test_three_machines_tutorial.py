@@ -20,7 +20,7 @@ from acme_servers import KEY_SECRET, ZONE, Pebble, ReplicatedZone
 from soak.netns import ip, leave_the_network
 
 from e2e.container_hosts import missing_requirement, start_engine
-from e2e.harness import PATIENCE, ROOT, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, until
 from e2e.systemd_machine import Machine, build_debian_package, connected_machine
 
 PAGE = ROOT / "docs/tutorials/three-machines.md"
@@ -115,7 +115,7 @@ def follow_line(shell: RootShell, line: str) -> None:
     command, _, comment = line.partition("    # ")
     if comment.startswith("repeat until it "):
         expected = comment.removeprefix("repeat until it ")
-        until(partial(shell.has_result, command, expected), partial(shell.describe, line), 2 * PATIENCE)
+        until(partial(shell.has_result, command, expected), partial(shell.describe, line), 2 * WAIT_TIMEOUT_S)
     elif comment:
         assert shell.has_result(command, comment), shell.describe(line)
     else:

@@ -17,7 +17,7 @@ import pytest
 import trustme
 
 from e2e.conftest import Make
-from e2e.harness import PATIENCE, Backend, Daemon, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 from e2e.programs import lb
 
 CA = trustme.CA()
@@ -27,9 +27,9 @@ OLD = datetime(2001, 1, 1, tzinfo=UTC)
 class Files:
     """A daemon's certificate and key files, replaced as an operator would."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self.cert, self.key, self.ca = folder / "a.pem", folder / "a.key", folder / "ca.pem"
+    def __init__(self, workdir: Path) -> None:
+        workdir.mkdir(parents=True, exist_ok=True)
+        self.cert, self.key, self.ca = workdir / "a.pem", workdir / "a.key", workdir / "ca.pem"
         self.ca.write_bytes(CA.cert_pem.bytes())
         self.put(CA.issue_cert("a.example", "old.example"))
 
@@ -75,7 +75,7 @@ def context() -> ssl.SSLContext:
 
 
 def connect(daemon: Daemon) -> http.client.HTTPSConnection:
-    return http.client.HTTPSConnection("127.0.0.1", daemon.port, timeout=PATIENCE, context=context())
+    return http.client.HTTPSConnection("127.0.0.1", daemon.port, timeout=WAIT_TIMEOUT_S, context=context())
 
 
 def ask(connection: http.client.HTTPSConnection) -> bytes:
@@ -127,7 +127,7 @@ def asking(daemon: Daemon, clients: int = 3) -> Iterator[list[str]]:
     finally:
         stopping.set()
         for thread in threads:
-            thread.join(PATIENCE)
+            thread.join(WAIT_TIMEOUT_S)
 
 
 def certificate(daemon: Daemon) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import PATIENCE, ROOT, free_ports, started, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, free_ports, started, until
 from e2e.test_acme import Web
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -78,7 +78,7 @@ class Terminal:
             descriptor = output.fileno()
             process = started(["sh", "-c", command], self.directory, environ, descriptor, descriptor)
             self._process_groups.append(process.pid)
-            status = process.wait(2 * PATIENCE)
+            status = process.wait(2 * WAIT_TIMEOUT_S)
             if "&" not in command:
                 self._process_groups.pop()
             output.seek(0)

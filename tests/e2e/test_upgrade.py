@@ -19,7 +19,7 @@ from websockets.sync.server import ServerConnection, serve
 
 from e2e.conftest import Make, MakeGroup, config_of
 from e2e.harness import (
-    PATIENCE,
+    WAIT_TIMEOUT_S,
     Backend,
     Daemon,
     HttpResponse,
@@ -70,7 +70,7 @@ def counted(daemon: Daemon) -> int:
 def requests_in_flight(daemon: Daemon, backends: list[Backend]) -> Iterator[list[HttpResponse]]:
     """Keep a request in flight for the duration of the block."""
     got: list[HttpResponse] = []
-    client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=3 * PATIENCE)))
+    client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=3 * WAIT_TIMEOUT_S)))
     client.start()
     try:
         until(lambda: any(each.holding.is_set() for each in backends), "the request is in flight")
@@ -78,7 +78,7 @@ def requests_in_flight(daemon: Daemon, backends: list[Backend]) -> Iterator[list
     finally:
         for each in backends:
             each.hold.set()
-        client.join(PATIENCE)
+        client.join(WAIT_TIMEOUT_S)
 
 
 # --- Successful upgrades ---
@@ -184,16 +184,16 @@ def test_a_websocket_lives_until_its_worker_has_drained(daemon: Make) -> None:
         one = daemon(config, node='drain_timeout = "4s"').start()
         with connect(f"ws://127.0.0.1:{one.port}/", proxy=None) as client:
             client.send("before")
-            assert client.recv(PATIENCE) == "before"
+            assert client.recv(WAIT_TIMEOUT_S) == "before"
             assert lb(one, "upgrade").status == 0
             client.send("after")
-            assert client.recv(PATIENCE) == "after"
+            assert client.recv(WAIT_TIMEOUT_S) == "after"
             with pytest.raises(ConnectionClosed) as closed:
-                client.recv(PATIENCE)
+                client.recv(WAIT_TIMEOUT_S)
             assert closed.value.rcvd is None
         one.wait_upgraded()
         server.shutdown()
-        thread.join(PATIENCE)
+        thread.join(WAIT_TIMEOUT_S)
 
 
 def test_unix_socket_files_survive_an_upgrade(daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
@@ -421,7 +421,7 @@ def test_upgrade_is_automatic_when_no_worker_would_be_left(daemon: Make, plain: 
     change(package, "model.py")
     for pid in one.workers():
         os.kill(pid, signal.SIGKILL)
-    assert one.ask(timeout=2 * PATIENCE).status == 200  # The connection waited in the accept queue.
+    assert one.ask(timeout=2 * WAIT_TIMEOUT_S).status == 200  # The connection waited in the accept queue.
     one.wait_upgraded()
     assert "no worker is serving, and the running build is no longer installed" in one.log()
     assert status(one)["build"] != build
@@ -503,7 +503,7 @@ def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_pat
         directory = re.findall(rb"([^\0]*/lb-run-[^/\0]*)/", Path(f"/proc/{now}/cmdline").read_bytes())
         assert Path(directory[0].decode()).exists()
         process.send_signal(signal.SIGTERM)  # The parent knows only the original PID.
-        assert process.wait(2 * PATIENCE) == 0
+        assert process.wait(2 * WAIT_TIMEOUT_S) == 0
         assert not Path(directory[0].decode()).exists()
     finally:
         command.end()

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from dns_server import DnsServer
 
-from e2e.harness import PATIENCE
+from e2e.harness import WAIT_TIMEOUT_S
 from lb.discovery import dns as naming
 from lb.discovery import resolver as resolving
 from lb.discovery.dns import DnsClient, NoSuchNameError
@@ -23,7 +23,7 @@ A, AAAA, SRV = ("app.test.", "A"), ("app.test.", "AAAA"), ("_http._tcp.app.test.
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[DnsServer]:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: True)
     monkeypatch.setattr(naming, "SERVER_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 10 * PATIENCE)  # A test that waits for it fails.
+    monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 10 * WAIT_TIMEOUT_S)  # A test that waits for it fails.
     monkeypatch.setattr(naming, "PARTIAL_TTL_S", 0.05)
     monkeypatch.setattr(resolving, "TTL_MIN", 0.05)
     with DnsServer(ttl=0) as made:
@@ -45,7 +45,7 @@ async def resolver_of(server: DnsServer) -> AsyncIterator[Resolver]:
 async def resolves(resolver: Resolver, address: str, *endpoints: str) -> None:
     resolver.watch([address])
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + PATIENCE
+    deadline = loop.time() + WAIT_TIMEOUT_S
     while resolver.resolved.get(address) != endpoints:
         assert loop.time() < deadline, resolver.resolved
         await asyncio.sleep(0.01)

@@ -75,7 +75,7 @@ class Script:
             self.running[address] -= 1
 
 
-class Scene:
+class ProberRig:
     """A prober with scripted results, and a way to wait for a health status."""
 
     def __init__(self, script: Script) -> None:
@@ -103,27 +103,27 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene_of(script: Script | None = None) -> AsyncIterator[Scene]:
-    scene = Scene(script or Script())
+async def scene_of(script: Script | None = None) -> AsyncIterator[ProberRig]:
+    rig = ProberRig(script or Script())
     try:
-        yield scene
+        yield rig
     finally:
-        await scene.prober.close()
+        await rig.prober.close()
 
 
 # Health status
 
 
 async def test_first_probe_is_sent_immediately_and_decides() -> None:
-    async with scene_of(Script(BAD)) as scene:
-        scene.script.answers["10.0.0.2:80"] = GOOD
-        scene.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
-        assert scene.state() is Health.CHECKING
-        assert scene.prober.count_awaiting_first_result() == 2
-        await scene.until(lambda: scene.state() is Health.STARTING)
-        await scene.until(lambda: scene.state("10.0.0.2:80") is Health.HEALTHY)
-        assert scene.prober.count_awaiting_first_result() == 0
-        seen = scene.known()
+    async with scene_of(Script(BAD)) as rig:
+        rig.script.answers["10.0.0.2:80"] = GOOD
+        rig.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
+        assert rig.state() is Health.CHECKING
+        assert rig.prober.count_awaiting_first_result() == 2
+        await rig.until(lambda: rig.state() is Health.STARTING)
+        await rig.until(lambda: rig.state("10.0.0.2:80") is Health.HEALTHY)
+        assert rig.prober.count_awaiting_first_result() == 0
+        seen = rig.known()
         assert seen.health is Health.UNHEALTHY
         assert seen.last_check is not None
         assert seen.last_check["reason"] == "connection refused"
@@ -131,7 +131,7 @@ async def test_first_probe_is_sent_immediately_and_decides() -> None:
 
 
 async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> None:
-    async with scene_of() as scene:
+    async with scene_of() as rig:
         first, second = subject(interval="1h"), subject("10.0.0.2:80", interval="1h")
 
         class Meanwhile:
@@ -139,13 +139,13 @@ async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> Non
 
             @property
             def is_status_known(self) -> bool:
-                scene.prober.update([first, second])
+                rig.prober.update([first, second])
                 return False
 
-        scene.prober.update([first])
-        [watch] = scene.prober._states.values()
+        rig.prober.update([first])
+        [watch] = rig.prober._states.values()
         checkup, watch.health = watch.health, cast(Any, Meanwhile())
-        assert scene.prober.count_awaiting_first_result() == 1
+        assert rig.prober.count_awaiting_first_result() == 1
         watch.health = checkup
 
 
@@ -155,12 +155,12 @@ async def test_many_healthy_transitions_are_logged_as_a_count(
     monkeypatch.setattr(probers, "LOG_WINDOW_S", 3600)
     caplog.set_level("INFO")
     ill = subject("10.1.0.1:80", interval="1h")
-    async with scene_of() as scene:
-        scene.script.answers[ill.address] = BAD
+    async with scene_of() as rig:
+        rig.script.answers[ill.address] = BAD
         many = [subject(f"10.0.0.{number}:80", interval="1h") for number in range(200)]
-        scene.prober.update([*many, ill])
-        await scene.until(lambda: scene.prober.count_awaiting_first_result() == 0)
-        scene.prober._log_suppressed_recoveries()  # The prober calls this itself when the interval ends.
+        rig.prober.update([*many, ill])
+        await rig.until(lambda: rig.prober.count_awaiting_first_result() == 0)
+        rig.prober._log_suppressed_recoveries()  # The prober calls this itself when the interval ends.
 
     assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.RECOVERY_LOGS_MAX
     assert f"{200 - probers.RECOVERY_LOGS_MAX} more backends are healthy" in caplog.messages
@@ -168,18 +168,18 @@ async def test_many_healthy_transitions_are_logged_as_a_count(
 
 
 async def test_status_changes_after_fall_or_rise_probes() -> None:
-    async with scene_of() as scene:
-        scene.prober.update([subject(rise=2, fall=3)])
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        before = len(scene.script.asked)
-        scene.script.default = BAD
-        await scene.until(lambda: scene.state() is Health.UNHEALTHY)
-        assert len(scene.script.asked) - before >= 3
-        before = len(scene.script.asked)
-        scene.script.default = GOOD
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        assert len(scene.script.asked) - before >= 2
-        seen = scene.known()
+    async with scene_of() as rig:
+        rig.prober.update([subject(rise=2, fall=3)])
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        before = len(rig.script.asked)
+        rig.script.default = BAD
+        await rig.until(lambda: rig.state() is Health.UNHEALTHY)
+        assert len(rig.script.asked) - before >= 3
+        before = len(rig.script.asked)
+        rig.script.default = GOOD
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        assert len(rig.script.asked) - before >= 2
+        seen = rig.known()
         assert seen.failed >= 3
         assert seen.passed >= 3
 
@@ -206,29 +206,29 @@ async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptu
 
 
 async def test_unchanged_status_sends_no_notification() -> None:
-    async with scene_of() as scene:
-        scene.prober.update([subject()])
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        changes, statuses = scene.changes, scene.prober.verdicts
-        scene.script.answers["10.0.0.2:80"] = BAD
-        scene.prober.update([subject(), subject("10.0.0.2:80", upstream="api")])
-        await scene.until(lambda: scene.state("10.0.0.2:80", "api") is Health.STARTING)
-        assert scene.changes == changes + 2
-        assert scene.prober.verdicts is not statuses
+    async with scene_of() as rig:
+        rig.prober.update([subject()])
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        changes, statuses = rig.changes, rig.prober.verdicts
+        rig.script.answers["10.0.0.2:80"] = BAD
+        rig.prober.update([subject(), subject("10.0.0.2:80", upstream="api")])
+        await rig.until(lambda: rig.state("10.0.0.2:80", "api") is Health.STARTING)
+        assert rig.changes == changes + 2
+        assert rig.prober.verdicts is not statuses
 
 
 # Limits
 
 
 async def test_one_probe_at_a_time_per_address_across_upstreams() -> None:
-    async with scene_of() as scene:
+    async with scene_of() as rig:
         for turn in range(20):
             subjects = [subject(upstream=name, path=f"/{turn}") for name in ("a", "b", "c")]
-            scene.prober.update(subjects)
-            await scene.until(
-                lambda: all(scene.state(upstream=name) is Health.HEALTHY for name in ("a", "b", "c"))
+            rig.prober.update(subjects)
+            await rig.until(
+                lambda: all(rig.state(upstream=name) is Health.HEALTHY for name in ("a", "b", "c"))
             )
-        assert scene.script.most == 1
+        assert rig.script.most == 1
 
 
 async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
@@ -250,11 +250,11 @@ async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
 
 async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probers, "PROBES_MAX", 3)
-    async with scene_of() as scene:
+    async with scene_of() as rig:
         addresses = [f"10.0.0.{index}:80" for index in range(20)]
-        scene.prober.update([subject(address) for address in addresses])
-        await scene.until(lambda: all(scene.state(address) is Health.HEALTHY for address in addresses))
-        assert scene.script.most_of_all <= 3
+        rig.prober.update([subject(address) for address in addresses])
+        await rig.until(lambda: all(rig.state(address) is Health.HEALTHY for address in addresses))
+        assert rig.script.most_of_all <= 3
 
 
 async def test_bug_is_reported_and_probing_continues(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,13 +262,13 @@ async def test_bug_is_reported_and_probing_continues(monkeypatch: pytest.MonkeyP
     reported: list[dict[str, Any]] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: reported.append(context))
-    async with scene_of() as scene:
-        scene.script.answers["10.0.0.1:80"] = KeyError("oops")
-        scene.script.hold = asyncio.Event()
-        scene.prober.update([subject()])
-        loop.call_soon(scene.script.hold.set)
-        loop.call_later(0.05, scene.script.answers.clear)
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
+    async with scene_of() as rig:
+        rig.script.answers["10.0.0.1:80"] = KeyError("oops")
+        rig.script.hold = asyncio.Event()
+        rig.prober.update([subject()])
+        loop.call_soon(rig.script.hold.set)
+        loop.call_later(0.05, rig.script.answers.clear)
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
     assert "app/10.0.0.1:80" in reported[0]["message"]
     assert isinstance(reported[0]["exception"].__cause__, KeyError)
 
@@ -297,26 +297,26 @@ async def test_check_that_starts_redirecting_is_logged_once(caplog: pytest.LogCa
 
 
 async def test_slow_probe_fails() -> None:
-    async with scene_of() as scene:
-        scene.script.hold = asyncio.Event()
-        scene.prober.update([subject(timeout="50ms")])
-        await scene.until(lambda: scene.state() is Health.STARTING)
-        last = scene.known().last_check
+    async with scene_of() as rig:
+        rig.script.hold = asyncio.Event()
+        rig.prober.update([subject(timeout="50ms")])
+        await rig.until(lambda: rig.state() is Health.STARTING)
+        last = rig.known().last_check
         assert last is not None
         assert last["reason"] == "no response within 0.05s"
-        assert scene.script.most == 1
+        assert rig.script.most == 1
 
 
 @pytest.mark.parametrize("within", ["200ms", "50ms"])
 async def test_timeout_during_a_loop_stall_is_not_a_failure(within: str) -> None:
-    async with scene_of() as scene:
+    async with scene_of() as rig:
         loop = asyncio.get_running_loop()
-        hold = scene.script.hold = asyncio.Event()
-        scene.prober.update([subject(timeout=within, fall=1)])
+        hold = rig.script.hold = asyncio.Event()
+        rig.prober.update([subject(timeout=within, fall=1)])
 
         loop.call_later(0.02, be_away, 1.0, hold.set)
-        await scene.until(lambda: scene.state() is not Health.CHECKING)
-        assert scene.state() is Health.HEALTHY
+        await rig.until(lambda: rig.state() is not Health.CHECKING)
+        assert rig.state() is Health.HEALTHY
 
 
 def block(seconds: float) -> None:
@@ -387,50 +387,50 @@ async def test_timeout_expires_even_if_the_loop_is_always_late() -> None:
 
 
 async def test_status_survives_a_reload_that_keeps_its_check() -> None:
-    async with scene_of() as scene:
-        scene.prober.update([subject(fall=3)])
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        statuses = scene.prober.verdicts
-        scene.script.hold = asyncio.Event()
-        scene.prober.update([subject(fall=5, interval="1h", timeout="1h")])
-        assert scene.prober.verdicts is statuses
-        assert scene.known().last_check is not None
+    async with scene_of() as rig:
+        rig.prober.update([subject(fall=3)])
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        statuses = rig.prober.verdicts
+        rig.script.hold = asyncio.Event()
+        rig.prober.update([subject(fall=5, interval="1h", timeout="1h")])
+        assert rig.prober.verdicts is statuses
+        assert rig.known().last_check is not None
 
 
 @pytest.mark.parametrize(
     "fields", [{"path": "/other"}, {"port": 81}, {"type": "tcp"}, {"expect": "200"}, {"body": "x"}]
 )
 async def test_changed_check_resets_the_status(fields: dict[str, Any]) -> None:
-    async with scene_of() as scene:
-        scene.prober.update([subject()])
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        scene.script.hold = asyncio.Event()
-        scene.prober.update([subject(**fields)])
-        assert scene.state() is Health.CHECKING
-        assert scene.known().last_check is None
+    async with scene_of() as rig:
+        rig.prober.update([subject()])
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        rig.script.hold = asyncio.Event()
+        rig.prober.update([subject(**fields)])
+        assert rig.state() is Health.CHECKING
+        assert rig.known().last_check is None
 
 
 async def test_removed_endpoints_are_forgotten() -> None:
-    async with scene_of() as scene:
-        scene.prober.update([subject(), subject("10.0.0.2:80")])
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        scene.prober.update([subject("10.0.0.2:80")])
-        assert scene.state() is None
-        assert scene.prober.check_status("app", "10.0.0.1:80") is None
-        assert scene.prober.check_status("app", "10.0.0.2:80") is not None
-        scene.prober.update([])
-        assert scene.prober.verdicts == {}
-        scene.script.hold = asyncio.Event()
-        scene.prober.update([subject()])
-        assert scene.state() is Health.CHECKING
+    async with scene_of() as rig:
+        rig.prober.update([subject(), subject("10.0.0.2:80")])
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        rig.prober.update([subject("10.0.0.2:80")])
+        assert rig.state() is None
+        assert rig.prober.check_status("app", "10.0.0.1:80") is None
+        assert rig.prober.check_status("app", "10.0.0.2:80") is not None
+        rig.prober.update([])
+        assert rig.prober.verdicts == {}
+        rig.script.hold = asyncio.Event()
+        rig.prober.update([subject()])
+        assert rig.state() is Health.CHECKING
 
 
 async def test_status_survives_a_controller_restart() -> None:
-    async with scene_of(Script(BAD)) as scene:
-        scene.prober.update([subject(), subject("10.0.0.2:80")])
-        await scene.until(lambda: scene.state() is Health.STARTING)
-        await scene.until(lambda: scene.state("10.0.0.2:80") is Health.STARTING)
-        plain = scene.prober.to_dict()
+    async with scene_of(Script(BAD)) as rig:
+        rig.prober.update([subject(), subject("10.0.0.2:80")])
+        await rig.until(lambda: rig.state() is Health.STARTING)
+        await rig.until(lambda: rig.state("10.0.0.2:80") is Health.STARTING)
+        plain = rig.prober.to_dict()
     async with scene_of() as after:
         after.script.hold = asyncio.Event()
         after.prober.restore(plain)
@@ -443,10 +443,10 @@ async def test_status_survives_a_controller_restart() -> None:
 
 
 async def test_status_is_restored_for_an_endpoint_that_appears_later() -> None:
-    async with scene_of(Script(BAD)) as scene:
-        scene.prober.update([subject()])
-        await scene.until(lambda: scene.state() is Health.STARTING)
-        plain = scene.prober.to_dict()
+    async with scene_of(Script(BAD)) as rig:
+        rig.prober.update([subject()])
+        await rig.until(lambda: rig.state() is Health.STARTING)
+        plain = rig.prober.to_dict()
     async with scene_of() as after:
         after.script.hold = asyncio.Event()
         after.prober.restore(plain)
@@ -565,17 +565,17 @@ def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: st
 
 
 async def test_an_endpoint_is_starting_until_it_has_been_healthy_in_service() -> None:
-    async with scene_of(Script(BAD)) as scene:
-        scene.prober.update([subject()])
-        await scene.until(lambda: scene.state() is Health.STARTING)
-        assert scene.known().health is Health.UNHEALTHY, "operators see no difference"
-        scene.script.default = GOOD
-        await scene.until(lambda: scene.state() is Health.HEALTHY)
-        scene.script.default = BAD
-        scene.prober.update([subject(path="/changed")])
-        await scene.until(lambda: scene.state() not in (Health.HEALTHY, Health.CHECKING))
-        assert scene.state() is Health.UNHEALTHY
-        plain = scene.prober.to_dict()
+    async with scene_of(Script(BAD)) as rig:
+        rig.prober.update([subject()])
+        await rig.until(lambda: rig.state() is Health.STARTING)
+        assert rig.known().health is Health.UNHEALTHY, "operators see no difference"
+        rig.script.default = GOOD
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        rig.script.default = BAD
+        rig.prober.update([subject(path="/changed")])
+        await rig.until(lambda: rig.state() not in (Health.HEALTHY, Health.CHECKING))
+        assert rig.state() is Health.UNHEALTHY
+        plain = rig.prober.to_dict()
     async with scene_of(Script(BAD)) as after:
         after.prober.restore(plain)
         after.prober.update([subject(path="/changed")])

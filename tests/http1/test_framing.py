@@ -23,17 +23,17 @@ from lb.http1.framing import (
 from lb.http1.parser import parse_request_fields, parse_response_fields
 
 
-def read(body: BodyReader, octets: bytes, cuts: list[int]) -> tuple[bytes, bytes | None]:
+def read(body: BodyReader, raw_bytes: bytes, cuts: list[int]) -> tuple[bytes, bytes | None]:
     """Feed bytes in pieces; return the payload and the bytes after the body, or None."""
     payload = b""
-    edges = [0, *sorted({cut % (len(octets) + 1) for cut in cuts}), len(octets)]
+    edges = [0, *sorted({cut % (len(raw_bytes) + 1) for cut in cuts}), len(raw_bytes)]
     for start, end in pairwise(edges):
         if start == end:
             continue
-        piece, rest = body.feed(octets[start:end])
+        piece, rest = body.feed(raw_bytes[start:end])
         payload += piece
         if rest is not None:
-            return payload, bytes(rest) + octets[end:]
+            return payload, bytes(rest) + raw_bytes[end:]
     return payload, None
 
 
@@ -74,7 +74,7 @@ def test_chunked_encoding_round_trips(pieces: list[bytes]) -> None:
 
 
 @pytest.mark.parametrize(
-    "octets",
+    "raw_bytes",
     [
         b"+3\r\nabc\r\n",
         b"-3\r\nabc\r\n",
@@ -99,11 +99,11 @@ def test_chunked_encoding_round_trips(pieces: list[bytes]) -> None:
         b"0\r\n" + b"X: y\r\n" * (TRAILERS_BYTES_MAX // 6 + 1),
     ],
 )
-def test_malformed_chunks(octets: bytes) -> None:
-    for size in (len(octets), 1, 2, 7):
-        cuts_at = list(range(0, len(octets), size))
+def test_malformed_chunks(raw_bytes: bytes) -> None:
+    for size in (len(raw_bytes), 1, 2, 7):
+        cuts_at = list(range(0, len(raw_bytes), size))
         with pytest.raises(FramingError):
-            read(ChunkedDecoder(), octets, cuts_at)
+            read(ChunkedDecoder(), raw_bytes, cuts_at)
 
 
 @pytest.mark.parametrize("size", [1, 700, 10_000])
@@ -116,11 +116,11 @@ def test_trailer_may_be_as_long_as_a_header(size: int) -> None:
 
 
 @given(st.binary(max_size=200), cuts)
-def test_arbitrary_bytes_give_a_body_or_a_framing_error(octets: bytes, at: list[int]) -> None:
+def test_arbitrary_bytes_give_a_body_or_a_framing_error(raw_bytes: bytes, at: list[int]) -> None:
     outcomes = []
     for cut in ([], at):
         try:
-            outcomes.append(read(ChunkedDecoder(), octets, cut))
+            outcomes.append(read(ChunkedDecoder(), raw_bytes, cut))
         except FramingError:
             outcomes.append((b"error", None))
     whole, split = outcomes

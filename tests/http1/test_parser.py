@@ -146,8 +146,8 @@ def test_connection_header_cannot_remove_host_or_framing_headers() -> None:
 
 
 @given(st.binary(max_size=120))
-def test_arbitrary_bytes_parse_or_raise_a_client_error(octets: bytes) -> None:
-    head = octets + b"\r\n\r\n"
+def test_arbitrary_bytes_parse_or_raise_a_client_error(raw_bytes: bytes) -> None:
+    head = raw_bytes + b"\r\n\r\n"
     try:
         method, _, _, end = parse_request_line(head)
         validate_request(head, method)
@@ -156,7 +156,7 @@ def test_arbitrary_bytes_parse_or_raise_a_client_error(octets: bytes) -> None:
         pass
     try:
         parse_status_line(head)
-        parse_response_fields(b"\r\n" + octets + b"\r\n")
+        parse_response_fields(b"\r\n" + raw_bytes + b"\r\n")
     except BackendError:
         pass
 
@@ -171,7 +171,7 @@ def test_headers_may_arrive_byte_by_byte() -> None:
 
 
 @pytest.mark.parametrize(
-    ("octets", "advice"),
+    ("raw_bytes", "advice"),
     [
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "use http://"),
         (b"PROXY TCP4 192.0.2.1 192.0.2.2 5 80\r\n", "proxy_protocol"),
@@ -186,14 +186,14 @@ def test_headers_may_arrive_byte_by_byte() -> None:
         (b"GET / HTTP/3.0\r\n", "expected HTTP/1.x"),
     ],
 )
-def test_invalid_request_prefix_is_rejected_early(octets: bytes, advice: str) -> None:
+def test_invalid_request_prefix_is_rejected_early(raw_bytes: bytes, advice: str) -> None:
     with pytest.raises(ClientError, match=advice):
-        validate_partial_request(octets, 0)
+        validate_partial_request(raw_bytes, 0)
 
 
 @given(st.binary(max_size=60))
-def test_prefix_rejected_early_is_also_rejected_when_complete(octets: bytes) -> None:
-    for head in (octets, WHOLE[:20] + octets):
+def test_prefix_rejected_early_is_also_rejected_when_complete(raw_bytes: bytes) -> None:
+    for head in (raw_bytes, WHOLE[:20] + raw_bytes):
         try:
             validate_partial_request(head, 0)
         except ClientError:

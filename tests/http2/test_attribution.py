@@ -284,11 +284,11 @@ def test_fast_failing_backend_does_not_attract_most_traffic(protocol: str, polic
     def fails(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.send_headers(event.stream_id or 0, [(b":status", b"500")], end_stream=True)
 
-    def old(octets: bytes, work: float) -> Script:
+    def old(raw_bytes: bytes, work: float) -> Script:
         def script(connection: Connection, number: int) -> None:
             while connection.request() is not None:
                 go.wait(work)
-                connection.send(octets)
+                connection.send(raw_bytes)
 
         return script
 

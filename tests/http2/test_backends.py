@@ -27,12 +27,12 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import BACKEND, MATERIAL, tls_endpoint, tls_origin
+from wire.tls_harness import BACKEND, PEM_FILES, tls_endpoint, tls_origin
 from wire.tls_harness import upstream as tls_upstream
 
 # Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
-PATIENT = UpstreamTimeouts(connect=30.0)
-H2 = Upstream("app", protocol="h2", timeouts=PATIENT)
+LONG_TIMEOUTS = UpstreamTimeouts(connect=30.0)
+H2 = Upstream("app", protocol="h2", timeouts=LONG_TIMEOUTS)
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\nX-A: 1\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: 3\r\n\r\nabc"
 
@@ -88,8 +88,8 @@ def test_burst_respects_max_concurrent_streams() -> None:
         assert max(most) <= 5
 
 
-@pytest.mark.parametrize("octets", [GET, POST])
-def test_unprocessed_request_is_retried(octets: bytes) -> None:
+@pytest.mark.parametrize("raw_bytes", [GET, POST])
+def test_unprocessed_request_is_retried(raw_bytes: bytes) -> None:
     """REFUSED_STREAM and a GOAWAY that excludes the stream both mean it was not processed."""
     seen = []
 
@@ -104,7 +104,7 @@ def test_unprocessed_request_is_retried(octets: bytes) -> None:
 
     with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
         with proxy.connect() as sock:
-            sock.sendall(octets)
+            sock.sendall(raw_bytes)
             assert read_response(sock)[1] == b"ok"
         assert seen[-1] == 2
 
@@ -341,10 +341,10 @@ def test_event_streams_are_exempt_from_the_stall_timeout() -> None:
             h2.send_data(1, b"data: 2\n\n", end_stream=True)
             send_ok(h2, event)
 
-    patience = replace(H2, timeouts=replace(PATIENT, stall=0.1))
+    wait_timeout_s = replace(H2, timeouts=replace(LONG_TIMEOUTS, stall=0.1))
     with (
         Origin(h2_script(handle)) as origin,
-        Proxy([origin], upstream=patience) as proxy,
+        Proxy([origin], upstream=wait_timeout_s) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -364,10 +364,10 @@ def test_long_polls_are_exempt_from_the_response_header_timeout() -> None:
             h2.send_data(1, b"news", end_stream=True)
             send_ok(h2, event)
 
-    patience = replace(H2, timeouts=replace(PATIENT, response_header=0.1))
+    wait_timeout_s = replace(H2, timeouts=replace(LONG_TIMEOUTS, response_header=0.1))
     with (
         Origin(h2_script(handle)) as origin,
-        Proxy([origin], upstream=patience) as proxy,
+        Proxy([origin], upstream=wait_timeout_s) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET.replace(b"/", b"/v1/kv/a?index=7", 1))
@@ -382,8 +382,8 @@ def test_idle_event_stream_ends_when_its_client_closes() -> None:
         h2.send_headers(1, [(b":status", b"200"), (b"content-type", b"text/event-stream")])
         h2.send_data(1, b"data: 1\n\n")
 
-    patience = replace(H2, timeouts=replace(PATIENT, stall=0.1))
-    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=patience) as proxy:
+    wait_timeout_s = replace(H2, timeouts=replace(LONG_TIMEOUTS, stall=0.1))
+    with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=wait_timeout_s) as proxy:
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: b"data: 1" in sock.recv(65_536), "the first")
@@ -398,12 +398,12 @@ def test_backend_without_http2_causes_502() -> None:
 
 
 def test_tls_backend_must_negotiate_h2() -> None:
-    secured = replace(tls_upstream(), protocol="h2", timeouts=PATIENT)
+    secured = replace(tls_upstream(), protocol="h2", timeouts=LONG_TIMEOUTS)
     script = h2_script(lambda h2, event, _: send_ok(h2, event, dict(event.headers)[b":scheme"]))
     for alpn, expected in ((["h2"], (200, b"https")), (["http/1.1"], (502, None))):
         with (
             tls_origin(script, BACKEND, alpn=alpn) as origin,
-            Proxy([tls_endpoint(origin)], upstream=secured, material=MATERIAL) as proxy,
+            Proxy([tls_endpoint(origin)], upstream=secured, material=PEM_FILES) as proxy,
             connect(proxy) as client,
         ):
             answer = client.ask()
@@ -419,10 +419,10 @@ def test_pending_connection_is_replaced_after_a_tls_change() -> None:
         reloaded.wait(DEADLINE_S)
         script(connection, number)
 
-    secured = replace(tls_upstream(), protocol="h2", timeouts=PATIENT)
+    secured = replace(tls_upstream(), protocol="h2", timeouts=LONG_TIMEOUTS)
     with (
         tls_origin(send_settings_after_the_reload, BACKEND, alpn=["h2"]) as origin,
-        Proxy([tls_endpoint(origin)], upstream=secured, material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=secured, material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -493,7 +493,7 @@ def test_unread_upload_is_reset_after_the_response() -> None:
         until(lambda: not pool._connections, "the end of the stream")
 
 
-class Unwanted:
+class WaitForResetBackend:
     """
     A backend that delays response data until the proxy resets the stream.
 
@@ -545,7 +545,7 @@ class Unwanted:
 def test_data_on_reset_streams_does_not_starve_other_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     """The discarded data uses up the whole connection window."""
     monkeypatch.setattr("lb.http2.reset_budget.RESETS_MAX", 1000)  # Keep using one connection.
-    backend = Unwanted(within=210, after=60)
+    backend = WaitForResetBackend(within=210, after=60)
     with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         for at_once in [*[1] * backend.within, backend.all - backend.within]:
             streams = [client.send() for _ in range(at_once)]

@@ -9,7 +9,7 @@ from playwright.sync_api import sync_playwright
 
 from wire.harness import LISTENER, Connection, Origin, Proxy, until
 from wire.test_clients import CHROMIUM
-from wire.tls_harness import MATERIAL, TLS
+from wire.tls_harness import PEM_FILES, TLS
 
 DOT = b'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"></svg>'
 PAGE = b"<!doctype html><title>x</title>" + b"".join(b'<img src="/%d.svg">' % n for n in range(100))
@@ -29,7 +29,7 @@ def test_page_with_100_images_loads_over_http2() -> None:
     words: list[str] = []
     with (
         Origin(serve) as origin,
-        Proxy([origin], listener=replace(LISTENER, tls=TLS), material=MATERIAL) as proxy,
+        Proxy([origin], listener=replace(LISTENER, tls=TLS), material=PEM_FILES) as proxy,
         sync_playwright() as playwright,
     ):
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])

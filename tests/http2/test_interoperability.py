@@ -24,7 +24,7 @@ REQUEST = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/"), (b":a
 TRAILERS = [(b"x-trailer", b"1")]
 
 
-class Talk:
+class PeerPair:
     """The two peers, the bytes in transit between them, and the expected messages."""
 
     def __init__(self, seed: int, *, server: bool) -> None:
@@ -222,7 +222,7 @@ def test_messages_arrive_intact_and_no_window_leaks(
     consume = WindowManager.window_consumed  # `h2` wants window for empty frames too.
     monkeypatch.setattr(WindowManager, "window_consumed", lambda self, size: size and consume(self, size))
     before = WORKER_BUDGET.remaining
-    talk = Talk(seed, server=server)
+    talk = PeerPair(seed, server=server)
     for _ in range(1500):
         with suppress(H2ClosedError, NoSuchStreamError):  # The peer may have reset the stream.
             talk.act()

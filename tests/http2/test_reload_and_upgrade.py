@@ -11,11 +11,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from e2e.conftest import config_of
-from e2e.harness import BREATH, PATIENCE, Backend, Daemon, until
+from e2e.harness import BREATH, WAIT_TIMEOUT_S, Backend, Daemon, until
 from http2.harness import Client
 
 
-class Asking:
+class ContinuousClient:
     """
     A client that keeps several requests in flight on one connection.
 
@@ -36,7 +36,7 @@ class Asking:
 
     def stop(self) -> None:
         self._stopping.set()
-        self._thread.join(PATIENCE)
+        self._thread.join(WAIT_TIMEOUT_S)
 
     def more(self, count: int) -> None:
         goal = self.good + count
@@ -45,7 +45,7 @@ class Asking:
     def _run(self) -> None:
         while not self._stopping.is_set():
             self.connections += 1
-            sock = socket.create_connection(("127.0.0.1", self._port), PATIENCE)
+            sock = socket.create_connection(("127.0.0.1", self._port), WAIT_TIMEOUT_S)
             # A client that missed the whole GOAWAY sequence gets an error and reconnects.
             with Client(sock) as client, suppress(ConnectionError):
                 while not (self._stopping.wait(BREATH) or client.goaways or client.closed):
@@ -63,8 +63,8 @@ class Asking:
 
 
 @contextmanager
-def asking(port: int) -> Iterator[Asking]:
-    client = Asking(port)
+def asking(port: int) -> Iterator[ContinuousClient]:
+    client = ContinuousClient(port)
     try:
         client.more(20)
         yield client

@@ -29,7 +29,7 @@ H2 = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
 BATCH = 40
 
 
-class Guarded:
+class ResetLimitedBackend:
     """A backend that closes a connection after `limit` resets. It holds `/held` until `release`."""
 
     def __init__(self, limit: int = RESETS_MAX) -> None:
@@ -83,7 +83,7 @@ def expire_requests(proxy: Proxy) -> None:
             each.deadline = 0.0
 
 
-def cancel_some(proxy: Proxy, backend: Guarded, how: str) -> None:
+def cancel_some(proxy: Proxy, backend: ResetLimitedBackend, how: str) -> None:
     """Send BATCH requests to the backend, then abort them as `how` says."""
     expected, before = len(backend.paths) + BATCH, proxy.running
     with connect(proxy) as client:
@@ -105,7 +105,7 @@ def cancel_some(proxy: Proxy, backend: Guarded, how: str) -> None:
 
 @pytest.mark.parametrize("how", ["reset", "close", "timeout", "limit", "rejected"])
 def test_cancellations_fail_no_other_request(how: str) -> None:
-    backend = Guarded()
+    backend = ResetLimitedBackend()
     routes = [Route("all", upstream="app", body_max=1, timeout=600.0)]
     listener = replace(LISTENER, upstream="")
     plain = [replace(routes[0], timeout=0.0)]
@@ -138,7 +138,7 @@ def test_resets_are_forgotten_after_a_quiet_period() -> None:
 
 
 def test_lower_reset_limit_of_a_backend_is_learned() -> None:
-    backend = Guarded(limit=20)
+    backend = ResetLimitedBackend(limit=20)
     with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy:
         cancel_some(proxy, backend, "reset")
         until(lambda: not backend.open and not proxy.idle + proxy.busy, "the GOAWAY")
@@ -203,7 +203,7 @@ def test_connection_that_allows_no_more_streams_is_closed() -> None:
 
 def test_a_slow_response_alone_does_not_retire_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.proxy.backends.http2.PRESUMED_DEAD_S", 0.0)
-    backend = Guarded()
+    backend = ResetLimitedBackend()
     with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
         client.send()
         until(lambda: backend.paths, "the first request")

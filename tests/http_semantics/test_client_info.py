@@ -127,7 +127,7 @@ def test_unix_sockets_are_trusted_only_if_listed() -> None:
     assert not Networks([])
 
 
-@given(st.binary(max_size=60).filter(lambda octets: b"\r" not in octets and b"\n" not in octets))
+@given(st.binary(max_size=60).filter(lambda raw_bytes: b"\r" not in raw_bytes and b"\n" not in raw_bytes))
 def test_headers_never_raise_and_are_ignored_past_an_untrusted_hop(value: bytes) -> None:
     block = b"\r\nX-Forwarded-For: " + value + b", 203.0.113.5\r\n"
 

@@ -15,10 +15,10 @@ from lb.errors import InternalError
 from lb.ipc import channel
 from lb.ipc.channel import Channel, Frame, FrameParser, FrameStream, Message
 
-PATIENCE = 5.0
+WAIT_TIMEOUT_S = 5.0
 
 
-class Ear:
+class RecordingEnd:
     """One end of a channel that records the messages it receives."""
 
     def __init__(self, sock: socket.socket, spare: int = 0) -> None:
@@ -36,7 +36,7 @@ class Ear:
         self._news.set()
 
     async def until(self, true: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while not true():
                 self._news.clear()
                 await self._news.wait()
@@ -44,7 +44,7 @@ class Ear:
 
 async def test_a_message_brings_its_descriptors() -> None:
     ours, theirs = channel.make_channel_sockets()
-    here, there = Ear(ours), Ear(theirs)
+    here, there = RecordingEnd(ours), RecordingEnd(theirs)
     fd = channel.write_sealed_memfd("edition", b"seven")
     here.channel.send("edition", [fd], number=7)
     await there.until(lambda: bool(there.heard))
@@ -60,7 +60,7 @@ async def test_a_message_brings_its_descriptors() -> None:
 async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
     """Otherwise a worker full of clients could not receive a new controller and become ready."""
     ours, theirs = channel.make_channel_sockets()
-    here, there = Ear(ours), Ear(theirs, channel.SPARE_FDS)
+    here, there = RecordingEnd(ours), RecordingEnd(theirs, channel.SPARE_FDS)
     fds, used = [channel.write_sealed_memfd("edition", b"seven")] * 3, list[int]()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))), hard))
@@ -82,13 +82,13 @@ async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
 
 async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
     ours, theirs = channel.make_channel_sockets()
-    here = Ear(ours)
+    here = RecordingEnd(ours)
     filler = "x" * 60_000
     for number in range(20):  # This exceeds the socket buffer before the peer reads.
         fd = channel.write_sealed_memfd("n", str(number).encode())
         here.channel.send("filler", [fd], number=number, filler=filler)
         os.close(fd)
-    there = Ear(theirs)
+    there = RecordingEnd(theirs)
     await there.until(lambda: len(there.heard) == 20)
     assert [message["number"] for message, _ in there.heard] == list(range(20))
     assert [int(channel.read_memfd(fds[0])) for _, fds in there.heard] == list(range(20))
@@ -101,7 +101,7 @@ async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "CHANNEL_QUEUE_MAX", 3)
     ours, theirs = channel.make_channel_sockets()
-    here = Ear(ours)
+    here = RecordingEnd(ours)
     for _ in range(30):
         here.channel.send("filler", filler="x" * 60_000)
     assert here.ended
@@ -110,8 +110,8 @@ async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyP
 
 async def test_messages_sent_before_a_close_are_delivered() -> None:
     ours, theirs = channel.make_channel_sockets()
-    there = Ear(theirs)
-    here = Ear(ours)
+    there = RecordingEnd(theirs)
+    here = RecordingEnd(ours)
     here.channel.send("hello", slot=1)
     here.channel.close()
     await there.until(lambda: there.ended)
@@ -121,7 +121,7 @@ async def test_messages_sent_before_a_close_are_delivered() -> None:
 
 async def test_oversized_message_is_an_internal_error() -> None:
     ours, theirs = channel.make_channel_sockets()
-    here = Ear(ours)
+    here = RecordingEnd(ours)
     with pytest.raises(InternalError):
         here.channel.send("big", text="x" * channel.MESSAGE_BYTES_MAX)
     here.channel.close()
@@ -167,7 +167,7 @@ async def test_stream_carries_frames_and_reports_its_close() -> None:
     here = await channel.open_frame_stream(ours, hear)
     here.send("part", b"x" * 1_000_000, name="upstream/api/0")
     here.send("commit", number=3)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         await arrived.wait()
         here.close()
         await ended.wait()

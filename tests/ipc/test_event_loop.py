@@ -16,7 +16,7 @@ import pytest
 import trustme
 
 from cluster.transport.harness import (
-    PATIENCE,
+    WAIT_TIMEOUT_S,
     instances,
     listening_socket,
     make_instances,
@@ -64,7 +64,7 @@ def instant_server(context: ssl.SSLContext, behaviour: str) -> Iterator[tuple[in
         return client
 
     with ExitStack() as stack, listening_socket() as listener, pytest.MonkeyPatch.context() as patch:
-        listener.settimeout(PATIENCE)
+        listener.settimeout(WAIT_TIMEOUT_S)
         patch.setattr(context, "wrap_bio", wrap_bio)
         yield listener.getsockname()[1], started
 

@@ -67,7 +67,7 @@ def test_header_is_parsed_however_it_is_split(header: bytes, ends: ProxyAddresse
 
 
 @pytest.mark.parametrize(
-    "octets",
+    "raw_bytes",
     [
         b"GET / HTTP/1.1\r\n\r\n",
         b"\x16\x03\x01\x02\x00",
@@ -99,9 +99,9 @@ def test_header_is_parsed_however_it_is_split(header: bytes, ends: ProxyAddresse
         b"\r\n\r\n\0\r\nQUIX\n",
     ],
 )
-def test_invalid_header_is_rejected(octets: bytes) -> None:
+def test_invalid_header_is_rejected(raw_bytes: bytes) -> None:
     with pytest.raises(ProxyHeaderError):
-        parse_proxy_header(octets + b" " * 120)
+        parse_proxy_header(raw_bytes + b" " * 120)
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"])
@@ -129,9 +129,9 @@ def test_local_header_has_no_addresses(version: str) -> None:
 
 
 @given(st.binary(max_size=64), st.sampled_from([b"", V1[:20], V2_SIGNATURE, v2()[:20]]))
-def test_arbitrary_bytes_are_parsed_or_rejected(octets: bytes, before: bytes) -> None:
+def test_arbitrary_bytes_are_parsed_or_rejected(raw_bytes: bytes, before: bytes) -> None:
     try:
-        found = parse_proxy_header(before + octets)
+        found = parse_proxy_header(before + raw_bytes)
     except ProxyHeaderError:
         return
-    assert found is None or 0 < found.size <= len(before + octets)
+    assert found is None or 0 < found.size <= len(before + raw_bytes)

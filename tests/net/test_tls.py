@@ -82,9 +82,9 @@ def shake_hands(client: ssl.SSLContext, pair: bytes) -> None:
     assert sides[0].version() == "TLSv1.3"
 
 
-def by_file(authority: bytes, folder: Path) -> ssl.SSLContext:
-    (folder / "ca.pem").write_bytes(authority)
-    return make_tls_context("", str(folder / "ca.pem"))
+def by_file(authority: bytes, workdir: Path) -> ssl.SSLContext:
+    (workdir / "ca.pem").write_bytes(authority)
+    return make_tls_context("", str(workdir / "ca.pem"))
 
 
 @pytest.mark.usefixtures("strict")

@@ -8,7 +8,7 @@ from lb.plugin import Plugin, Reply, Request
 from lb.testing import FakeContext, call, call_async
 
 
-class Ear:
+class BodyRecorder:
     """Records the body chunks that it observes."""
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class Listens(Plugin[None]):
     name = "listens"
 
     def on_request(self, req: Request) -> None:
-        self.ear = Ear()
+        self.ear = BodyRecorder()
         req.watch_body(self.ear)
         req.state["resized"] = req.resized
 

@@ -16,7 +16,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from aiohttp import web
 
-from e2e.harness import PATIENCE
+from e2e.harness import WAIT_TIMEOUT_S
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
@@ -440,7 +440,7 @@ async def test_expired_session_is_rejected() -> None:
     provider = Provider()
     async with browsing(provider, session_ttl="1s") as browser:
         await browser.log_in(provider)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while (await browser.ask(PAGE)).got.status != 302:
             assert time.monotonic() < deadline
             await asyncio.sleep(0.05)

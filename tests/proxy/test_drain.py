@@ -25,9 +25,9 @@ from wire.harness import (
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
 
 
-def ask(sock: socket.socket, octets: bytes = GET) -> bytes:
+def ask(sock: socket.socket, raw_bytes: bytes = GET) -> bytes:
     """Send a request and return the response headers."""
-    sock.sendall(octets)
+    sock.sendall(raw_bytes)
     head, body = read_response(sock)
     assert body == b"ok"
     return head

@@ -51,7 +51,7 @@ def test_temporary_drain_expires() -> None:
     assert after.revision == registry.revision + 1
 
 
-class Watched:
+class ObservedRegistry:
     """A registry and a member that observes its overrides."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Watched:
 
 @pytest.mark.parametrize("apart", [3_600.0, 0.0, -3_600.0])
 def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -> None:
-    watched = Watched()
+    watched = ObservedRegistry()
     watched.say(patch(A, DRAINING, lasts=10.0, at=AT + 5 + apart), now=5.0)
 
     assert not watched.due(14.9)
@@ -78,7 +78,7 @@ def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -
 
 @pytest.mark.parametrize("apart", [7_200.0, -7_200.0])
 def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: float) -> None:
-    watched = Watched()
+    watched = ObservedRegistry()
     watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
     watched.say(patch(A, BackendFields(weight=5), lasts=60.0, at=AT + 9 + apart), now=9.0)
 
@@ -87,7 +87,7 @@ def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: flo
 
 
 def test_repeated_drain_may_shorten_the_duration() -> None:
-    watched = Watched()
+    watched = ObservedRegistry()
     watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
     watched.say(patch(A, DRAINING, lasts=60.0, at=AT + 9), now=9.0)
 

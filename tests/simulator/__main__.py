@@ -17,7 +17,7 @@ from dataclasses import replace
 from lb.model import ElectionAlgorithm
 from simulator.plan import RULES, Plan, draw
 from simulator.shrink import shrink
-from simulator.stats import FAULTS, Tally, report
+from simulator.stats import FAULTS, RunCounters, report
 from simulator.world import Outcome, run
 
 TRACE_LINES_MAX = 200
@@ -69,9 +69,9 @@ def explore(
     deadline: float,
     failures_max: int = FAILURES_MAX,
     rule: ElectionAlgorithm | None = None,
-) -> tuple[Tally, list[Outcome]]:
+) -> tuple[RunCounters, list[Outcome]]:
     """Run seeds until the deadline or the failure limit, and return the combined counts."""
-    total = Tally()
+    total = RunCounters()
     failures = []
     for outcome in outcomes(seeds, long, rule):
         total.add(outcome.tally)

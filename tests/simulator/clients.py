@@ -14,21 +14,21 @@ from typing import Protocol
 from simulator.histories import NEVER, Call, End, History, Kind, Value
 from simulator.machine import encode
 from simulator.plan import Plan
-from simulator.scheduler import Agenda
-from simulator.stats import Tally
+from simulator.scheduler import EventQueue
+from simulator.stats import RunCounters
 
 KEYS = ("r1", "r2", "l1")
 CALLS_OF_A_KEY_MAX = 200  # The most that the search in `wing_gong` can handle.
 
 
-class No(Enum):
+class CallFailure(Enum):
     """The reason why a member did not complete a call."""
 
     NOT_DONE = "refused, and for certain not done"
     UNKNOWN_OUTCOME = "nobody knows"
 
 
-class Desk(Protocol):
+class CallHandler(Protocol):
     """The interface through which a member receives one attempt of a call."""
 
     def write(self, client: Client, attempt: int, number: int, data: bytes) -> None:
@@ -45,26 +45,28 @@ class Group(Protocol):
     def calm(self) -> bool:
         """Whether fault injection has ended, so that every call must succeed."""
 
-    def desks(self) -> list[Desk]:
+    def desks(self) -> list[CallHandler]:
         """Return the running members."""
 
 
 class Client:
     """One client. It is `busy` while a call is in progress."""
 
-    def __init__(self, number: int, plan: Plan, group: Group, agenda: Agenda, notes: Notes) -> None:
+    def __init__(
+        self, number: int, plan: Plan, group: Group, event_queue: EventQueue, notes: SharedClientState
+    ) -> None:
         self.number = number
         self.left = 0
         self.call: Call | None = None
         self._plan = plan
         self._group = group
-        self._agenda = agenda
+        self._agenda = event_queue
         self._notes = notes
         self._rng = notes.rng
         self._attempt = 0
         self._tried: set[int] = set()  # Attempts of this call that may have been applied.
-        self._desk: Desk | None = None
-        self._patience = 0
+        self._desk: CallHandler | None = None
+        self._wait_timeout_s = 0
 
     def start(self, calls: int) -> None:
         """Make `calls` more calls, one after the other."""
@@ -84,14 +86,14 @@ class Client:
         self.call = Call(self.number, notes.next_number(), kind, key, self._agenda.now, args[0], args[1])
         notes.history.calls.append(self.call)
         self._tried.clear()
-        self._patience = self._agenda.now + int(self._plan.election * self._rng.choice((2, 6, 6, 20)))
+        self._wait_timeout_s = self._agenda.now + int(self._plan.election * self._rng.choice((2, 6, 6, 20)))
         self._try()
 
     def _try(self) -> None:
         call = self.call
         if call is None:
             return
-        if self._agenda.now > self._patience and not self._group.calm:
+        if self._agenda.now > self._wait_timeout_s and not self._group.calm:
             self._give_up(call)
             return
         self._attempt += 1
@@ -130,11 +132,11 @@ class Client:
         """Return whether a response belongs to this call. Attempts are numbered across calls."""
         return call.kind is not Kind.READ or attempt == self._attempt
 
-    def refused(self, attempt: int, why: No) -> None:
+    def refused(self, attempt: int, why: CallFailure) -> None:
         """Handle an attempt that failed or whose outcome is unknown."""
         if self.call is None or attempt != self._attempt:
             return
-        if why is No.NOT_DONE:
+        if why is CallFailure.NOT_DONE:
             self._tried.discard(attempt)
         self._desk = None
         pause = int(self._plan.election * (0.05 + 0.2 * self._rng.random()))
@@ -158,10 +160,10 @@ class Client:
         self._agenda.after(self._pause(), self._next)
 
 
-class Notes:
+class SharedClientState:
     """State shared by all clients: the history, and recently seen values for CAS guesses."""
 
-    def __init__(self, rng: random.Random, tally: Tally) -> None:
+    def __init__(self, rng: random.Random, tally: RunCounters) -> None:
         self.rng = rng
         self.tally = tally
         self.history = History()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lb.raft.messages import ConfState, Entry, HardState, PersistRequest, SnapMeta, Snapshot
-from simulator.stats import Tally
+from simulator.stats import RunCounters
 
 
 class DiskFailedError(Exception):
@@ -64,7 +64,7 @@ class Disk(Protocol):
 class PlainDisk:
     """An in-memory disk. A crash preserves a prefix of the batches being written."""
 
-    def __init__(self, conf: ConfState, rng: random.Random, tally: Tally) -> None:
+    def __init__(self, conf: ConfState, rng: random.Random, tally: RunCounters) -> None:
         self.full = False
         self._rng = rng
         self._tally = tally

@@ -81,7 +81,7 @@ class SimulatedThread(StorageThread):
             work()
 
 
-class Box:
+class ReplicaHost:
     """One member, across its restarts."""
 
     def __init__(self, group: Group, number: int) -> None:
@@ -156,7 +156,7 @@ class Group:
         self.granted = [0, 0]  # Leases without a key: acknowledged, and possibly granted.
         self.promised: dict[str, float] = {}
         self.seen: dict[str, int] = {}
-        self.boxes = {number: Box(self, number) for number in MEMBERS}
+        self.boxes = {number: ReplicaHost(self, number) for number in MEMBERS}
         self._expired_to = 0
 
     # --- Network ------------------------------------------------------------------------------
@@ -183,8 +183,8 @@ class Group:
 
     async def live(self) -> None:
         """Run the scenario, then check the final state."""
-        for box in self.boxes.values():
-            box.start()
+        for replica_host in self.boxes.values():
+            replica_host.start()
         clients = [
             *(self._write(number, keyed=True) for number in range(3)),
             *(self._write(number, keyed=False) for number in range(2)),
@@ -196,11 +196,11 @@ class Group:
                 tasks.create_task(client)
             tasks.create_task(self._strike())
         await self._settle()
-        for box in self.boxes.values():
-            assert box.tasks is not None
-            assert box.replica is not None
-            await box.tasks.close()
-            box.replica._stop()
+        for replica_host in self.boxes.values():
+            assert replica_host.tasks is not None
+            assert replica_host.replica is not None
+            await replica_host.tasks.close()
+            replica_host.replica._stop()
 
     async def _strike(self) -> None:
         """Partition, crash and restore one member at a time, so that the cluster makes progress."""
@@ -224,7 +224,11 @@ class Group:
         self.calm = True
 
     def _leader(self) -> int | None:
-        leads = (n for n, box in self.boxes.items() if box.replica and box.replica.is_leader)
+        leads = (
+            n
+            for n, replica_host in self.boxes.items()
+            if replica_host.replica and replica_host.replica.is_leader
+        )
         return next(leads, None)
 
     async def _settle(self) -> None:
@@ -249,7 +253,9 @@ class Group:
             raise ViolationError("once", f"{registries[0].granted} leases of {self.granted}")
 
     def _replicas(self) -> list[RaftReplica]:
-        return [box.replica for box in self.boxes.values() if box.replica is not None]
+        return [
+            replica_host.replica for replica_host in self.boxes.values() if replica_host.replica is not None
+        ]
 
     def _is_settled(self) -> bool:
         replicas = self._replicas()
@@ -274,8 +280,10 @@ class Group:
 
     # --- Clients ------------------------------------------------------------------------------
 
-    def _any(self, rng: random.Random) -> Box:
-        return rng.choice([box for box in self.boxes.values() if box.replica is not None])
+    def _any(self, rng: random.Random) -> ReplicaHost:
+        return rng.choice(
+            [replica_host for replica_host in self.boxes.values() if replica_host.replica is not None]
+        )
 
     async def _write(self, number: int, *, keyed: bool) -> None:
         rng = random.Random(f"{self.seed}/writer {number} {keyed}")
@@ -328,8 +336,8 @@ class Group:
         common: dict[str, Any] = {"upstream": UPSTREAM, "by": Actor(), "at": 0.0, "key": key}
         while not self.calm:
             called, leader = now(), self._leader()
-            box = self.boxes[leader] if leader else self._any(rng)
-            replica, tasks = box.replica, box.tasks
+            replica_host = self.boxes[leader] if leader else self._any(rng)
+            replica, tasks = replica_host.replica, replica_host.tasks
             assert replica is not None
             assert tasks is not None
             self.granted[1] += 2  # Both this call and its renewal may register.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import permutations
 from typing import TYPE_CHECKING
 
-from simulator.plan import LEADER, POINTS, Fault, Strike
+from simulator.plan import LEADER, POINTS, Fault, FaultKind
 from simulator.scheduler import SECOND
 
 if TYPE_CHECKING:
@@ -26,36 +26,36 @@ STALL_TICKS = 6
 Pairs = list[tuple[int, int]]
 
 
-class Striker:
+class FaultInjector:
     """Injects the faults of a plan into a world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._network = world.network
         self._rng = world.chance("faults")
-        self._acts: dict[Strike, Callable[[Fault, Member], bool]] = {
-            Strike.CRASH: self._crash,
-            Strike.CRASH_AT: self._crash_at,
-            Strike.RESTART_ALL: self._restart_all,
-            Strike.PAUSE: self._pause,
-            Strike.SLOW_LOOP: self._slow_loop,
-            Strike.CLOCK_RATE: self._clock_rate,
-            Strike.CLOCK_JUMP: self._clock_jump,
-            Strike.WIPE: self._wipe,
-            Strike.SLOW_DISK: self._slow_disk,
-            Strike.DISK_ERROR: self._disk_error,
-            Strike.DISK_FULL: self._disk_full,
-            Strike.CUT_ONE_WAY: self._cut_one_way,
-            Strike.SPLIT: self._split,
-            Strike.ISOLATE: self._isolate,
-            Strike.BRIDGE: self._bridge,
-            Strike.RING: self._ring,
-            Strike.SWIZZLE: self._swizzle,
-            Strike.SLOW_LINK: self._slow_link,
-            Strike.ADD: self._add,
-            Strike.REMOVE: self._remove,
-            Strike.TRANSFER: self._transfer,
-            Strike.COMPACT: self._compact,
+        self._acts: dict[FaultKind, Callable[[Fault, Member], bool]] = {
+            FaultKind.CRASH: self._crash,
+            FaultKind.CRASH_AT: self._crash_at,
+            FaultKind.RESTART_ALL: self._restart_all,
+            FaultKind.PAUSE: self._pause,
+            FaultKind.SLOW_LOOP: self._slow_loop,
+            FaultKind.CLOCK_RATE: self._clock_rate,
+            FaultKind.CLOCK_JUMP: self._clock_jump,
+            FaultKind.WIPE: self._wipe,
+            FaultKind.SLOW_DISK: self._slow_disk,
+            FaultKind.DISK_ERROR: self._disk_error,
+            FaultKind.DISK_FULL: self._disk_full,
+            FaultKind.CUT_ONE_WAY: self._cut_one_way,
+            FaultKind.SPLIT: self._split,
+            FaultKind.ISOLATE: self._isolate,
+            FaultKind.BRIDGE: self._bridge,
+            FaultKind.RING: self._ring,
+            FaultKind.SWIZZLE: self._swizzle,
+            FaultKind.SLOW_LINK: self._slow_link,
+            FaultKind.ADD: self._add,
+            FaultKind.REMOVE: self._remove,
+            FaultKind.TRANSFER: self._transfer,
+            FaultKind.COMPACT: self._compact,
         }
 
     def strike(self, fault: Fault) -> None:
@@ -74,7 +74,7 @@ class Striker:
             world.note(f"fault: {fault.kind.value} on {target.number}")
 
     def _until(self, fault: Fault, end: Callable[[], None]) -> None:
-        self._world.agenda.after(fault.length, end)
+        self._world.event_queue.after(fault.length, end)
 
     # --- Members ------------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class Striker:
         plan = self._world.plan
         stall = plan.tick * (1 + fault.extra % STALL_TICKS)
         for start in range(0, fault.length, 2 * stall):
-            self._world.agenda.after(start, target.pause, stall)
+            self._world.event_queue.after(start, target.pause, stall)
         return True
 
     def _clock_rate(self, fault: Fault, target: Member) -> bool:
@@ -197,19 +197,19 @@ class Striker:
         some = self._rng.sample(numbers, min(len(numbers), 1 + fault.extra % 3))
         if len(numbers) < 2:
             return False
-        agenda = self._world.agenda
+        event_queue = self._world.event_queue
         ends = self._rng.sample(range(1, len(some) + 1), len(some))
         step = fault.length // len(some)
         for place, (number, end) in enumerate(zip(some, ends, strict=True)):
             others = [other for other in numbers if other != number]
             start, length = place * step, fault.length + end * step - place * step
-            agenda.after(start, self._cut_for, length, across([number], others))
+            event_queue.after(start, self._cut_for, length, across([number], others))
         del target
         return True
 
     def _cut_for(self, length: int, pairs: Pairs) -> None:
         if not self._world.calm:
-            self._world.agenda.after(length, self._network.cut(pairs))
+            self._world.event_queue.after(length, self._network.cut(pairs))
 
     def _slow_link(self, fault: Fault, target: Member) -> bool:
         links = [

@@ -37,13 +37,13 @@ from typing import TYPE_CHECKING
 
 from lb.raft.messages import Entry, EntryKind, HardState, Message, MessageType, PersistRequest, Role, SnapMeta
 from lb.raft.state import DropReason
-from simulator.shadow import Atlas, Place, ShadowLog, ViolationError
+from simulator.shadow import EntryHistory, ShadowLog, TrackedEntry, ViolationError
 
 if TYPE_CHECKING:
     from lb.raft.node import Node
     from lb.registry import Registry
     from simulator.disks import Contents
-    from simulator.stats import Tally
+    from simulator.stats import RunCounters
 
 NO_HARD = HardState(0, 0, 0)
 
@@ -56,7 +56,7 @@ class Shadow:
         "writing",
     )  # fmt: skip
 
-    def __init__(self, number: int, start: Place) -> None:
+    def __init__(self, number: int, start: TrackedEntry) -> None:
         self.number = number
         self.log = ShadowLog(start)
         self.disk = ShadowLog(start)
@@ -67,15 +67,15 @@ class Shadow:
         self.commit = 0
         self.applied = 0
         self.leads = 0  # The term in which it leads, or 0.
-        self.led_last: Place | None = None
+        self.led_last: TrackedEntry | None = None
 
 
 class Invariants:
     """Tracks all members of a run. Each method is called after the event that it names."""
 
-    def __init__(self, atlas: Atlas, tally: Tally) -> None:
-        self.atlas = atlas
-        self.committed: list[Place] = [atlas.start]
+    def __init__(self, entry_history: EntryHistory, tally: RunCounters) -> None:
+        self.entry_history = entry_history
+        self.committed: list[TrackedEntry] = [entry_history.start]
         self._committed_in: list[int] = [0]  # The term in which each entry was committed.
         self._marks: dict[int, int] = {}  # State machine checksums, by index.
         self._leaders: dict[int, int] = {}
@@ -91,7 +91,7 @@ class Invariants:
 
     def join(self, number: int) -> Shadow:
         """Track a new member that starts with an empty disk."""
-        shadow = self.members[number] = Shadow(number, self.atlas.start)
+        shadow = self.members[number] = Shadow(number, self.entry_history.start)
         return shadow
 
     def started(self, shadow: Shadow, contents: Contents) -> None:
@@ -107,8 +107,8 @@ class Invariants:
             self._save(log, persist)
             possible.append((log, hard))
         shadow.writing = []
-        base = self.atlas.get(contents.base, contents.base_term)
-        found = ShadowLog(base or self.atlas.start)
+        base = self.entry_history.get(contents.base, contents.base_term)
+        found = ShadowLog(base or self.entry_history.start)
         if contents.entries:
             found.append(self._places(found, contents.entries))
         for log, hard in possible:
@@ -140,18 +140,18 @@ class Invariants:
         if persist.entries:
             log.append(self._places(log, persist.entries))
 
-    def _places(self, log: ShadowLog, entries: tuple[Entry, ...]) -> list[Place]:
+    def _places(self, log: ShadowLog, entries: tuple[Entry, ...]) -> list[TrackedEntry]:
         before = log.at(entries[0].index - 1)
         if before is None:
             raise ViolationError("no gaps", f"{entries[0]} written after {log.last!r}")
         places = []
         for entry in entries:
-            before = self.atlas.put(before, entry)
+            before = self.entry_history.put(before, entry)
             places.append(before)
         return places
 
-    def _snapshot_place(self, index: int, term: int) -> Place:
-        place = self.atlas.get(index, term)
+    def _snapshot_place(self, index: int, term: int) -> TrackedEntry:
+        place = self.entry_history.get(index, term)
         if place is None or index > self.commit or self.committed[index] is not place:
             raise ViolationError("state machine safety", f"{term}/{index} in a snapshot only")
         return place
@@ -330,7 +330,7 @@ class Invariants:
                 f"{shadow.number} commits {place!r}: on {having} disks of {sorted(voters)}",
             )
 
-    def _has(self, voter: int, place: Place) -> bool:
+    def _has(self, voter: int, place: TrackedEntry) -> bool:
         member = self.members.get(voter)
         if member is None:
             return False

@@ -32,7 +32,7 @@ from lb.registry import (
     Reply,
 )
 from lb.registry.expiry_timers import BATCH_WINDOW_S, LeaderTimers
-from simulator.clients import No
+from simulator.clients import CallFailure
 from simulator.machine import UPSTREAM, encode_for_registry
 from simulator.shadow import ViolationError
 
@@ -41,19 +41,19 @@ if TYPE_CHECKING:
     from simulator.machine import Machine
     from simulator.member import Member
     from simulator.plan import Plan
-    from simulator.scheduler import Agenda
+    from simulator.scheduler import EventQueue
     from simulator.world import World
 
 TTL = 5  # In lease seconds. This is the minimum TTL.
 
 
-class Landlord:
+class LeaseTimerDriver:
     """A member's lease timers, and the driver logic that maintains them."""
 
-    def __init__(self, plan: Plan, agenda: Agenda) -> None:
+    def __init__(self, plan: Plan, event_queue: EventQueue) -> None:
         self.clocks = LeaderTimers()
         self._plan = plan
-        self._agenda = agenda
+        self._agenda = event_queue
         self._since = 0.0
 
     def look(self, node: Node, machine: Machine) -> None:
@@ -67,21 +67,21 @@ class Landlord:
         elif before:
             self.clocks.sync_timers(machine.registry, now)
 
-    def renew(self, member: Member, tenant: Tenant, attempt: int, key: str) -> None:
+    def renew(self, member: Member, leased_backend: LeasedBackend, attempt: int, key: str) -> None:
         """Extend a lease, confirm that this member is still leader, and only then acknowledge."""
         if not self.clocks.term:
-            tenant.refused(attempt, No.NOT_DONE)
+            leased_backend.refused(attempt, CallFailure.NOT_DONE)
         elif self.clocks.renew_lease(member.machine.registry, UPSTREAM, key, self._seconds(self._agenda.now)):
-            member.read(tenant, attempt, key, self.clocks.term)
+            member.read(leased_backend, attempt, key, self.clocks.term)
         else:
-            tenant.must_ask(attempt, member)
+            leased_backend.must_ask(attempt, member)
 
-    def confirmed(self, tenant: Tenant, attempt: int, term: int) -> None:
+    def confirmed(self, leased_backend: LeasedBackend, attempt: int, term: int) -> None:
         """Acknowledge only in the term of the renewal, because no other leader knows of it."""
         if self.clocks.is_leader_in(term, self.clocks.term):
-            tenant.renewed(attempt)
+            leased_backend.renewed(attempt)
         else:
-            tenant.refused(attempt, No.UNKNOWN_OUTCOME)
+            leased_backend.refused(attempt, CallFailure.UNKNOWN_OUTCOME)
 
     def expire(self, node: Node, registry: Registry, wall: float) -> bytes:
         """Return an expiry command to propose. Only a leader does this; it is never forwarded."""
@@ -109,12 +109,14 @@ class Leases:
         self._fell_at: dict[str, int] = {}  # By key: when it expired or became suspect.
         self._applied_to = 0
         rng = world.chance("tenants")
-        self.tenants = [Tenant(number, world, rng) for number in range(1, world.plan.tenants + 1)]
+        self.leased_backends = [
+            LeasedBackend(number, world, rng) for number in range(1, world.plan.leased_backends + 1)
+        ]
 
     def start(self) -> None:
         """Start all lease holders."""
-        for tenant in self.tenants:
-            tenant.start()
+        for leased_backend in self.leased_backends:
+            leased_backend.start()
 
     def promise(self, key: str, until: int) -> None:
         """Record that a lease was acknowledged as valid until `until`."""
@@ -141,7 +143,7 @@ class Leases:
         seen = self._world.tally.seen
         for change in reply.changes:
             seen["leases expired" if change.what == "removed" else "leases suspect"] += 1
-            self._fell_at[change.key] = now = self._world.agenda.now
+            self._fell_at[change.key] = now = self._world.event_queue.now
             early = self._until.get(change.key, 0) - now
             if early > 0:
                 raise ViolationError("leases last", f"{change.key} at {index}, {early} early")
@@ -154,17 +156,17 @@ class Leases:
     def missing(self, registry: Registry) -> str:
         """Describe the liveness conditions that are not met yet."""
         backends = registry.upstreams[UPSTREAM].backends
-        for tenant in self.tenants:
-            entry = backends.get(tenant.key)
-            if tenant.left:
+        for leased_backend in self.leased_backends:
+            entry = backends.get(leased_backend.key)
+            if leased_backend.left:
                 if entry is not None and not entry.suspect:
-                    return f"{tenant.key} is not renewed, and does not expire"
+                    return f"{leased_backend.key} is not renewed, and does not expire"
             elif entry is None or entry.suspect:
-                return f"{tenant.key} is renewed, and {'suspect' if entry else 'not there'}"
+                return f"{leased_backend.key} is renewed, and {'suspect' if entry else 'not there'}"
         return ""
 
 
-class Tenant:
+class LeasedBackend:
     """A backend process that registers, renews, deregisters, dies and restarts."""
 
     def __init__(self, number: int, world: World, rng: random.Random) -> None:
@@ -172,7 +174,7 @@ class Tenant:
         self.key = f"10.0.0.{number}:80"
         self.left = False  # Stops renewing once faults have ended.
         self._world = world
-        self._agenda = world.agenda
+        self._agenda = world.event_queue
         self._second = world.plan.lease_second
         self._rng = rng
         self._registered = False
@@ -232,18 +234,18 @@ class Tenant:
         self._attempt += 1
         wait = int(self._world.plan.election * (0.5 + self._rng.random()))
         self._agenda.after(wait, self._waited, self._attempt)
-        desk = self._desk()
-        if desk is None:
+        call_handler = self._desk()
+        if call_handler is None:
             return
         if self._renewing:
-            desk.renew(self, self._attempt, self.key)
+            call_handler.renew(self, self._attempt, self.key)
         else:
-            self._write(desk)
+            self._write(call_handler)
 
-    def _write(self, desk: Member) -> None:
+    def _write(self, call_handler: Member) -> None:
         assert self._command is not None
-        stamped = replace(self._command, at=desk.wall)
-        desk.write(self, self._attempt, 0, encode_for_registry(stamped))
+        stamped = replace(self._command, at=call_handler.wall)
+        call_handler.write(self, self._attempt, 0, encode_for_registry(stamped))
 
     def _desk(self) -> Member | None:
         """Return the member to contact: the latest leader, or any member, even a stale leader."""
@@ -262,10 +264,10 @@ class Tenant:
 
     # --- Responses ----------------------------------------------------------------------------
 
-    def must_ask(self, attempt: int, desk: Member) -> None:
+    def must_ask(self, attempt: int, call_handler: Member) -> None:
         """Renew through the registry, because the leader cannot renew locally."""
         if attempt == self._attempt:
-            self._write(desk)
+            self._write(call_handler)
 
     def renewed(self, attempt: int) -> None:
         """Handle a renewal, which is valid for at least a TTL from the time of the request."""
@@ -290,7 +292,7 @@ class Tenant:
             self._registered = True
             self._promised()
 
-    def refused(self, attempt: int, why: No) -> None:
+    def refused(self, attempt: int, why: CallFailure) -> None:
         """Retry soon after an attempt that failed or whose outcome is unknown."""
         del why
         if attempt == self._attempt:

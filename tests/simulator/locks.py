@@ -41,7 +41,7 @@ from lb.registry import (
     required_feature_level,
 )
 from lb.registry.expiry_timers import LeaderTimers
-from simulator.clients import No
+from simulator.clients import CallFailure
 from simulator.machine import encode_for_registry
 from simulator.shadow import ViolationError
 
@@ -64,7 +64,7 @@ def speed(rng: random.Random) -> float:
     return 0.95 + 0.1 * rng.random()
 
 
-class Keeper:
+class LockTimerDriver:
     """A member's lock timers and the driver logic for them. See `lb.cluster`."""
 
     def __init__(self, world: World, member: Member) -> None:
@@ -76,7 +76,7 @@ class Keeper:
 
     def now(self) -> float:
         """Return the time on this member's own clock, in lease seconds."""
-        return self._world.agenda.now * self._speed / self._world.plan.lease_second
+        return self._world.event_queue.now * self._speed / self._world.plan.lease_second
 
     def look(self, node: Node, machine: Machine) -> None:
         """Update the timers for the node's current role. Called after every step of the node."""
@@ -87,7 +87,7 @@ class Keeper:
     def renew(self, holder: Holder, attempt: int, name: str, token: int) -> None:
         """Extend a lock, confirm that this member is still leader, and only then acknowledge."""
         if not self.clocks.term:
-            holder.refused(attempt, No.NOT_DONE)
+            holder.refused(attempt, CallFailure.NOT_DONE)
             return
         self.clocks.renew_lock(self._member.machine.registry, name, token, self.now())
         self._member.read(holder, attempt, f"{name}/{token}", self.clocks.term)
@@ -95,7 +95,7 @@ class Keeper:
     def confirmed(self, holder: Holder, attempt: int, key: str, term: int) -> None:
         """If this member still leads the term of the renewal, extend the lock again and reply."""
         if not self.clocks.is_leader_in(term, self.clocks.term):
-            holder.refused(attempt, No.UNKNOWN_OUTCOME)
+            holder.refused(attempt, CallFailure.UNKNOWN_OUTCOME)
             return
         name, _, token = key.partition("/")
         registry = self._member.machine.registry
@@ -146,12 +146,12 @@ class Locks:
             member.crash()
             member.level = NEXT
             member.start()
-            self._world.agenda.after(5 * self._world.plan.election, self._upgrade)
+            self._world.event_queue.after(5 * self._world.plan.election, self._upgrade)
 
     def _raise_level(self) -> None:
         """Have the leader raise the feature level once all members support it."""
         world = self._world
-        world.agenda.after(world.plan.election, self._raise_level)
+        world.event_queue.after(world.plan.election, self._raise_level)
         leader = world.leader()
         if leader is None or leader.node is None:
             return
@@ -166,7 +166,7 @@ class Locks:
         """Make the holders of expiring locks request a renewal at this very moment."""
         for holder in () if self._world.calm else self.holders:
             for name, _ in command.ends:
-                self._world.agenda.after(1, holder.ask_late, name)
+                self._world.event_queue.after(1, holder.ask_late, name)
 
     def believe(self, name: str, token: int, until: int) -> None:
         """Record that a holder relies on its lock until `until`."""
@@ -190,8 +190,8 @@ class Locks:
             was = before.locks.get(name)
             if was is None or (lock is not None and lock.token == was.token):
                 continue
-            self._over[name, was.token] = self._world.agenda.now
-            early = self._until.get((name, was.token), 0) - self._world.agenda.now
+            self._over[name, was.token] = self._world.event_queue.now
+            early = self._until.get((name, was.token), 0) - self._world.event_queue.now
             if early > 0:
                 raise ViolationError("locks last", f"{name}, {early} early, by {command}")
 
@@ -205,7 +205,7 @@ class Holder:
 
     def __init__(self, number: int, world: World, rng: random.Random) -> None:
         self._world = world
-        self._agenda = world.agenda
+        self._agenda = world.event_queue
         self._rng = rng
         self._name = f"holder {number}"
         self._second = world.plan.lease_second / speed(rng)
@@ -239,7 +239,7 @@ class Holder:
         if self._world.calm:
             return
         if self._token and self._agenda.now > self._since + TTL * self._second:
-            Ghost(self._world, self._lock, self._token, f"{self._name}/{self._keys}").haunt()
+            StaleHolder(self._world, self._lock, self._token, f"{self._name}/{self._keys}").haunt()
         self._keys += 1
         self._token, self._lock = 0, self._rng.choice(NAMES)
         self._tries = 0
@@ -259,8 +259,8 @@ class Holder:
         """Submit the command to any member. A member that does not support it proposes nothing."""
         assert self._command is not None
         self._tries += 1  # Back off, so that retries do not overload a slow cluster.
-        patience = self._tries * self._world.plan.election / self._second
-        self._later(patience * (0.5 + self._rng.random()), self._write)
+        wait_timeout_s = self._tries * self._world.plan.election / self._second
+        self._later(wait_timeout_s * (0.5 + self._rng.random()), self._write)
         running = [member for member in self._world.members if member.running]
         if self._agenda.now > self._since + 6 * TTL * self._second and not self._world.calm:
             self._later(TTL * self._rng.random(), self._take)
@@ -284,7 +284,7 @@ class Holder:
             lock = leader.machine.registry.locks.get(self._lock)
             mine = lock is not None and lock.holder.request == f"{self._name}/{self._keys}"
             self._hoped = self._token or (lock.token if lock is not None and mine else 0)
-            leader.keeper.renew(self, self._attempt, self._lock, self._hoped)
+            leader.lock_driver.renew(self, self._attempt, self._lock, self._hoped)
 
     def ask_late(self, name: str) -> None:
         """Request renewal of a lock whose expiry has been proposed."""
@@ -295,7 +295,7 @@ class Holder:
         if lock is not None and lock.holder.request == f"{self._name}/{self._keys}":
             self._later(TTL, self._take)
             self._called, self._hoped = self._agenda.now, lock.token
-            leader.keeper.renew(self, self._attempt, name, lock.token)
+            leader.lock_driver.renew(self, self._attempt, name, lock.token)
 
     def _work(self) -> None:
         """Renew the lock, release it, or die silently."""
@@ -344,7 +344,7 @@ class Holder:
         self._world.tally.seen["locks renewed"] += 1
         self._granted()
 
-    def refused(self, attempt: int, why: No) -> None:
+    def refused(self, attempt: int, why: CallFailure) -> None:
         """Ignore a failed attempt, because a retry is already scheduled."""
         del attempt, why
 
@@ -356,7 +356,7 @@ class Holder:
         self._later(TTL / 3 * self._rng.random(), self._work)
 
 
-class Ghost(Holder):
+class StaleHolder(Holder):
     """
     A holder that returns late after its machine paused or its instance died.
 
@@ -376,7 +376,7 @@ class Ghost(Holder):
         self._called = self._agenda.now
         leader = self._world.leader()
         if leader is not None and not leader.paused:
-            leader.keeper.renew(self, 0, self._lock, self._token)
+            leader.lock_driver.renew(self, 0, self._lock, self._token)
 
     def _end_late(self) -> None:
         running = [member for member in self._world.members if member.running]

@@ -33,13 +33,13 @@ from lb.raft.messages import (
 )
 from lb.raft.node import Node
 from lb.registry import encode_member_context, required_feature_level
-from simulator.clients import Client, No
+from simulator.clients import CallFailure, Client
 from simulator.disks import Disk, DiskFailedError
-from simulator.leases import Landlord, Tenant
-from simulator.locks import Holder, Keeper
+from simulator.leases import LeasedBackend, LeaseTimerDriver
+from simulator.locks import Holder, LockTimerDriver
 from simulator.machine import BY_SIMULATOR, Machine, address_of, founded
 from simulator.network import show
-from simulator.plan import Strike, config_of
+from simulator.plan import FaultKind, config_of
 from simulator.shadow import ViolationError
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class CrashedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class PendingAttempt:
     """
     An attempt of a call that is pending at this member.
 
@@ -61,7 +61,7 @@ class Asked:
     lease was extended.
     """
 
-    client: Client | Tenant | Holder
+    client: Client | LeasedBackend | Holder
     attempt: int
     number: int = 0
     key: str = ""
@@ -70,7 +70,7 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
-class Errand:
+class DiskJob:
     """A disk job: a batch with the snapshots that it installs, or a local snapshot."""
 
     persist: PersistRequest | None = None
@@ -95,11 +95,11 @@ class Member:
         self.shadow = world.invariants.join(number)
         self._founded = founded(conf, world.plan.seed % 2, shop=world.plan.rollouts)
         self.machine = Machine(registry=self._founded)
-        self.landlord = Landlord(world.plan, world.agenda)
+        self.lease_driver = LeaseTimerDriver(world.plan, world.event_queue)
         self.level = NEXT  # Feature level of its software; see `Locks`.
-        self.keeper = Keeper(world, self)
+        self.lock_driver = LockTimerDriver(world, self)
         self._world = world
-        self._agenda = world.agenda
+        self._agenda = world.event_queue
         self._log = MemoryLog()
         self._boot = 0
         self._rng = world.chance(f"member {number}")
@@ -108,12 +108,12 @@ class Member:
         self.doomed = False  # Its next sync fails.
         self._fails_for = 0
         self._backlog: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
-        self._errands: list[Errand] = []
-        self._writing: list[Errand] = []
+        self._errands: list[DiskJob] = []
+        self._writing: list[DiskJob] = []
         self._unapplied: deque[Entry | Snapshot] = deque()
-        self._proposed: dict[bytes, Asked] = {}
-        self._placed: dict[int, tuple[int, Asked]] = {}
-        self._reading: dict[bytes, Asked] = {}
+        self._proposed: dict[bytes, PendingAttempt] = {}
+        self._placed: dict[int, tuple[int, PendingAttempt]] = {}
+        self._reading: dict[bytes, PendingAttempt] = {}
         self._snapshot_at = 0
 
     # --- Life cycle ---------------------------------------------------------------------------
@@ -141,8 +141,8 @@ class Member:
         self._world.invariants.started(self.shadow, contents)
         data = contents.snapshot.data
         self.machine = Machine.load(data) if meta.index else Machine(registry=self._founded)
-        self.landlord = Landlord(self._world.plan, self._agenda)
-        self.keeper = Keeper(self._world, self)
+        self.lease_driver = LeaseTimerDriver(self._world.plan, self._agenda)
+        self.lock_driver = LockTimerDriver(self._world, self)
         self._log = MemoryLog(contents.entries, contents.snapshot, (contents.base, contents.base_term))
         self._snapshot_at = meta.index
         self._world.invariants.restored(self.shadow, meta.index, self.machine.mark)
@@ -234,9 +234,9 @@ class Member:
         self._agenda.after(int(self._world.plan.tick * self.tick_scale), self._tick, boot)
         if self.node is not None and not self.paused:
             self._do(self.node.tick)
-            if self.landlord.clocks.term:
+            if self.lease_driver.clocks.term:
                 self._do(self._expire)
-            if self.keeper.clocks.term:
+            if self.lock_driver.clocks.term:
                 self._do(self._end_locks)
 
     def receive(self, message: Message) -> None:
@@ -271,10 +271,10 @@ class Member:
             act(*args)
             while node.has_ready():
                 self._carry_out(node, node.ready())
-            if self._world.plan.tenants:
-                self.landlord.look(node, self.machine)
+            if self._world.plan.leased_backends:
+                self.lease_driver.look(node, self.machine)
             if self._world.plan.holders:
-                self.keeper.look(node, self.machine)
+                self.lock_driver.look(node, self.machine)
         except CrashedError:
             self._crash_now()
             return
@@ -285,7 +285,7 @@ class Member:
 
     def _disk_failed(self) -> None:
         """Replace this member, because its promises may not be durable."""
-        self._world.tally.fired[Strike.DISK_ERROR.value] += 1
+        self._world.tally.fired[FaultKind.DISK_ERROR.value] += 1
         self._world.replace(self, self._fails_for)
 
     def _crash_now(self) -> None:
@@ -328,7 +328,7 @@ class Member:
 
     def _save(self, persist: PersistRequest, install: Snapshot | None) -> None:
         self._world.invariants.handed_out(self.shadow, persist)
-        self._errands.append(Errand(persist, install))
+        self._errands.append(DiskJob(persist, install))
         if install is not None:
             self._unapplied.append(install)
         self._point("before saving")
@@ -358,31 +358,31 @@ class Member:
         self._point("while saving")
         errands = self._writing
         self._write(errands)
-        for errand in errands:
-            if errand.persist is not None:
-                self._world.invariants.durable(self.shadow, errand.persist)
+        for disk_job in errands:
+            if disk_job.persist is not None:
+                self._world.invariants.durable(self.shadow, disk_job.persist)
         self._writing = []
         self._point("after saving, before the ack")
-        for errand in errands:
-            if errand.persist is not None:
-                self._acknowledge(errand.persist, errand.install)
-            elif errand.own is not None:
-                self._let_go(errand.own, errand.keep)
+        for disk_job in errands:
+            if disk_job.persist is not None:
+                self._acknowledge(disk_job.persist, disk_job.install)
+            elif disk_job.own is not None:
+                self._let_go(disk_job.own, disk_job.keep)
         self._begin_writing()
 
-    def _write(self, errands: list[Errand]) -> None:
+    def _write(self, errands: list[DiskJob]) -> None:
         """Write adjacent batches with one sync. A local snapshot splits the sequence."""
         batch: list[PersistRequest] = []
-        for errand in errands:
-            if errand.install is not None:
-                self.disk.put_snapshot(errand.install)
-            if errand.persist is not None:
-                batch.append(errand.persist)
-            elif errand.own is not None:
+        for disk_job in errands:
+            if disk_job.install is not None:
+                self.disk.put_snapshot(disk_job.install)
+            if disk_job.persist is not None:
+                batch.append(disk_job.persist)
+            elif disk_job.own is not None:
                 if batch:
                     self.disk.write(batch)
                     batch = []
-                self.disk.save_snapshot(errand.own)
+                self.disk.save_snapshot(disk_job.own)
         if batch:
             self.disk.write(batch)
 
@@ -438,8 +438,8 @@ class Member:
             return
         term, asked = waiting
         if term != entry.term:
-            asked.client.refused(asked.attempt, No.NOT_DONE)
-        elif isinstance(asked.client, Tenant | Holder):
+            asked.client.refused(asked.attempt, CallFailure.NOT_DONE)
+        elif isinstance(asked.client, LeasedBackend | Holder):
             assert reply is not None
             asked.client.replied(asked.attempt, reply)
         elif told is not None and told[1].number == asked.number:
@@ -457,7 +457,7 @@ class Member:
         self._snapshot_at = index
         for placed in [place for place in self._placed if place <= index]:
             _, asked = self._placed.pop(placed)
-            asked.client.refused(asked.attempt, No.UNKNOWN_OUTCOME)
+            asked.client.refused(asked.attempt, CallFailure.UNKNOWN_OUTCOME)
         node.report_applied(index)
         self._point("after installing")
 
@@ -468,7 +468,7 @@ class Member:
             return False
         self._snapshot_at = index
         meta = SnapMeta(index, self._log_term(index), node.conf_at(index))
-        self._errands.append(Errand(own=Snapshot(meta, self.machine.save()), keep=keep))
+        self._errands.append(DiskJob(own=Snapshot(meta, self.machine.save()), keep=keep))
         self._world.invariants.taken(self.shadow, meta)
         self._begin_writing()
         return True
@@ -493,17 +493,19 @@ class Member:
 
     # --- Clients ------------------------------------------------------------------------------
 
-    def write(self, client: Client | Tenant | Holder | None, attempt: int, number: int, data: bytes) -> None:
+    def write(
+        self, client: Client | LeasedBackend | Holder | None, attempt: int, number: int, data: bytes
+    ) -> None:
         """Submit a command; see `clients.Desk`. Without a client, no response is sent."""
         if self.paused or self.node is None:
             return
         if self.disk.full:
             if client is not None:
-                client.refused(attempt, No.NOT_DONE)
+                client.refused(attempt, CallFailure.NOT_DONE)
             return
         ctx = self._world.next_ctx()
         if client is not None:
-            self._proposed[ctx] = Asked(client, attempt, number)
+            self._proposed[ctx] = PendingAttempt(client, attempt, number)
         self._do(self._propose, data, ctx)
 
     def _propose(self, data: bytes, ctx: bytes) -> None:
@@ -513,13 +515,13 @@ class Member:
         except (NotLeader, ProposalDropped):
             self._refuse(FailedCall(ctx, FailedCallOutcome.NOT_APPLIED, "refused"))
 
-    def read(self, client: Client | Tenant | Holder, attempt: int, key: str, term: int = 0) -> None:
-        """Submit a read. See `clients.Desk`, and `Asked` for `term`."""
+    def read(self, client: Client | LeasedBackend | Holder, attempt: int, key: str, term: int = 0) -> None:
+        """Submit a read. See `clients.Desk`, and `PendingAttempt` for `term`."""
         if self.paused or self.node is None:
             return
         ctx = self._world.next_ctx()
         floor = self._world.invariants.commit
-        self._reading[ctx] = Asked(client, attempt, key=key, floor=floor, term=term)
+        self._reading[ctx] = PendingAttempt(client, attempt, key=key, floor=floor, term=term)
         self._do(self._read, ctx)
 
     def _read(self, ctx: bytes) -> None:
@@ -534,11 +536,11 @@ class Member:
         if asked is None:
             return
         self._world.invariants.read(self.shadow, index, asked.floor)
-        if isinstance(asked.client, Tenant):
-            self.landlord.confirmed(asked.client, asked.attempt, asked.term)
+        if isinstance(asked.client, LeasedBackend):
+            self.lease_driver.confirmed(asked.client, asked.attempt, asked.term)
             return
         if isinstance(asked.client, Holder):
-            self.keeper.confirmed(asked.client, asked.attempt, asked.key, asked.term)
+            self.lock_driver.confirmed(asked.client, asked.attempt, asked.key, asked.term)
             return
         value, revision = self.machine.read(asked.key)
         asked.client.answered(asked.attempt, True, value, revision)
@@ -560,12 +562,16 @@ class Member:
             assert isinstance(asked.client, Client)
             asked.client.answered(asked.attempt, answer.done, answer.value, answer.revision)
         else:
-            asked.client.refused(asked.attempt, No.UNKNOWN_OUTCOME)
+            asked.client.refused(asked.attempt, CallFailure.UNKNOWN_OUTCOME)
 
     def _refuse(self, failed: FailedCall) -> None:
         asked = self._proposed.pop(failed.ctx, None) or self._reading.pop(failed.ctx, None)
         if asked is not None:
-            why = No.NOT_DONE if failed.outcome is FailedCallOutcome.NOT_APPLIED else No.UNKNOWN_OUTCOME
+            why = (
+                CallFailure.NOT_DONE
+                if failed.outcome is FailedCallOutcome.NOT_APPLIED
+                else CallFailure.UNKNOWN_OUTCOME
+            )
             asked.client.refused(asked.attempt, why)
 
     # --- Leases -------------------------------------------------------------------------------
@@ -575,20 +581,20 @@ class Member:
         """The wall clock, which may jump at any time."""
         return (self._agenda.now + self.wall_offset) / self._world.plan.lease_second
 
-    def renew(self, tenant: Tenant, attempt: int, key: str) -> None:
+    def renew(self, leased_backend: LeasedBackend, attempt: int, key: str) -> None:
         """Extend a lease, if this member may."""
         if self.node is not None and not self.paused:
-            self.landlord.renew(self, tenant, attempt, key)
+            self.lease_driver.renew(self, leased_backend, attempt, key)
 
     def _expire(self) -> None:
         assert self.node is not None
-        data = self.landlord.expire(self.node, self.machine.registry, self.wall)
+        data = self.lease_driver.expire(self.node, self.machine.registry, self.wall)
         if data:
             self._propose(data, self._world.next_ctx())
 
     def _end_locks(self) -> None:
         assert self.node is not None
-        data = self.keeper.expire(self.node, self.wall)
+        data = self.lock_driver.expire(self.node, self.wall)
         if data:
             self._propose(data, self._world.next_ctx())
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from lb.raft.messages import Message
 from simulator.plan import Links
-from simulator.scheduler import SECOND, Agenda
-from simulator.stats import Tally
+from simulator.scheduler import SECOND, EventQueue
+from simulator.stats import RunCounters
 
 HEADER_BYTES = 64
 
@@ -34,13 +34,13 @@ class Network:
 
     def __init__(
         self,
-        agenda: Agenda,
+        event_queue: EventQueue,
         links: Links,
         rng: random.Random,
-        tally: Tally,
+        tally: RunCounters,
         deliver: Callable[[Message], None],
     ) -> None:
-        self._agenda = agenda
+        self._agenda = event_queue
         self._knobs = links
         self._rng = rng
         self._tally = tally

@@ -56,17 +56,17 @@ class Trial:
         world = self.world
         if world.invariants.commit > self._commit:
             self._commit = world.invariants.commit
-            self._taken.append(world.agenda.now)
+            self._taken.append(world.event_queue.now)
         self._offers += 1
         for member in world.members:
             member.write(None, 0, 0, encode(0, self._offers, Kind.PUT, KEYS[0], (self._offers, 0)))
-        world.agenda.after(OFFER_EVERY, self._offer)
+        world.event_queue.after(OFFER_EVERY, self._offer)
 
     def run(self, length: int) -> None:
         """Advance virtual time by `length` microseconds."""
-        until = self.world.agenda.now + length
-        while self.world.agenda.now < until:
-            self.world.agenda.step()
+        until = self.world.event_queue.now + length
+        while self.world.event_queue.now < until:
+            self.world.event_queue.step()
 
     def lead(self, number: int) -> None:
         """Make a member the leader."""
@@ -83,9 +83,9 @@ class Trial:
 
     def measure(self) -> Measured:
         """Measure write availability from now on."""
-        start, elections = self.world.agenda.now, self.world.tally.seen["elections"]
+        start, elections = self.world.event_queue.now, self.world.tally.seen["elections"]
         self.run(BROKEN_FOR)
-        end = self.world.agenda.now
+        end = self.world.event_queue.now
         taken = [when for when in self._taken if when > start]
         lost = sum(
             after - before for before, after in pairwise([start, *taken, end]) if after - before > HICCUP
@@ -110,7 +110,7 @@ def plan_of(seed: int, rule: ElectionAlgorithm, members: int) -> Plan:
         real_disks=False,
         sync=MS,
         clients=0,
-        tenants=0,
+        leased_backends=0,
         holders=0,
         rollouts=False,
         faults=(),

@@ -22,7 +22,7 @@ RULES: tuple[ElectionAlgorithm, ...] = ("raft", "paxos")
 MEMBERS_MAX = 7
 
 
-class Strike(StrEnum):
+class FaultKind(StrEnum):
     """Kinds of scheduled fault. Random message loss is continuous and not listed here."""
 
     CRASH = "crash"
@@ -70,14 +70,14 @@ class Fault:
     """One fault with its time, target and duration. The meaning of `extra` depends on its kind."""
 
     at: int
-    kind: Strike
+    kind: FaultKind
     target: int = 0
     length: int = 0
     extra: int = 0
 
     def __str__(self) -> str:
         target = "the leader" if self.target == LEADER else f"#{self.target}"
-        point = f" ({POINTS[self.extra % len(POINTS)]})" if self.kind is Strike.CRASH_AT else ""
+        point = f" ({POINTS[self.extra % len(POINTS)]})" if self.kind is FaultKind.CRASH_AT else ""
         return (
             f"{self.at / SECOND:8.3f} s  {self.kind.value}{point}, target {target}, "
             f"{self.length / SECOND:.3f} s, extra {self.extra}"
@@ -122,7 +122,7 @@ class Plan:
     clients: int
     calls: int  # Maximum number of calls across all clients.
     pause_between: int  # About how long a client waits between calls.
-    tenants: int  # Backends that are registered with a lease, and renewed.
+    leased_backends: int  # Backends that are registered with a lease, and renewed.
     chaos: int
     faults: tuple[Fault, ...]
     compact_every: int  # Applied entries between two snapshots.
@@ -173,7 +173,7 @@ def draw(seed: int, long: bool = False, rule: ElectionAlgorithm | None = None) -
         clients=clients,
         calls=rng.randrange(20, 60) * (6 if long else 1),
         pause_between=rng.choice((1, 5, 20)) * MS + election // 8,
-        tenants=rng.choice((0, 0, 0, 1)) * stream(seed, "tenants").choice((1, 2, 4, 6)),
+        leased_backends=rng.choice((0, 0, 0, 1)) * stream(seed, "tenants").choice((1, 2, 4, 6)),
         chaos=chaos,
         faults=_draw_faults(rng, chaos, election, members)
         + _hand_overs(seed, chaos)
@@ -197,7 +197,9 @@ def _hand_overs(seed: int, chaos: int) -> tuple[Fault, ...]:
     """For runs with locks, transfer leadership often, so that old leaders keep their timers."""
     if seed not in LOCK_SEEDS:
         return ()
-    return tuple(Fault(chaos * part // 6, Strike.TRANSFER, LEADER, extra=seed + part) for part in range(1, 6))
+    return tuple(
+        Fault(chaos * part // 6, FaultKind.TRANSFER, LEADER, extra=seed + part) for part in range(1, 6)
+    )
 
 
 def _constrain(seed: int, chaos: int, election: int) -> tuple[Fault, ...]:
@@ -209,9 +211,9 @@ def _constrain(seed: int, chaos: int, election: int) -> tuple[Fault, ...]:
     for at in range(election, chaos, 6 * election):
         target, length = rng.randrange(MEMBERS_MAX), int(election * rng.uniform(0.3, 0.9))
         faults += [
-            Fault(at, Strike.ISOLATE, target, length),
-            Fault(at + length, Strike.BRIDGE, target, 4 * election),
-            Fault(at + length, rng.choice((Strike.CRASH, Strike.ISOLATE)), LEADER, 2 * election),
+            Fault(at, FaultKind.ISOLATE, target, length),
+            Fault(at + length, FaultKind.BRIDGE, target, 4 * election),
+            Fault(at + length, rng.choice((FaultKind.CRASH, FaultKind.ISOLATE)), LEADER, 2 * election),
         ]
     return tuple(faults)
 
@@ -231,11 +233,11 @@ def _draw_links(rng: random.Random, election: int) -> Links:
 
 def _draw_faults(rng: random.Random, chaos: int, election: int, members: int) -> tuple[Fault, ...]:
     """Draw faults of only a few kinds, because too many kinds mask each other's effects."""
-    kinds = rng.sample(list(Strike), rng.randrange(2, 9))
+    kinds = rng.sample(list(FaultKind), rng.randrange(2, 9))
     if rng.random() < 0.05:
         return ()
     if rng.random() < 0.6:
-        kinds.append(Strike.CRASH_AT)  # This one kind covers a dozen crash points.
+        kinds.append(FaultKind.CRASH_AT)  # This one kind covers a dozen crash points.
     count = rng.randrange(2, 4 + chaos // election // 2)
     faults = []
     for _ in range(count):

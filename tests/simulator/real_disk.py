@@ -20,7 +20,7 @@ from lb.storage.wal import CorruptLog, LogIdentity
 from raft.fake_disk import FakeDisk, PowerCut
 from simulator.disks import Contents, DiskFailedError
 from simulator.shadow import ViolationError
-from simulator.stats import Tally
+from simulator.stats import RunCounters
 
 DIRECTORY = "/raft"
 GROUP = bytes(range(16))
@@ -31,7 +31,7 @@ CALLS_AT_A_WRITE = 4  # Usually a write and a sync; opening a segment takes more
 class RealDisk:
     """One machine's disk, and the code that uses it."""
 
-    def __init__(self, number: int, conf: ConfState, rng: random.Random, tally: Tally) -> None:
+    def __init__(self, number: int, conf: ConfState, rng: random.Random, tally: RunCounters) -> None:
         self.full = False
         self._identity = LogIdentity(GROUP, number)
         self._conf = conf

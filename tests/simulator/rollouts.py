@@ -74,13 +74,13 @@ class Voter:
 
     def look(self) -> None:
         """Periodically vote or apply the decided config, while the member is running."""
-        self._world.agenda.after(self._world.plan.tick, self.look)
+        self._world.event_queue.after(self._world.plan.tick, self.look)
         if not self._member.running or self._member.paused:
             return
         registry = self._member.machine.registry
-        voting, now = registry.voting_rollout, self._world.agenda.now
+        voting, now = registry.voting_rollout, self._world.event_queue.now
         if voting is not None and voting.id != self._seen:
-            self._seen, self._votes_at = voting.id, now + self._patience(voting)
+            self._seen, self._votes_at = voting.id, now + self._wait_timeout_s(voting)
         awaited = voting is not None and f"m{self._member.number}" in voting.pending_voters
         if voting and awaited and now >= self._votes_at:
             # Retry then, unless the vote has arrived.
@@ -93,7 +93,7 @@ class Voter:
             self.live, self.failed = due, None
         self._expire(registry)
 
-    def _patience(self, voting: Rollout) -> int:
+    def _wait_timeout_s(self, voting: Rollout) -> int:
         """Return the time taken to validate a config, which sometimes reaches the deadline."""
         slow = float(self._rng.random() < 0.1)
         if self._world.plan.late_votes and f"m{self._member.number}" == [*voting.votes][-1]:
@@ -114,7 +114,7 @@ class Voter:
         """If this member is the leader, time out overdue rollouts."""
         node, machine = self._member.node, self._member.machine
         leads = node is not None and node.role is Role.LEADER and machine.term == node.term
-        now = self._world.agenda.now / self._world.plan.lease_second
+        now = self._world.event_queue.now / self._world.plan.lease_second
         self._clocks.update_term(machine.term if leads else 0, registry, now, 0.0)
         due = self._clocks.sync_and_check_expiry_due(registry, now)
         if due and (command := self._clocks.rollout_expiry_command(now, "", 0.0)):
@@ -139,12 +139,12 @@ class Rollouts:
 
     def start(self) -> None:
         """Start proposing configs."""
-        self._world.agenda.after(self._pause(), self._operate)
+        self._world.event_queue.after(self._pause(), self._operate)
         self._meet()
 
     def _meet(self) -> None:
         """Give every member a voter, including members that join later."""
-        self._world.agenda.after(self._world.plan.election, self._meet)
+        self._world.event_queue.after(self._world.plan.election, self._meet)
         for member in self._world.members:
             if member.number not in self._voters:
                 self._voters[member.number] = Voter(member, self._world)
@@ -165,12 +165,12 @@ class Rollouts:
         """Perform the operator's next action through any available member."""
         if self._world.calm:
             return
-        self._world.agenda.after(self._pause(), self._operate)
+        self._world.event_queue.after(self._pause(), self._operate)
         running = [each for each in self._world.members if each.running and not each.leaving]
         if not running:
             return
-        desk = self._rng.choice(running)
-        registry, by = desk.machine.registry, Actor(member=f"m{desk.number}")
+        call_handler = self._rng.choice(running)
+        registry, by = call_handler.machine.registry, Actor(member=f"m{call_handler.number}")
         active, late = registry.active_rollout, self._world.plan.late_votes
         command: Command
         if SHOP in registry.upstreams and self._rng.random() < 0.4:
@@ -197,7 +197,7 @@ class Rollouts:
                 by=by,
                 at=0.0,
             )
-        desk.write(None, 0, 0, encode_for_registry(command))
+        call_handler.write(None, 0, 0, encode_for_registry(command))
 
     def applied(self, index: int, before: Registry, machine: Machine) -> None:
         """Check the effect of an entry when the first member applies it."""
@@ -209,7 +209,7 @@ class Rollouts:
         if command is None or rollout is None:
             return
         self._check_states(index, before, registry)
-        now, stage = self._world.agenda.now, rollout.stage
+        now, stage = self._world.event_queue.now, rollout.stage
         if self._since.setdefault((rollout.id, stage), now) == now:
             self._world.tally.seen[f"rollouts {stage.value}"] += 1
         if rollout.is_active and set(rollout.votes) - self.agreed[rollout.id]:
@@ -251,9 +251,9 @@ class Rollouts:
         votes = len(rollout.votes) - len(rollout.pending_voters)
         step = f"{rollout.stage.value}, {'some' if votes else 'no'} votes"
         self._world.tally.seen[f"{'leader' if by_leader else 'offerer'} killed: {step}"] += 1
-        self._world.agenda.after(0, victim.crash)
+        self._world.event_queue.after(0, victim.crash)
         length = int(self._world.plan.election * 4 * self._rng.random())
-        self._world.agenda.after(length, victim.start)
+        self._world.event_queue.after(length, victim.start)
 
     def _lags(self, member: Member, wanted: int) -> bool:
         voter = self._voters.get(member.number)

@@ -15,7 +15,7 @@ MS = 1_000  # The unit of time is the microsecond.
 SECOND = 1_000_000
 
 
-class Agenda:
+class EventQueue:
     """The event queue. Events due at the same time run in the order they were scheduled."""
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """
 An independent model of each member's log, built from what the core asked to save.
 
-A `Place` stands for an entry and all entries before it. Places are shared, so matching logs hold
+A `TrackedEntry` stands for an entry and all entries before it. Places are shared, so matching logs hold
 identical objects and can be compared in constant time.
 """
 
@@ -25,7 +25,7 @@ class ViolationError(AssertionError):
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class TrackedEntry:
     """One entry. `mark` is a checksum of the log up to it, and `conf` the active configuration."""
 
     index: int
@@ -38,19 +38,19 @@ class Place:
         return f"{self.term}/{self.index}"
 
 
-class Atlas:
+class EntryHistory:
     """Every entry that any log has held, keyed by index and term, which must be unique."""
 
     def __init__(self, start: ConfState, change: Callable[[ConfState, bytes], ConfState]) -> None:
-        self.start = Place(0, 0, EntryKind.NOOP, 0, start)
-        self._places: dict[tuple[int, int], Place] = {(0, 0): self.start}
+        self.start = TrackedEntry(0, 0, EntryKind.NOOP, 0, start)
+        self._places: dict[tuple[int, int], TrackedEntry] = {(0, 0): self.start}
         self._change = change
 
-    def get(self, index: int, term: int) -> Place | None:
+    def get(self, index: int, term: int) -> TrackedEntry | None:
         """Return the place with this index and term, if any log has held it."""
         return self._places.get((index, term))
 
-    def put(self, before: Place, entry: Entry) -> Place:
+    def put(self, before: TrackedEntry, entry: Entry) -> TrackedEntry:
         """Return the place of the entry that follows `before`, and check log matching."""
         mark = (before.mark * 1_000_003) ^ (entry.term << 2 | entry.kind)
         mark = (mark * 1_000_003 ^ zlib.crc32(entry.data)) & MASK
@@ -64,7 +64,7 @@ class Atlas:
         conf = before.conf
         if entry.kind is EntryKind.CONF:
             conf = self._change(conf, entry.data)
-        place = Place(entry.index, entry.term, entry.kind, mark, conf)
+        place = TrackedEntry(entry.index, entry.term, entry.kind, mark, conf)
         self._places[entry.index, entry.term] = place
         return place
 
@@ -74,7 +74,7 @@ class ShadowLog:
 
     __slots__ = ("places",)
 
-    def __init__(self, start: Place, places: Sequence[Place] = ()) -> None:
+    def __init__(self, start: TrackedEntry, places: Sequence[TrackedEntry] = ()) -> None:
         self.places = [start, *places]
 
     @property
@@ -82,15 +82,15 @@ class ShadowLog:
         return self.places[0].index
 
     @property
-    def last(self) -> Place:
+    def last(self) -> TrackedEntry:
         return self.places[-1]
 
-    def at(self, index: int) -> Place | None:
+    def at(self, index: int) -> TrackedEntry | None:
         """Return the place at an index, or None if it is beyond the log or compacted."""
         place = index - self.places[0].index
         return self.places[place] if 0 <= place < len(self.places) else None
 
-    def append(self, places: Iterable[Place]) -> None:
+    def append(self, places: Iterable[TrackedEntry]) -> None:
         """Append places, first truncating the log at their starting index."""
         for place in places:
             position = place.index - self.places[0].index
@@ -100,7 +100,7 @@ class ShadowLog:
                 del self.places[position:]
             self.places.append(place)
 
-    def install(self, place: Place) -> None:
+    def install(self, place: TrackedEntry) -> None:
         """Reset the log to a snapshot. This is valid only if the log does not match it."""
         if self.at(place.index) is place and self.last is not place:
             raise ViolationError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from simulator.plan import POINTS, Strike
+from simulator.plan import POINTS, FaultKind
 
 LINK_FAULTS = (
     "message lost",
@@ -16,18 +16,18 @@ LINK_FAULTS = (
     "message on a slow link",
 )
 DISK_FAULTS = ("write lost", "write kept", "write torn", "torn write cut off")
-ARMED = {Strike.CRASH_AT}  # Counted by crash point instead.
+ARMED = {FaultKind.CRASH_AT}  # Counted by crash point instead.
 
 FAULTS = (
     *LINK_FAULTS,
     *DISK_FAULTS,
-    *(strike.value for strike in Strike if strike not in ARMED),
+    *(strike.value for strike in FaultKind if strike not in ARMED),
     *(f"crash {point}" for point in POINTS),
 )
 
 
 @dataclass(slots=True)
-class Tally:
+class RunCounters:
     """Counters of one run or a sum of runs. `fired` counts the injected faults by kind."""
 
     runs: int = 0
@@ -35,7 +35,7 @@ class Tally:
     fired: Counter[str] = field(default_factory=Counter)
     seen: Counter[str] = field(default_factory=Counter)  # Elections, snapshots, calls and so on.
 
-    def add(self, other: Tally) -> None:
+    def add(self, other: RunCounters) -> None:
         """Add another's counts."""
         self.runs += other.runs
         self.events += other.events
@@ -43,7 +43,7 @@ class Tally:
         self.seen.update(other.seen)
 
 
-def report(total: Tally, seconds: float) -> str:
+def report(total: RunCounters, seconds: float) -> str:
     """Format all counters as a table, including faults that were never injected."""
     pace = f" in {seconds:.1f} s: {total.runs / seconds * 60:,.0f} runs/min" if seconds else ""
     pace += f", {total.events / seconds:,.0f} events/s" if seconds else ""

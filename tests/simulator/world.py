@@ -15,9 +15,9 @@ from next_version import next_version
 
 from lb.raft.membership import MemberChange, apply_conf_change
 from lb.raft.messages import ConfState, Message, Role
-from simulator.clients import Client, Desk, Notes
+from simulator.clients import CallHandler, Client, SharedClientState
 from simulator.disks import Disk, PlainDisk
-from simulator.faults import Striker
+from simulator.faults import FaultInjector
 from simulator.histories import Effect
 from simulator.invariants import Invariants
 from simulator.leases import Leases
@@ -28,9 +28,9 @@ from simulator.plan import MEMBERS_MAX, Plan
 from simulator.real_disk import RealDisk
 from simulator.revisions import check_revisions, initial
 from simulator.rollouts import Rollouts
-from simulator.scheduler import SECOND, Agenda, stream
-from simulator.shadow import Atlas, ViolationError
-from simulator.stats import Tally
+from simulator.scheduler import SECOND, EventQueue, stream
+from simulator.shadow import EntryHistory, ViolationError
+from simulator.stats import RunCounters
 from simulator.wing_gong import CheckResult, check
 
 EVENTS_MAX = 400_000  # Per run. Exceeding it indicates a livelock.
@@ -44,7 +44,7 @@ class Outcome:
     """The result of one run. `rule` names the violated invariant, or is empty."""
 
     plan: Plan
-    tally: Tally
+    tally: RunCounters
     rule: str = ""
     detail: str = ""
     trace: list[str] | None = None
@@ -55,9 +55,9 @@ class World:
 
     def __init__(self, plan: Plan, trace: bool = False) -> None:
         self.plan = plan
-        self.agenda = Agenda()
+        self.event_queue = EventQueue()
         self.rollouts = Rollouts(self)
-        self.tally = Tally(runs=1)
+        self.tally = RunCounters(runs=1)
         self.trace: list[str] | None = [] if trace else None
         self.calm = False
         self.effects: list[Effect] = []
@@ -65,8 +65,8 @@ class World:
         founders = frozenset(range(1, plan.members + 1))
         learners = frozenset(range(plan.members + 1, plan.members + plan.learners + 1))
         start = ConfState(founders, learners)
-        self.invariants = Invariants(Atlas(start, apply_conf_change), self.tally)
-        self.network = Network(self.agenda, plan.links, self.chance("network"), self.tally, self._arrive)
+        self.invariants = Invariants(EntryHistory(start, apply_conf_change), self.tally)
+        self.network = Network(self.event_queue, plan.links, self.chance("network"), self.tally, self._arrive)
         self.members: list[Member] = []
         self._by_number: dict[int, Member] = {}
         self._next_number = 1
@@ -75,10 +75,10 @@ class World:
             self.found(wants_vote=number in founders)
         self.leases = Leases(self)
         self.locks = Locks(self)
-        self.striker = Striker(self)
-        notes = Notes(self.chance("clients"), self.tally)
+        self.fault_injector = FaultInjector(self)
+        notes = SharedClientState(self.chance("clients"), self.tally)
         self.history = notes.history
-        self.clients = [Client(number, plan, self, self.agenda, notes) for number in range(plan.clients)]
+        self.clients = [Client(number, plan, self, self.event_queue, notes) for number in range(plan.clients)]
 
     def chance(self, name: str) -> random.Random:
         """Return a component's own random stream."""
@@ -87,7 +87,7 @@ class World:
     def note(self, text: str) -> None:
         """Add a line to the trace, if there is one."""
         if self.trace is not None:
-            self.trace.append(f"{self.agenda.now / SECOND:10.6f} {text}")
+            self.trace.append(f"{self.event_queue.now / SECOND:10.6f} {text}")
 
     # --- Members ------------------------------------------------------------------------------
 
@@ -97,7 +97,7 @@ class World:
 
         Later members also get the initial configuration, because they may receive the whole log.
         """
-        member = Member(self, self._next_number, self.invariants.atlas.start.conf, wants_vote)
+        member = Member(self, self._next_number, self.invariants.entry_history.start.conf, wants_vote)
         self._next_number += 1
         self.members.append(member)
         self._by_number[member.number] = member
@@ -126,7 +126,7 @@ class World:
                 found = member
         return found
 
-    def desks(self) -> list[Desk]:
+    def desks(self) -> list[CallHandler]:
         """Return the members that clients may ask."""
         return [member for member in self.members if member.running and not member.leaving]
 
@@ -161,7 +161,7 @@ class World:
     def replace(self, target: Member, delay: int) -> None:
         """Destroy a member's disk. Its machine later joins as a new member."""
         target.lose()
-        self.agenda.after(delay, self._join_in_place_of, target)
+        self.event_queue.after(delay, self._join_in_place_of, target)
 
     def _join_in_place_of(self, target: Member) -> None:
         self.found(target.wants_vote)
@@ -183,7 +183,7 @@ class World:
 
     def _administer(self) -> None:
         """Take one step from the leader's configuration towards the desired one."""
-        self.agenda.after(self.plan.election // 2, self._administer)
+        self.event_queue.after(self.plan.election // 2, self._administer)
         leader = self.leader()
         if leader is None or leader.node is None or leader.paused:
             return
@@ -210,8 +210,8 @@ class World:
         """Run both phases and check the history. Raise ViolationError if a check fails."""
         plan = self.plan
         for fault in plan.faults:
-            self.agenda.at(fault.at, self.striker.strike, fault)
-        self.agenda.after(plan.election // 2, self._administer)
+            self.event_queue.at(fault.at, self.fault_injector.strike, fault)
+        self.event_queue.after(plan.election // 2, self._administer)
         for client in self.clients:
             client.start(-(-plan.calls // plan.clients))
         self.leases.start()
@@ -219,21 +219,21 @@ class World:
             self.locks.start()
         if plan.rollouts:
             self.rollouts.start()
-        while self.agenda.now < plan.chaos:
+        while self.event_queue.now < plan.chaos:
             self._step()
         self._calm_down()
-        deadline = self.agenda.now + CALM_ELECTIONS_MAX * plan.election
-        while (missing := self._missing()) and self.agenda.now < deadline:
-            until = self.agenda.now + plan.election
-            while self.agenda.now < until:
+        deadline = self.event_queue.now + CALM_ELECTIONS_MAX * plan.election
+        while (missing := self._missing()) and self.event_queue.now < deadline:
+            until = self.event_queue.now + plan.election
+            while self.event_queue.now < until:
                 self._step()
         if missing:
             raise ViolationError("liveness", missing)
         self._check_history()
 
     def _step(self) -> None:
-        self.agenda.step()
-        if self.agenda.events > EVENTS_MAX:
+        self.event_queue.step()
+        if self.event_queue.events > EVENTS_MAX:
             raise ViolationError("liveness", f"{EVENTS_MAX} events, and no end")
 
     def _calm_down(self) -> None:
@@ -242,8 +242,8 @@ class World:
         self.network.calm_down()
         for member in self.members:
             member.calm_down()
-        for tenant in self.leases.tenants:
-            tenant.calm_down()
+        for leased_backend in self.leases.leased_backends:
+            leased_backend.calm_down()
         for client in self.clients:
             client.left = 0
             client.start(LAST_CALLS)
@@ -306,7 +306,7 @@ def run(plan: Plan, trace: bool = False) -> Outcome:
         outcome = Outcome(plan, world.tally, rule, describe(error), world.trace)
     else:
         outcome = Outcome(plan, world.tally, trace=world.trace)
-    outcome.tally.events += world.agenda.events
+    outcome.tally.events += world.event_queue.events
     return outcome
 
 

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from e2e.conftest import config_of
-from e2e.harness import PATIENCE, Daemon, child_pids, free_ports
+from e2e.harness import WAIT_TIMEOUT_S, Daemon, child_pids, free_ports
 from e2e.test_bad_backends import Process
 from e2e.test_overload import memory
 from soak.clients import Client, Failure, asking, pass_time
-from soak.faults import FAULTS, Fault, Scene
+from soak.faults import FAULTS, Fault, FaultTargets
 
 GROWN_MIB_MAX = 24.0  # Total for all processes, most of which are replaced during the run.
 GROWN_DESCRIPTORS_MAX = 16
@@ -38,7 +38,7 @@ outlier = { eject = "1s" }
 
 
 @dataclass
-class Strike:
+class InjectedFault:
     """One injected fault. Failures from its start until recovery are attributed to it."""
 
     fault: Fault
@@ -68,9 +68,9 @@ def size_of(one: Daemon) -> Size:
 def last_size(one: Daemon, start: Size) -> Size:
     """Return the usage once file descriptors are back at their initial count, or on timeout."""
     end = size_of(one)
-    patience = time.monotonic() + 2 * PATIENCE
+    wait_timeout_s = time.monotonic() + 2 * WAIT_TIMEOUT_S
     while end.descriptors > start.descriptors + GROWN_DESCRIPTORS_MAX:
-        if time.monotonic() > patience:
+        if time.monotonic() > wait_timeout_s:
             break
         pass_time(BETWEEN)
         end = size_of(one)
@@ -84,7 +84,7 @@ def clients_of(port: int) -> list[Client]:
 
 
 @contextmanager
-def scene_in(directory: Path, rng: random.Random) -> Iterator[Scene]:
+def scene_in(directory: Path, rng: random.Random) -> Iterator[FaultTargets]:
     """Run three backend processes and an instance in front of them."""
     with ExitStack() as stack:
         backends = [Process(name, port) for name, port in zip("abc", free_ports(3), strict=True)]
@@ -99,22 +99,22 @@ def scene_in(directory: Path, rng: random.Random) -> Iterator[Scene]:
         one = Daemon(directory, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
         stack.callback(one.end)
         one.start()
-        scene = Scene(one, backends, rng)
+        scene = FaultTargets(one, backends, rng)
         scene.settle()
         yield scene
 
 
-def strike(scene: Scene, seconds: float) -> list[Strike]:
+def strike(scene: FaultTargets, seconds: float) -> list[InjectedFault]:
     """Inject faults until the time is up: first each one once, then at random."""
     end = time.monotonic() + seconds
-    strikes: list[Strike] = []
+    strikes: list[InjectedFault] = []
     waiting: list[Fault] = []
     while time.monotonic() < end:
         if not waiting:
             waiting = scene.rng.sample(FAULTS, len(FAULTS))
         fault = waiting.pop()
         print(f"{time.strftime('%H:%M:%S')} {fault.name}", file=sys.stderr, flush=True)
-        strikes.append(Strike(fault, time.monotonic(), float("inf")))
+        strikes.append(InjectedFault(fault, time.monotonic(), float("inf")))
         try:
             fault.strike(scene)
             scene.settle()
@@ -126,7 +126,9 @@ def strike(scene: Scene, seconds: float) -> list[Strike]:
     return strikes
 
 
-def evaluate(strikes: Sequence[Strike], failures: Sequence[Failure]) -> tuple[Counter[str], list[Failure]]:
+def evaluate(
+    strikes: Sequence[InjectedFault], failures: Sequence[Failure]
+) -> tuple[Counter[str], list[Failure]]:
     """Return the number of failures that each fault explains, and the unexplained failures."""
     excused: Counter[str] = Counter()
     by_strike: Counter[int] = Counter()
@@ -143,7 +145,7 @@ def evaluate(strikes: Sequence[Strike], failures: Sequence[Failure]) -> tuple[Co
     return excused, left
 
 
-def table(strikes: Sequence[Strike], excused: Counter[str]) -> Iterator[str]:
+def table(strikes: Sequence[InjectedFault], excused: Counter[str]) -> Iterator[str]:
     """Yield a row for each fault."""
     times = Counter(each.fault.name for each in strikes)
     yield f"{'fault':24} {'times':>6} {'failed, by its doing':>21}"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-PATIENCE = 15.0  # Longer than the proxy's timeouts, so that the proxy responds first.
+WAIT_TIMEOUT_S = 15.0  # Longer than the proxy's timeouts, so that the proxy responds first.
 FAILURES_KEPT = 10_000
 
 
@@ -24,7 +24,7 @@ class Failure:
 
 
 @dataclass
-class Tally:
+class ClientResults:
     """The results of one client. Only one thread writes to it."""
 
     done: int = 0
@@ -39,8 +39,8 @@ class Client(threading.Thread):
         self, port: int, pace: float, *, method: str = "GET", fresh: bool = False, times: bool = False
     ) -> None:
         super().__init__(name=f"{method} {'fresh' if fresh else 'kept'}")
-        self.tally = Tally()
-        self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+        self.tally = ClientResults()
+        self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_S)
         self._pace, self._method, self._fresh, self._times = pace, method, fresh, times
         self._over = threading.Event()
 
@@ -62,7 +62,7 @@ class Client(threading.Thread):
     def stop(self) -> None:
         """Stop sending requests."""
         self._over.set()
-        self.join(2 * PATIENCE)
+        self.join(2 * WAIT_TIMEOUT_S)
 
     def _ask(self) -> str:
         body = b"x" * 2000 if self._method == "POST" else None

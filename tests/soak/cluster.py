@@ -25,13 +25,21 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from chaos.faults import NETWORK, PROCESSES, Deck, Scene, Strike
-from chaos.runner import CONFIG, Crowd, Lookout, alarms, restart_the_ended
+from chaos.faults import NETWORK, PROCESSES, FaultSchedule, FaultTargets, Strike
+from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_ended
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
 from soak.clients import pass_time
-from soak.netns import Wires, leave_the_machine, run
-from soak.ttl_checks import UPSTREAM, Clerk, Holder, Party, Tenant, check_leases, check_locks
+from soak.netns import NamespaceNetwork, leave_the_machine, run
+from soak.ttl_checks import (
+    UPSTREAM,
+    ExpiryRecorder,
+    FailoverClient,
+    Holder,
+    LeasedBackend,
+    check_leases,
+    check_locks,
+)
 
 MEMBERS = ("abc", "abcde")
 REPLACED = 2  # Replacements per member.
@@ -49,7 +57,7 @@ WIRES = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader 
 class Member(Instance):
     """An instance with its own network namespace and disk."""
 
-    def __init__(self, directory: Path, name: str, *, network: Wires, **more: Any) -> None:
+    def __init__(self, directory: Path, name: str, *, network: NamespaceNetwork, **more: Any) -> None:
         super().__init__(directory, name, network=network, **more)
         self._place = network.places[name]
         self._slow = directory / "slow"
@@ -94,18 +102,18 @@ class Member(Instance):
 
 
 @contextlib.contextmanager
-def slow_disk(scene: Scene) -> Iterator[None]:
+def slow_disk(fault_targets: FaultTargets) -> Iterator[None]:
     """Slow down every sync on a random member's disk."""
-    victim = scene.anyone()
+    victim = fault_targets.anyone()
     assert isinstance(victim, Member)
     with victim.slow_disk():
         yield
 
 
 @contextlib.contextmanager
-def full_disk(scene: Scene) -> Iterator[None]:
+def full_disk(fault_targets: FaultTargets) -> Iterator[None]:
     """Fill the leader's disk."""
-    victim = scene.leader()
+    victim = fault_targets.leader()
     assert isinstance(victim, Member)
     with victim.full_disk():
         yield
@@ -117,40 +125,40 @@ DISKS: dict[str, Strike] = {"slow disk": slow_disk, "leader's disk full": full_d
 class Soak:
     """One cluster with its clients and faults."""
 
-    def __init__(self, group: Cluster, wires: Wires, seed: int) -> None:
+    def __init__(self, group: Cluster, wires: NamespaceNetwork, seed: int) -> None:
         self.fired: Counter[str] = Counter()
         self.slowest = 0.0  # Longest member replacement, in seconds.
-        self._scene = Scene(group, wires, random.Random(seed), self.fired)
+        self._scene = FaultTargets(group, wires, random.Random(seed), self.fired)
         self._group = group
-        self.crowd = Crowd(group, seed, rest=REST_SECONDS)
-        self.lookout = Lookout(group)
+        self.client_pool = ClientPool(group, seed, rest=REST_SECONDS)
+        self.leader_poller = LeaderPoller(group)
         desks = [(each.name, each.admin_endpoint) for each in group]
-        self.clerk = Clerk(9, desks, group.leader().status()["revision"] + 1)
-        self.tenants = [Tenant(number, desks, seed) for number in range(1, TENANTS + 1)]
+        self.expiry_recorder = ExpiryRecorder(9, desks, group.leader().status()["revision"] + 1)
+        self.tenants = [LeasedBackend(number, desks, seed) for number in range(1, TENANTS + 1)]
         self.holders = [Holder(number, desks, seed) for number in range(1, HOLDERS + 1)]
 
     @property
-    def parties(self) -> list[Party]:
+    def parties(self) -> list[FailoverClient]:
         return [*self.tenants, *self.holders]
 
     def run(self, seconds: float) -> list[str]:
         """Inject faults for `seconds` and return the violations."""
-        self.crowd.start()
-        for thread in (self.lookout, self.clerk, *self.parties):
+        self.client_pool.start()
+        for thread in (self.leader_poller, self.expiry_recorder, *self.parties):
             thread.start()
         try:
             self._strike(seconds)
             restart_the_ended(self._group)
             self._group.wait_formed()
             wrong = self._end_promises()
-            wrong += self.crowd.finish()
+            wrong += self.client_pool.finish()
         finally:
-            self.lookout.finish()
-            self.clerk.finish()
-            self.crowd.stop()
+            self.leader_poller.finish()
+            self.expiry_recorder.finish()
+            self.client_pool.stop()
             for party in self.parties:
                 party.over.set()
-        wrong += self.lookout.wrong
+        wrong += self.leader_poller.wrong
         for each in self._group:
             log = each.log()
             wrong += [f"{each.name} says: {line}" for line in alarms(log)]
@@ -158,9 +166,9 @@ class Soak:
         return wrong
 
     def _strike(self, seconds: float) -> None:
-        scene, names = self._scene, list(self._group.instances)
-        network = Deck({name: NETWORK[name] for name in WIRES}, scene.rng)
-        others = Deck({**PROCESSES, **DISKS}, scene.rng)
+        fault_targets, names = self._scene, list(self._group.instances)
+        network = FaultSchedule({name: NETWORK[name] for name in WIRES}, fault_targets.rng)
+        others = FaultSchedule({**PROCESSES, **DISKS}, fault_targets.rng)
         began = time.monotonic()
         replacements = REPLACED * len(names)
         done = 0
@@ -171,13 +179,13 @@ class Soak:
                 done += 1
                 continue
             with contextlib.ExitStack() as stack:
-                stack.callback(scene.proxy.heal)
-                for deck in scene.rng.choice([(network,), (others,), (network, others)]):
-                    name, strike = deck.draw()
-                    stack.enter_context(strike(scene))
+                stack.callback(fault_targets.proxy.heal)
+                for fault_schedule in fault_targets.rng.choice([(network,), (others,), (network, others)]):
+                    name, strike = fault_schedule.draw()
+                    stack.enter_context(strike(fault_targets))
                     self.fired[name] += 1
-                pass_time(scene.rng.uniform(*STRIKE_SECONDS))
-            pass_time(scene.rng.uniform(*BETWEEN_SECONDS))
+                pass_time(fault_targets.rng.uniform(*STRIKE_SECONDS))
+            pass_time(fault_targets.rng.uniform(*BETWEEN_SECONDS))
 
     def _replace(self, name: str) -> None:
         """Replace a member with a new machine while all other members are up."""
@@ -219,15 +227,15 @@ class Soak:
             party.over.set()
             party.join(ENDS_SECONDS)
         leases = [lease for each in self.tenants for lease in each.leases]
-        wrong += check_leases(leases, self.clerk.ends)
+        wrong += check_leases(leases, self.expiry_recorder.ends)
         return wrong + list(check_locks(held for each in self.holders for held in each.held))
 
     def report(self) -> Iterator[str]:
         """Yield a line for each figure."""
         counts = sum((each.counts for each in self.parties), Counter[str]())
-        counts["leases ended"] = len(set(self.clerk.ends))
-        counts["leader changes"] = max(0, len(self.lookout.leaders) - 1)
-        yield f"  {'calls answered':36} {self.crowd.notes.completed:8,}"
+        counts["leases ended"] = len(set(self.expiry_recorder.ends))
+        counts["leader changes"] = max(0, len(self.leader_poller.leaders) - 1)
+        yield f"  {'calls answered':36} {self.client_pool.notes.completed:8,}"
         for table in (counts, self.fired):
             for what, count in sorted(table.items()):
                 yield f"  {what:36} {count:8,}"
@@ -257,7 +265,7 @@ def soak(names: str, seed: int, seconds: float) -> bool:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
         stack.callback(run, "umount", "--lazy", *[str(directory / name / "state") for name in names])
-        wires = Wires()
+        wires = NamespaceNetwork()
         stack.callback(wires.close)
         config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n'
         more = f"voters = {len(names)}"

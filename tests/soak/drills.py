@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from chaos.runner import CONFIG, Crowd, Lookout, alarms
+from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
 from soak.clients import pass_time
@@ -157,19 +157,19 @@ def drill(seed: int, seconds: float) -> bool:
             }
         group.start()
         drills = Drills(group, directory, seed)
-        crowd, lookout = Crowd(group, seed, rest=REST_SECONDS), Lookout(group)
-        crowd.start()
-        lookout.start()
+        client_pool, leader_poller = ClientPool(group, seed, rest=REST_SECONDS), LeaderPoller(group)
+        client_pool.start()
+        leader_poller.start()
         try:
             drills.run(seconds)
             group.wait_formed()
-            wrong = crowd.finish()
+            wrong = client_pool.finish()
         finally:
-            lookout.finish()
-            crowd.stop()
-        wrong += lookout.wrong
+            leader_poller.finish()
+            client_pool.stop()
+        wrong += leader_poller.wrong
         wrong += [f"{each.name} says: {line}" for each in group for line in alarms(each.log())]
-        print(f"drills, seed {seed}: {crowd.notes.completed:,} calls, {len(wrong)} wrong")
+        print(f"drills, seed {seed}: {client_pool.notes.completed:,} calls, {len(wrong)} wrong")
         for table in (drills.done, drills.noticed):
             for what, count in table.items():
                 print(f"  {what:48} {count:5,}")

@@ -22,7 +22,7 @@ SETTLES_WITHIN = 60.0
 
 
 @dataclass
-class Scene:
+class FaultTargets:
     """The instance and backends that faults are injected into."""
 
     one: Daemon
@@ -63,12 +63,12 @@ class Fault:
     """A kind of fault: how to inject it, and which request failures it may cause."""
 
     name: str
-    strike: Callable[[Scene], None]
+    strike: Callable[[FaultTargets], None]
     excuses: Callable[[Failure], bool] = lambda failure: False
     most: int = 0  # Maximum failures allowed per injection; 0 is unlimited.
 
 
-def kill_backend(scene: Scene) -> None:
+def kill_backend(scene: FaultTargets) -> None:
     """Kill a backend with SIGKILL and start a replacement."""
     at = scene.rng.randrange(len(scene.backends))
     gone = scene.backends[at]
@@ -77,7 +77,7 @@ def kill_backend(scene: Scene) -> None:
     scene.backends[at] = Process(gone.name, int(gone.address.rpartition(":")[2]))
 
 
-def stop_backend(scene: Scene) -> None:
+def stop_backend(scene: FaultTargets) -> None:
     """Pause a backend, then resume it."""
     still = scene.rng.choice(scene.backends)
     still.send(signal.SIGSTOP)
@@ -87,28 +87,28 @@ def stop_backend(scene: Scene) -> None:
         still.send(signal.SIGCONT)
 
 
-def kill_worker(scene: Scene) -> None:
+def kill_worker(scene: FaultTargets) -> None:
     """Kill a worker with SIGKILL."""
     pid = scene.rng.choice(scene.one.workers())
     os.kill(pid, signal.SIGKILL)
     until(lambda: pid not in scene.one.workers(), "another worker")
 
 
-def hang_worker(scene: Scene) -> None:
+def hang_worker(scene: FaultTargets) -> None:
     """Pause a worker until it is replaced."""
     pid = scene.rng.choice(scene.one.workers())
     os.kill(pid, signal.SIGSTOP)
     until(lambda: pid not in scene.one.workers(), "another worker")
 
 
-def kill_controller(scene: Scene) -> None:
+def kill_controller(scene: FaultTargets) -> None:
     """Kill the controller with SIGKILL."""
     pid = scene.one.controller()
     os.kill(pid, signal.SIGKILL)
     until(lambda: scene.one.children("controller") not in ([], [pid]), "another controller")
 
 
-def reload(scene: Scene) -> None:
+def reload(scene: FaultTargets) -> None:
     """Reload several times, adding and removing routes."""
     before = scene.one.config
     for number in range(5):
@@ -119,7 +119,7 @@ def reload(scene: Scene) -> None:
     assert scene.one.admin("/v1/config/reload", "POST").status == 200
 
 
-def reload_badly(scene: Scene) -> None:
+def reload_badly(scene: FaultTargets) -> None:
     """Request a reload of an invalid config."""
     before = scene.one.config
     scene.one.write(before + "[route.x]\nwieght = 1\n")
@@ -127,7 +127,7 @@ def reload_badly(scene: Scene) -> None:
     scene.one.write(before)
 
 
-def drain(scene: Scene) -> None:
+def drain(scene: FaultTargets) -> None:
     """Drain a backend through the API, then restore it."""
     path = f"/v1/upstreams/app/backends/{scene.rng.choice(scene.backends).address}"
     assert scene.one.admin(path, "PATCH", body={"state": "draining"}).status == 200
@@ -135,7 +135,7 @@ def drain(scene: Scene) -> None:
     assert scene.one.admin(path, "PATCH", body={"state": "active"}).status == 200
 
 
-def upgrade(scene: Scene) -> None:
+def upgrade(scene: FaultTargets) -> None:
     """Upgrade in place to the same version."""
     before = scene.one.supervisor
     scene.one.send(signal.SIGUSR2)
@@ -147,7 +147,7 @@ def upgrade(scene: Scene) -> None:
     scene.one.wait_upgraded()
 
 
-def idle_crowd(scene: Scene) -> None:
+def idle_crowd(scene: FaultTargets) -> None:
     """Open many idle client connections."""
     with ExitStack() as stack:
         crowd = [stack.enter_context(scene.connect(number)) for number in range(IDLE)]
@@ -155,7 +155,7 @@ def idle_crowd(scene: Scene) -> None:
         assert len(crowd) == IDLE
 
 
-def abandon(scene: Scene) -> None:
+def abandon(scene: FaultTargets) -> None:
     """Reset connections at various stages: in the headers, while waiting, and in an upload."""
     starts = (b"", b"GET / HT", GET, b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nxx")
     for number in range(ABANDONED):
@@ -164,7 +164,7 @@ def abandon(scene: Scene) -> None:
             sock.sendall(starts[number % len(starts)])
 
 
-def no_descriptors(scene: Scene) -> None:
+def no_descriptors(scene: FaultTargets) -> None:
     """Lower a worker's file descriptor limit and connect more clients than it allows."""
     pid = scene.rng.choice(scene.one.workers())
     before = resource.prlimit(pid, resource.RLIMIT_NOFILE)
@@ -180,7 +180,7 @@ def no_descriptors(scene: Scene) -> None:
         resource.prlimit(pid, resource.RLIMIT_NOFILE, before)
 
 
-def starve(scene: Scene) -> None:
+def starve(scene: FaultTargets) -> None:
     """Pause the whole instance briefly, several times."""
     for _ in range(10):
         scene.one.send_all(signal.SIGSTOP)
@@ -189,7 +189,7 @@ def starve(scene: Scene) -> None:
         pass_time(0.1)
 
 
-def rotate(scene: Scene) -> None:
+def rotate(scene: FaultTargets) -> None:
     """Make the instance reopen its log files."""
     for _ in range(5):
         scene.one.send(signal.SIGUSR1)

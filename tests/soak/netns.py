@@ -57,7 +57,7 @@ def ip(*words: str) -> None:
     run("ip", *words)
 
 
-class Place:
+class MemberNamespace:
     """One member's network namespace, with an interface to the bridge."""
 
     def __init__(self, number: int) -> None:
@@ -83,16 +83,16 @@ class Place:
         self._thread.shutdown()
 
 
-class Wires:
+class NamespaceNetwork:
     """The network of one cluster; see `chaos.faults.Wires` and `e2e.cluster_harness.Network`."""
 
     def __init__(self) -> None:
-        self.places: dict[str, Place] = {}
+        self.places: dict[str, MemberNamespace] = {}
         self._cut: set[tuple[str, str]] = set()
 
     def expect(self, name: str, target: tuple[str, int]) -> str:
         """Create a member's namespace and return the address at which others reach it."""
-        place = self.places[name] = Place(len(self.places) + 1)
+        place = self.places[name] = MemberNamespace(len(self.places) + 1)
         return f"{place.address}:{target[1]}"
 
     def cut(self, frm: str, to: str) -> None:

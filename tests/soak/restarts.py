@@ -27,7 +27,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from e2e.harness import PATIENCE, Daemon, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, Daemon, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
@@ -65,7 +65,7 @@ class Clients(threading.Thread):
 
     def stop(self) -> None:
         self._over = True
-        self.join(PATIENCE + 2 * self._pace)
+        self.join(WAIT_TIMEOUT_S + 2 * self._pace)
 
     async def _ask_all(self) -> None:
         await asyncio.gather(*(self._ask(number) for number in range(self._count)))
@@ -100,10 +100,10 @@ class Clients(threading.Thread):
 
         The connect does not yield, because thousands of other clients would delay the request.
         """
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while True:
             try:
-                sock = socket.create_connection(("127.0.0.1", self.ports[0]), PATIENCE)
+                sock = socket.create_connection(("127.0.0.1", self.ports[0]), WAIT_TIMEOUT_S)
             except ConnectionRefusedError:
                 if time.monotonic() > deadline:
                     raise
@@ -121,7 +121,7 @@ class Clients(threading.Thread):
     async def _post(self, sock: socket.socket) -> socket.socket | None:
         """Send one POST and return the connection if it can be reused."""
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await loop.sock_sendall(sock, POST)
             answer = b""
             while not answer.endswith((b"\r\n\r\na\n", b"\r\n\r\nb\n")):
@@ -182,7 +182,7 @@ def stop_by_turns(instances: list[Daemon], clients: Clients, times: int, pace: f
             one = next(each for each in instances if each.port == clients.ports[0])
             began = time.monotonic()
             one.send(signal.SIGTERM)
-            one.wait(GRACE + DRAIN + PATIENCE)
+            one.wait(GRACE + DRAIN + WAIT_TIMEOUT_S)
             took = time.monotonic() - began
             one.start()
             # All clients must have moved to the other instance before it is stopped.
@@ -194,7 +194,7 @@ def upgrade(one: Daemon, clients: Clients, times: int, pace: float) -> None:
     """Upgrade in place repeatedly, each time as soon as the previous workers have exited."""
     for number in range(times):
         began = time.monotonic()
-        until(lambda: one.admin("/v1/upgrade", "POST").status < 300, "an upgrade", 2 * PATIENCE)
+        until(lambda: one.admin("/v1/upgrade", "POST").status < 300, "an upgrade", 2 * WAIT_TIMEOUT_S)
         waited = time.monotonic() - began
         one.wait_upgraded()
         pass_time(max(0.0, began + pace - time.monotonic()))
@@ -242,7 +242,7 @@ def main() -> int:
         clients = Clients(given.clients, given.pace, [instances[0].port])
         clients.start()
         stack.callback(clients.stop)
-        until(lambda: clients.kept >= given.clients, "all connections", 10 * PATIENCE)
+        until(lambda: clients.kept >= given.clients, "all connections", 10 * WAIT_TIMEOUT_S)
         tell("all are there", clients)
         if given.how == "stop":
             stop_by_turns(instances, clients, given.times, given.pace)

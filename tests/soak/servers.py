@@ -25,7 +25,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from e2e.harness import PATIENCE, Daemon, ask, free_ports, until
+from e2e.harness import WAIT_TIMEOUT_S, Daemon, ask, free_ports, until
 from e2e.programs import TEMPORARY, program
 from soak.clients import pass_time
 
@@ -115,7 +115,7 @@ def running(command: Sequence[str | Path], port: int, log: Path) -> Iterator[Non
         yield
     finally:
         process.terminate()
-        process.wait(PATIENCE)
+        process.wait(WAIT_TIMEOUT_S)
 
 
 def nginx(directory: Path, ports: Sequence[int], plain: Sequence[int], kept: Sequence[int]) -> Path:
@@ -181,7 +181,7 @@ class Client(threading.Thread):
 
     def run(self) -> None:
         """Send all scheduled requests."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_TIMEOUT_S)
         began = time.monotonic()
         for number, (at, kind) in enumerate(self.moments):
             pass_time(max(0.0, began + at - time.monotonic()))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from soak.ttl_checks import Ended, Held, Lease, check_leases, check_locks
+from soak.ttl_checks import Held, Lease, LeaseExpiry, check_leases, check_locks
 
 LEASES = [Lease("u/a", 10, 5.0), Lease("u/a", 20, 25.0), Lease("u/b", 11, 99.0)]
 
@@ -12,15 +12,15 @@ LEASES = [Lease("u/a", 10, 5.0), Lease("u/a", 20, 25.0), Lease("u/b", 11, 99.0)]
 @pytest.mark.parametrize(
     ("end", "wrong"),
     [
-        (Ended("u/a", 15, 6.0), False),
-        (Ended("u/a", 15, 4.0), True),
-        (Ended("u/a", 15, 22.0), False),  # A late event for the expiry of the first lease.
-        (Ended("u/a", 21, 22.0), True),
-        (Ended("u/a", 21, 26.0), False),
-        (Ended("u/c", 21, 0.0), False),
+        (LeaseExpiry("u/a", 15, 6.0), False),
+        (LeaseExpiry("u/a", 15, 4.0), True),
+        (LeaseExpiry("u/a", 15, 22.0), False),  # A late event for the expiry of the first lease.
+        (LeaseExpiry("u/a", 21, 22.0), True),
+        (LeaseExpiry("u/a", 21, 26.0), False),
+        (LeaseExpiry("u/c", 21, 0.0), False),
     ],
 )
-def test_early_lease_expiry_is_detected(end: Ended, wrong: bool) -> None:
+def test_early_lease_expiry_is_detected(end: LeaseExpiry, wrong: bool) -> None:
     assert bool(list(check_leases(LEASES, [end, end]))) is wrong
 
 

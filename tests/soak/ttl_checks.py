@@ -40,7 +40,7 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class LeaseExpiry:
     """A lease expiry that a watcher received at time `seen`."""
 
     key: str
@@ -58,7 +58,7 @@ class Held:
     ended: float
 
 
-def check_leases(leases: Sequence[Lease], ends: Iterable[Ended]) -> Iterator[str]:
+def check_leases(leases: Sequence[Lease], ends: Iterable[LeaseExpiry]) -> Iterator[str]:
     """Check that no lease expired before its guaranteed time."""
     by_key: dict[str, list[Lease]] = defaultdict(list)
     for lease in sorted(leases, key=lambda each: each.revision):
@@ -83,12 +83,12 @@ def check_locks(held: Iterable[Held]) -> Iterator[str]:
                 yield f"held by two at once: {one}, {other}"
 
 
-class Clerk(Watcher):
+class ExpiryRecorder(Watcher):
     """Records which leases expired and when each event arrived."""
 
     def __init__(self, number: int, desks: Sequence[Desk], start: int) -> None:
         super().__init__(number, desks, start)
-        self.ends: list[Ended] = []
+        self.ends: list[LeaseExpiry] = []
 
     def hear(self, frame: dict[str, str]) -> None:
         super().hear(frame)
@@ -98,10 +98,10 @@ class Clerk(Watcher):
             for change in data["changes"]:
                 if change["what"] == "removed":
                     key = f"{change['upstream']}/{change['key']}"
-                    self.ends.append(Ended(key, data["revision"], seen))
+                    self.ends.append(LeaseExpiry(key, data["revision"], seen))
 
 
-class Party(threading.Thread):
+class FailoverClient(threading.Thread):
     """A holder of a lease or lock. It uses any instance and switches after an error."""
 
     def __init__(self, name: str, desks: Sequence[Desk], seed: int) -> None:
@@ -112,9 +112,9 @@ class Party(threading.Thread):
         self._desks = desks
         self._at = self.rng.choice(desks)
 
-    def ask(self, method: str, path: str, body: object = None, patience: float = 0.0) -> Any:
+    def ask(self, method: str, path: str, body: object = None, wait_timeout_s: float = 0.0) -> Any:
         """Return the JSON body of a successful response, or None."""
-        connection = connection_to(self._at[1], patience or TRY_SECONDS)
+        connection = connection_to(self._at[1], wait_timeout_s or TRY_SECONDS)
         fields = {"Content-Type": "application/json", "Idempotency-Key": uuid.uuid4().hex}
         try:
             connection.request(method, path, json.dumps(body or {}), fields)
@@ -130,7 +130,7 @@ class Party(threading.Thread):
         return said if answer.status in (200, 201) else None
 
 
-class Tenant(Party):
+class LeasedBackend(FailoverClient):
     """A backend that registers itself and renews, and is dead now and then."""
 
     def __init__(self, number: int, desks: Sequence[Desk], seed: int) -> None:
@@ -173,7 +173,7 @@ class Tenant(Party):
         return False
 
 
-class Holder(Party):
+class Holder(FailoverClient):
     """Queues for a lock, holds it briefly, and then releases it or is cut off."""
 
     def __init__(self, number: int, desks: Sequence[Desk], seed: int) -> None:

@@ -24,7 +24,7 @@ TINY = PreallocSizes(segment=6 << 10, reserve=2 << 10)
 LATER = ConfState(frozenset({7}), frozenset())
 
 
-class Promises:
+class ExpectedLog:
     """A simple model of what the log must contain."""
 
     def __init__(self) -> None:
@@ -65,12 +65,12 @@ class Promises:
         )
 
 
-class Story:
+class ScriptProgress:
     """The script and its progress."""
 
     def __init__(self) -> None:
-        self.sure: Promises | None = None  # None until the log's creation is acknowledged.
-        self.maybe: Promises | None = Promises()  # Includes the step in progress.
+        self.sure: ExpectedLog | None = None  # None until the log's creation is acknowledged.
+        self.maybe: ExpectedLog | None = ExpectedLog()  # Includes the step in progress.
 
     def run(self, disk: FakeDisk) -> None:
         storage = LogStore.create(disk, PATH, GROUP, CONF, TINY)
@@ -129,21 +129,21 @@ def state(index: int) -> bytes:
     return b"state after %d;" % index * 50
 
 
-def calls_of(story: Story) -> int:
+def calls_of(script_progress: ScriptProgress) -> int:
     disk = fake_disk()
-    story.run(disk)
+    script_progress.run(disk)
     return disk.calls
 
 
-def cut_story(call: int, seed: int, keep: float) -> tuple[Story, FakeDisk]:
+def cut_story(call: int, seed: int, keep: float) -> tuple[ScriptProgress, FakeDisk]:
     """Run the script, cutting the power before the given call."""
-    story, disk = Story(), fake_disk(seed)
+    script_progress, disk = ScriptProgress(), fake_disk(seed)
     disk.keep = keep
     disk.stop_before(call)
     with pytest.raises(PowerCut):
-        story.run(disk)
+        script_progress.run(disk)
     disk.power_cut()
-    return story, disk
+    return script_progress, disk
 
 
 def start(disk: FakeDisk) -> LogStore:
@@ -153,23 +153,23 @@ def start(disk: FakeDisk) -> LogStore:
         return LogStore.create(disk, PATH, GROUP, CONF, TINY)
 
 
-CALLS = calls_of(Story())
+CALLS = calls_of(ScriptProgress())
 KEEPS = [0.0, 0.2, 0.5, 0.5, 0.5, 0.5, 0.8, 1.0]
 
 
 def sweep() -> None:
     for call in range(CALLS):
         for seed, keep in enumerate(KEEPS):
-            story, disk = cut_story(call, seed, keep)
-            story.evaluate(disk)
+            script_progress, disk = cut_story(call, seed, keep)
+            script_progress.evaluate(disk)
             start(disk).close()
-            story.evaluate(disk)
+            script_progress.evaluate(disk)
 
 
 def test_script_covers_every_kind_of_step() -> None:
-    story, disk = Story(), fake_disk()
+    script_progress, disk = ScriptProgress(), fake_disk()
     disk.trace = []
-    story.run(disk)
+    script_progress.run(disk)
 
     calls = {line.split(" ")[0] for line in disk.trace}
     assert calls == {
@@ -193,14 +193,14 @@ def test_power_cut_during_recovery_loses_nothing() -> None:
     cuts = 0
     for call in range(0, CALLS, 2):
         for again in range(0, 16, 3):
-            story, disk = cut_story(call, seed=call, keep=0.5)
+            script_progress, disk = cut_story(call, seed=call, keep=0.5)
             disk.stop_before(again)
             try:
                 start(disk).close()
             except PowerCut:
                 cuts += 1
             disk.power_cut()
-            story.evaluate(disk)
+            script_progress.evaluate(disk)
             storage = start(disk)
             last = storage.last_index
             storage.write([persist(entry(last + 1, 9), hard=(9, 7, 0))])
@@ -212,13 +212,13 @@ def test_power_cut_during_recovery_loses_nothing() -> None:
 def test_process_crash_at_any_system_call_loses_nothing() -> None:
     """The machine stays up, so recovery must sync data that is only in the page cache."""
     for call in range(CALLS):
-        story, disk = Story(), fake_disk()
+        script_progress, disk = ScriptProgress(), fake_disk()
         disk.keep = 0.0
         disk.stop_before(call)
         with pytest.raises(PowerCut):
-            story.run(disk)
+            script_progress.run(disk)
         disk.kill()
-        story.evaluate(disk)
+        script_progress.evaluate(disk)
         storage = start(disk)
         seen = read_log(disk, PATH).recovered
         storage.close()

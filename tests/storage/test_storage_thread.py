@@ -26,7 +26,7 @@ from lb.storage.recovery import read_log
 from lb.storage.storage_thread import BATCH_MAX, StorageThread, SyncResult
 from raft.fake_disk import CONF, GROUP, PATH, SMALL, FakeDisk, entry, fake_disk, new_log, read_back
 
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
 class Gate:
@@ -39,7 +39,7 @@ class Gate:
 
     def _wait(self) -> None:
         self.reached.set()
-        assert self._opened.wait(PATIENCE)
+        assert self._opened.wait(WAIT_TIMEOUT_S)
 
     def open(self) -> None:
         self._opened.set()
@@ -67,7 +67,7 @@ class Loop:
         return not self._calls.empty()
 
     def run_until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not condition():
             left = deadline - time.monotonic()
             assert left > 0, "it never came"
@@ -105,7 +105,7 @@ def test_writes_that_queue_up_share_one_sync() -> None:
         gate = Gate(disk)
         disk.trace = []
         thread.submit(write(1))
-        assert gate.reached.wait(PATIENCE)
+        assert gate.reached.wait(WAIT_TIMEOUT_S)
         for seq in range(2, 101):
             thread.submit(write(seq))
         assert thread.queued == 99
@@ -176,7 +176,7 @@ def test_batch_size_is_limited() -> None:
     with storing(disk, loop) as thread:
         gate = Gate(disk)
         thread.submit(write(1))
-        assert gate.reached.wait(PATIENCE)
+        assert gate.reached.wait(WAIT_TIMEOUT_S)
         for seq in range(2, BATCH_MAX + 12):
             thread.submit(write(seq))
         gate.open()
@@ -200,12 +200,12 @@ def test_the_event_loop_never_waits_for_the_disk() -> None:
         thread.start()
         gate = Gate(disk)
         thread.submit(write(1))
-        await loop.run_in_executor(None, gate.reached.wait, PATIENCE)
+        await loop.run_in_executor(None, gate.reached.wait, WAIT_TIMEOUT_S)
         for _ in range(100):
             await asyncio.sleep(0)
         assert seqs == []
         gate.open()
-        await asyncio.wait_for(done.wait(), PATIENCE)
+        await asyncio.wait_for(done.wait(), WAIT_TIMEOUT_S)
         await loop.run_in_executor(None, thread.close)
         return seqs
 
@@ -219,7 +219,7 @@ def test_nothing_is_acknowledged_after_an_error() -> None:
         loop.run_until(lambda: loop.synced == [1])
         disk.fault = lambda call, _path: errno.EIO if call == "sync" else 0
         thread.submit(write(2))
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not loop.failed and time.monotonic() < deadline:
             time.sleep(0.001)
         disk.fault = None
@@ -255,7 +255,9 @@ print("went on")
 def test_an_error_of_a_sync_ends_the_process(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PROGRAM, str(tmp_path / "raft")]
     root = Path(__file__).resolve().parents[2]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=root, check=False, timeout=PATIENCE)
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=root, check=False, timeout=WAIT_TIMEOUT_S
+    )
 
     assert done.returncode == EXIT_DISK_FAILED
     assert done.stdout == ""
@@ -267,7 +269,9 @@ def test_bug_ends_the_process_without_marking_the_disk_as_failed(tmp_path: Path)
     program = PROGRAM.replace('OSError(errno.EIO, "the disk said no")', 'MemoryError("no more")')
     command = [sys.executable, "-c", program, str(tmp_path / "raft")]
     root = Path(__file__).resolve().parents[2]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=root, check=False, timeout=PATIENCE)
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=root, check=False, timeout=WAIT_TIMEOUT_S
+    )
 
     assert done.returncode not in (0, EXIT_DISK_FAILED)
     assert done.stdout == ""
@@ -387,7 +391,7 @@ def test_write_waiting_for_space_does_not_block_the_rest_of_its_batch() -> None:
     with storing(disk, loop) as thread:
         gate = Gate(disk)
         thread.submit(write(1))
-        assert gate.reached.wait(PATIENCE)
+        assert gate.reached.wait(WAIT_TIMEOUT_S)
         disk.capacity = disk.used
         said = entry(2, data=b"x" * 100_000)
         thread.submit(PersistRequest(2, HardState(1, 7, 1), (said,), None, True, ()))
@@ -395,7 +399,7 @@ def test_write_waiting_for_space_does_not_block_the_rest_of_its_batch() -> None:
         closing.start()
         until(lambda: thread.queued == 2, "the end is queued, too")
         gate.open()
-        closing.join(PATIENCE)
+        closing.join(WAIT_TIMEOUT_S)
         ended = not closing.is_alive()
         disk.capacity = None  # Otherwise the thread would never exit.
 
@@ -424,7 +428,7 @@ def test_free_space_is_rechecked_while_the_disk_is_full(monkeypatch: pytest.Monk
             thread.submit(write(done + 1))
             loop.run_until(partial(synced_all, loop, done + 1))
         disk.capacity = None
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while thread.full and time.monotonic() < deadline:
             time.sleep(0.001)
         assert not thread.full

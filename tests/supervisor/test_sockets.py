@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from e2e.harness import PATIENCE, free_ports
+from e2e.harness import WAIT_TIMEOUT_S, free_ports
 from lb.errors import StartError
 from lb.supervisor.sockets import (
     CONTROLLER_MODE,
@@ -65,7 +65,7 @@ def test_extra_queues_get_no_connections_before_their_workers_start() -> None:
     bound(first, address)
     second.adopt(address, AddressSockets([first.bound[address].for_slot(0).dup()]))
     for _ in range(20):
-        with socket.create_connection(("127.0.0.1", port), PATIENCE):
+        with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S):
             first.bound[address].for_slot(0).accept()[0].close()
     first.close()
     second.close()
@@ -77,7 +77,7 @@ def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
     bound(sockets, f":{port}")
     hosts = ["127.0.0.1"] + ["::1"] * socket.has_dualstack_ipv6()
     for host in hosts:
-        with socket.create_connection((host, port), PATIENCE):
+        with socket.create_connection((host, port), WAIT_TIMEOUT_S):
             sockets.bound[f":{port}"].for_slot(0).accept()[0].close()
     sockets.close()
 
@@ -87,7 +87,7 @@ def test_ipv6_address_is_bound() -> None:
     port = free_port()
     sockets = ListenSockets(slots=2)
     bound(sockets, f"[::1]:{port}")
-    with socket.create_connection(("::1", port), PATIENCE):
+    with socket.create_connection(("::1", port), WAIT_TIMEOUT_S):
         pass
     sockets.close()
 
@@ -147,7 +147,7 @@ def test_time_wait_connections_do_not_prevent_binding() -> None:
     address = f"127.0.0.1:{port}"
     first = ListenSockets()
     bound(first, address)
-    with socket.create_connection(("127.0.0.1", port), PATIENCE) as client:
+    with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as client:
         server, _ = first.bound[address].for_slot(0).accept()
         server.close()  # The side that closes first, here the server, enters TIME_WAIT.
         assert client.recv(1) == b""

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from lb.model import Endpoint, Listener
 from wire.harness import DEADLINE_S, LISTENER, Proxy, until
-from wire.tls_harness import MATERIAL
+from wire.tls_harness import PEM_FILES
 
 DATA: Final = bytes(range(256)) * 4096
 BASIC: Final = "Basic " + base64.b64encode(b"me:secret").decode()
@@ -150,7 +150,7 @@ def feature_proxy(listener: Listener = LISTENER) -> Iterator[Proxy]:
     """Run the backend behind a proxy, and check on exit that nothing leaked."""
     with (
         backend() as address,
-        Proxy([Endpoint(address, address)], listener=listener, material=MATERIAL) as proxy,
+        Proxy([Endpoint(address, address)], listener=listener, material=PEM_FILES) as proxy,
     ):
         yield proxy
         until(lambda: proxy.clients == 0, "every client gone")

@@ -160,10 +160,10 @@ class Proxy:
         """Open a connection to the listener."""
         return socket.create_connection(("127.0.0.1", self.port), DEADLINE_S)
 
-    def talk(self, octets: bytes) -> bytes:
+    def talk(self, raw_bytes: bytes) -> bytes:
         """Send bytes on a new connection and return everything received until it closes."""
         with self.connect() as sock:
-            sock.sendall(octets)
+            sock.sendall(raw_bytes)
             return read_all(sock)
 
     def connect_slowly(self) -> socket.socket:
@@ -231,7 +231,7 @@ class Proxy:
         """The number of backend connections in use."""
         return int(self.call(lambda: sum(each.pool.busy_count for each in self.backends)))
 
-    def lose_client_while_connecting(self, octets: bytes, meanwhile: Callable[[], Any] = bool) -> None:
+    def lose_client_while_connecting(self, raw_bytes: bytes, meanwhile: Callable[[], Any] = bool) -> None:
         """
         Send a request, and drop the client while the proxy is connecting to the backend.
 
@@ -240,7 +240,7 @@ class Proxy:
         with self.connect() as sock:
             lost = asyncio.run_coroutine_threadsafe(self._lose_who_connects(meanwhile), self._loop)
             self.call(lambda: None)  # Wait until the watcher has started.
-            sock.sendall(octets)
+            sock.sendall(raw_bytes)
             lost.result(DEADLINE_S)
 
     async def _lose_who_connects(self, meanwhile: Callable[[], Any]) -> None:
@@ -338,9 +338,9 @@ class Connection:
         self._requests.append(head + body)
         return head + body
 
-    def send(self, octets: bytes) -> None:
+    def send(self, raw_bytes: bytes) -> None:
         """Send raw bytes."""
-        self.sock.sendall(octets)
+        self.sock.sendall(raw_bytes)
 
     def reset(self) -> None:
         """Close with a RST."""
@@ -362,14 +362,14 @@ class Connection:
         return found + end
 
 
-def response_script(octets: bytes, go: threading.Event | None = None) -> Callable[[Connection, int], None]:
+def response_script(raw_bytes: bytes, go: threading.Event | None = None) -> Callable[[Connection, int], None]:
     """Make a keep-alive script that sends a fixed response, once `go` (if given) is set."""
 
     def script(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             if go is not None:
                 go.wait(DEADLINE_S)
-            connection.send(octets)
+            connection.send(raw_bytes)
 
     return script
 

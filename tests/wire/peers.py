@@ -28,7 +28,7 @@ from wire.harness import Connection, Origin, Proxy
 Field = tuple[bytes, bytes]
 PIECE = 65536
 # Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
-PATIENT = UpstreamTimeouts(connect=30.0)
+LONG_TIMEOUTS = UpstreamTimeouts(connect=30.0)
 
 
 # --- Clients --------------------------------------------------------------------------------------
@@ -332,7 +332,7 @@ class ProtocolPair:
         return f"{self.client}-{self.backend}"
 
     def upstream(self, upstream: Upstream | None = None) -> Upstream:
-        upstream = upstream or Upstream("app", timeouts=PATIENT)
+        upstream = upstream or Upstream("app", timeouts=LONG_TIMEOUTS)
         return replace(upstream, protocol="h2") if self.backend == "h2" else upstream
 
     def connect_client(self, proxy: Proxy) -> AnyClient:

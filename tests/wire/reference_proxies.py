@@ -38,13 +38,13 @@ def version(name: str) -> str | None:
 
 
 @contextmanager
-def running(command: list[str], port: int, folder: Path) -> Iterator[None]:
+def running(command: list[str], port: int, workdir: Path) -> Iterator[None]:
     """Run a server, entering the block once it accepts connections."""
-    with open(folder / "server.log", "ab") as log:
-        process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
+    with open(workdir / "server.log", "ab") as log:
+        process = subprocess.Popen(command, cwd=workdir, stdout=log, stderr=log)
 
     def accepts() -> bool:
-        assert process.poll() is None, (folder / "server.log").read_text()
+        assert process.poll() is None, (workdir / "server.log").read_text()
         with suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
             return True
         return False
@@ -62,19 +62,19 @@ def running(command: list[str], port: int, folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def nginx(folder: Path, backend: str, locations: str | None = None) -> Iterator[int]:
+def nginx(workdir: Path, backend: str, locations: str | None = None) -> Iterator[int]:
     """Run nginx with HTTP/1.1 to the backend and short timeouts, and yield its port."""
     path = program("nginx")
     assert path is not None, "nginx is not installed"
     [port] = free_ports(1)
-    folder.mkdir(exist_ok=True)
+    workdir.mkdir(exist_ok=True)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    directories = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
-    (folder / "nginx.conf").write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
+    directories = "\n  ".join(f"{kind}_temp_path {workdir}/{kind};" for kind in kinds)
+    (workdir / "nginx.conf").write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
 daemon off;
 worker_processes 1;
-pid {folder}/nginx.pid;
-error_log {folder}/error.log;
+pid {workdir}/nginx.pid;
+error_log {workdir}/error.log;
 events {{ worker_connections 128; }}
 http {{
   {directories}
@@ -93,18 +93,18 @@ http {{
   }}
 }}
 """)
-    with running([path, "-c", str(folder / "nginx.conf"), "-p", str(folder)], port, folder):
+    with running([path, "-c", str(workdir / "nginx.conf"), "-p", str(workdir)], port, workdir):
         yield port
 
 
 @contextmanager
-def haproxy(folder: Path, backend: str) -> Iterator[int]:
+def haproxy(workdir: Path, backend: str) -> Iterator[int]:
     """Run HAProxy with short timeouts, and yield its port."""
     path = program("haproxy")
     assert path is not None, "haproxy is not installed"
     [port] = free_ports(1)
-    folder.mkdir(exist_ok=True)
-    (folder / "haproxy.cfg").write_text(f"""
+    workdir.mkdir(exist_ok=True)
+    (workdir / "haproxy.cfg").write_text(f"""
 global
   nbthread 1
 defaults
@@ -120,7 +120,7 @@ frontend web
 backend app
   server one {backend}
 """)
-    with running([path, "-db", "-f", str(folder / "haproxy.cfg")], port, folder):
+    with running([path, "-db", "-f", str(workdir / "haproxy.cfg")], port, workdir):
         yield port
 
 
@@ -182,7 +182,7 @@ Talk = Callable[[bytes], tuple[bytes, list[bytes]]]
 
 
 @contextmanager
-def all_three(folder: Path) -> Iterator[dict[str, Talk]]:
+def all_three(workdir: Path) -> Iterator[dict[str, Talk]]:
     """Run each available proxy; yield functions that return (response, backend requests)."""
     with ExitStack() as stack:
         talks = {}
@@ -194,7 +194,7 @@ def all_three(folder: Path) -> Iterator[dict[str, Talk]]:
         for name, rival in (("nginx", nginx), ("HAProxy", haproxy)):
             if version(name) == VERSIONS[name]:
                 origin = stack.enter_context(Recorder())
-                port = stack.enter_context(rival(folder / name, origin.address))
+                port = stack.enter_context(rival(workdir / name, origin.address))
                 talks[name] = talking(port, origin)
         yield talks
 
@@ -202,12 +202,12 @@ def all_three(folder: Path) -> Iterator[dict[str, Talk]]:
 def talking(port: int, origin: Origin) -> Talk:
     """Return a function that sends bytes on a new connection and reads until it closes."""
 
-    def talk(octets: bytes) -> tuple[bytes, list[bytes]]:
+    def talk(raw_bytes: bytes) -> tuple[bytes, list[bytes]]:
         take(origin)
         with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as sock:
             answer = b""
             with suppress(ConnectionResetError, BrokenPipeError):
-                sock.sendall(octets)
+                sock.sendall(raw_bytes)
             with suppress(ConnectionResetError):
                 while piece := sock.recv(65536):
                     answer += piece

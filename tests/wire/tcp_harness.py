@@ -12,7 +12,7 @@ from typing import Any
 
 from lb.model import Endpoint, Upstream
 from wire.harness import LISTENER, Connection, Origin, Proxy, until
-from wire.tls_harness import MATERIAL
+from wire.tls_harness import PEM_FILES
 
 TCP = replace(LISTENER, protocol="tcp")
 
@@ -42,7 +42,7 @@ def tcp_proxy(
 
     `origins` are the backends of the upstream `app`, and `others` those of further upstreams.
     """
-    options = {"listener": TCP, "log": "/dev/null", "material": MATERIAL, **options}
+    options = {"listener": TCP, "log": "/dev/null", "material": PEM_FILES, **options}
     with Proxy(origins, **options) as proxy:
         if others:
             endpoints = {

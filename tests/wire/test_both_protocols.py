@@ -16,7 +16,7 @@ import pytest
 
 from lb.model import Endpoint, ListenerLimits, Respond, Retries, Route, Upstream, UpstreamTimeouts
 from wire.harness import DEADLINE_S, LISTENER, Proxy, until
-from wire.peers import PATIENT, ProtocolPair, ReceivedRequest, pairs, reset_connection
+from wire.peers import LONG_TIMEOUTS, ProtocolPair, ReceivedRequest, pairs, reset_connection
 from wire.plugin_harness import plugin, proxy_with_hooks
 
 pytestmark = pairs
@@ -80,7 +80,7 @@ def test_uploads(ends: ProtocolPair, body: bytes, told: bool) -> None:
 
 
 def test_host_header_setting_replaces_the_host(ends: ProtocolPair) -> None:
-    upstream = Upstream("app", host_header="fixed.example", timeouts=PATIENT)
+    upstream = Upstream("app", host_header="fixed.example", timeouts=LONG_TIMEOUTS)
     with ends.run_proxy(upstream=upstream) as between, between.client() as client:
         client.ask()
 
@@ -248,7 +248,7 @@ def test_only_idempotent_requests_are_retried(
 
 
 def test_retryable_status_is_retried_on_another_backend(ends: ProtocolPair) -> None:
-    upstream = Upstream("app", timeouts=PATIENT, retries=Retries(statuses=(503,)))
+    upstream = Upstream("app", timeouts=LONG_TIMEOUTS, retries=Retries(statuses=(503,)))
     asked: list[ReceivedRequest] = []
 
     def handle(one: ReceivedRequest) -> None:

@@ -23,7 +23,7 @@ from wire.tls_harness import (
     CA,
     CLIENT,
     GET,
-    MATERIAL,
+    PEM_FILES,
     REQUIRE,
     TLS,
     ask,
@@ -127,7 +127,7 @@ def test_one_name_cannot_pass_for_several() -> None:
 
 def test_response_for_a_certificate_without_a_subject_is_not_shared() -> None:
     cacheable = b"HTTP/1.1 200 OK\r\nCache-Control: max-age=600\r\nContent-Length: 0\r\n\r\n"
-    with caching(cacheable, listener=replace(LISTENER, tls=OPTIONAL), material=MATERIAL) as (proxy, origin):
+    with caching(cacheable, listener=replace(LISTENER, tls=OPTIONAL), material=PEM_FILES) as (proxy, origin):
         for cert in (WORKLOAD, None, None):
             with connected(proxy, context=trusting_context(cert)) as sock:
                 ask(sock)
@@ -174,7 +174,7 @@ def test_client_cannot_reuse_a_response_that_varies_by_certificate(
     policy: ListenerTls, vary: bytes, expected: list[bytes]
 ) -> None:
     response = b"HTTP/1.1 200 OK\r\nVary: Origin\r\nVary: %b\r\nContent-Length: 0\r\n\r\n" % vary
-    with caching(response, listener=replace(LISTENER, tls=policy), material=MATERIAL) as (proxy, _):
+    with caching(response, listener=replace(LISTENER, tls=policy), material=PEM_FILES) as (proxy, _):
         for cert in (WORKLOAD, None):
             with connected(proxy, context=trusting_context(cert)) as sock:
                 sock.sendall(GET)

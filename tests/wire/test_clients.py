@@ -28,7 +28,7 @@ from websockets.sync.server import ServerConnection, serve
 from lb.model import Endpoint, Retries, Upstream
 from wire.clients_harness import DATA, feature_proxy
 from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
-from wire.tls_harness import CLIENT, MATERIAL, REQUIRE, TLS
+from wire.tls_harness import CLIENT, PEM_FILES, REQUIRE, TLS
 
 CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser")
 SIZE: Final = len(DATA)
@@ -71,8 +71,8 @@ def report(**wanted: object) -> OutputCheck:
     return evaluate
 
 
-def exactly(octets: bytes) -> OutputCheck:
-    return lambda out: out == octets
+def exactly(raw_bytes: bytes) -> OutputCheck:
+    return lambda out: out == raw_bytes
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +159,7 @@ def test_curl_with_a_proxy_header() -> None:
      ["--no-sessionid"], ["--haproxy-protocol"]],
 )  # fmt: skip
 def test_curl_over_tls(words: list[str], tmp_path: Path) -> None:
-    (tmp_path / "ca.pem").write_bytes(MATERIAL["ca"])
+    (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
     listener = replace(LISTENER, tls=TLS)
     if "--haproxy-protocol" in words:
         listener = replace(listener, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
@@ -173,7 +173,7 @@ def test_curl_over_tls(words: list[str], tmp_path: Path) -> None:
 
 
 def test_curl_with_a_certificate(tmp_path: Path) -> None:
-    (tmp_path / "ca.pem").write_bytes(MATERIAL["ca"])
+    (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
     (tmp_path / "me.pem").write_bytes(CLIENT.private_key_and_cert_chain_pem.bytes())
     with feature_proxy(replace(LISTENER, tls=REQUIRE)) as proxy:
         name = f"a.example:{proxy.port}"
@@ -186,7 +186,7 @@ def test_curl_with_a_certificate(tmp_path: Path) -> None:
 @pytest.mark.parametrize("version", ["-tls1_2", "-tls1_3"])
 def test_openssl_s_client_resumes(version: str, tmp_path: Path) -> None:
     """The second connection resumes the TLS session of the first."""
-    (tmp_path / "ca.pem").write_bytes(MATERIAL["ca"])
+    (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
     session = str(tmp_path / "session")
     asked = b"GET /etag HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 

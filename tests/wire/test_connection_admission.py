@@ -29,7 +29,7 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import MATERIAL, TLS, trusting_context
+from wire.tls_harness import PEM_FILES, TLS, trusting_context
 
 T = TypeVar("T")
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
@@ -49,7 +49,7 @@ def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 def serving(listener: Listener, log: str = "off") -> Iterator[tuple[Proxy, Origin]]:
     with (
         Origin(response_script(response())) as origin,
-        Proxy([origin], listener=listener, log=log, material=MATERIAL) as proxy,
+        Proxy([origin], listener=listener, log=log, material=PEM_FILES) as proxy,
     ):
         yield proxy, origin
         until(lambda: proxy.clients == 0, "every client gone")
@@ -183,7 +183,7 @@ def test_untrusted_peer_is_always_refused(caplog: pytest.LogCaptureFixture) -> N
 
 
 @pytest.mark.parametrize(
-    ("octets", "reason", "words"),
+    ("raw_bytes", "reason", "words"),
     [
         (GET, "proxy_header", "did not start with a PROXY header"),
         (b"\x16\x03\x01\x02\x00\x01", "proxy_header", "did not start with a PROXY header"),
@@ -195,11 +195,11 @@ def test_untrusted_peer_is_always_refused(caplog: pytest.LogCaptureFixture) -> N
     ],
 )
 def test_invalid_proxy_header_is_refused_counted_and_logged(
-    octets: bytes, reason: str, words: str, caplog: pytest.LogCaptureFixture
+    raw_bytes: bytes, reason: str, words: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING), serving(PROXIED) as (proxy, origin):
         with proxy.connect() as sock:
-            sock.sendall(octets)
+            sock.sendall(raw_bytes)
             sock.shutdown(socket.SHUT_WR)
             assert read_all(sock) == b""
         until(lambda: refused(proxy, reason) == 1, "the refusal counted")

@@ -27,13 +27,13 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import MATERIAL, TLS, trusting_context
+from wire.tls_harness import PEM_FILES, TLS, trusting_context
 
 EXPECTING = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 MEGABYTE = 1024 * 1024
 NOTICED_S = 10.0  # About 1 s on an idle machine. The backend never wakes up.
-SEALED: dict[str, Any] = {"listener": replace(LISTENER, tls=TLS), "material": MATERIAL}
+SEALED: dict[str, Any] = {"listener": replace(LISTENER, tls=TLS), "material": PEM_FILES}
 
 
 # --- Expect -----------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ def refused_address() -> str:
 
 
 @pytest.mark.parametrize(
-    ("octets", "status"),
+    ("raw_bytes", "status"),
     [
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n", 400),  # a TLS hello
         (b"GET / HTTP/2.0\r\nHost: a\r\n\r\n", 505),
@@ -81,9 +81,9 @@ def refused_address() -> str:
         (b"GET / HTTP/1.1\r\nHost: a\r\nExpect: 42\r\n\r\n", 417),
     ],
 )
-def test_bad_requests(octets: bytes, status: int) -> None:
+def test_bad_requests(raw_bytes: bytes, status: int) -> None:
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(octets)
+        answer = proxy.talk(raw_bytes)
         good = proxy.talk(GET_CLOSE)
 
     assert answer.startswith(b"HTTP/1.1 %d " % status), answer[:200]
@@ -233,12 +233,12 @@ def test_backend_disconnects_at_every_byte(reset: bool) -> None:
 
 
 @pytest.mark.parametrize("reset", [False, True])
-@pytest.mark.parametrize("octets", [GET, POST])
-def test_client_disconnects_at_every_byte(octets: bytes, reset: bool) -> None:
+@pytest.mark.parametrize("raw_bytes", [GET, POST])
+def test_client_disconnects_at_every_byte(raw_bytes: bytes, reset: bool) -> None:
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
-        for cut in range(len(octets) + 1):
+        for cut in range(len(raw_bytes) + 1):
             with proxy.connect() as sock:
-                sock.sendall(octets[:cut])
+                sock.sendall(raw_bytes[:cut])
                 if reset:
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         until(lambda: proxy.clients == 0, "every client connection forgotten")
@@ -304,10 +304,10 @@ def test_bytes_after_a_response_never_reach_a_client() -> None:
     assert len(origin.connections) == 3
 
 
-def stalling(octets: bytes) -> Callable[[Connection, int], None]:
+def stalling(raw_bytes: bytes) -> Callable[[Connection, int], None]:
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        connection.send(octets)
+        connection.send(raw_bytes)
         connection.request()
 
     return script

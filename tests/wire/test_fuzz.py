@@ -86,14 +86,14 @@ class Seen(NamedTuple):
 class FakeContext:
     """A proxy between a raw client and a backend that parses with h11."""
 
-    def __init__(self, folder: Path, patience: float = 0.2) -> None:
-        """`patience` is the backend timeout in seconds; keep it short if stalls are expected."""
-        self._log = folder / "access.log"
+    def __init__(self, workdir: Path, wait_timeout_s: float = 0.2) -> None:
+        """`wait_timeout_s` is the backend timeout in seconds; keep it short if stalls are expected."""
+        self._log = workdir / "access.log"
         self.seen: list[Seen] = []
         self.complaints: list[str] = []
         self.answer: Sequence[bytes] = ()  # if set, the response to all but ALIVE
         self._origin = Origin(self._serve)
-        timeouts = UpstreamTimeouts(response_header=patience, stall=patience)
+        timeouts = UpstreamTimeouts(response_header=wait_timeout_s, stall=wait_timeout_s)
         upstream = Upstream("app", timeouts=timeouts)
         self.proxy = Proxy([self._origin], upstream=upstream, log=str(self._log))
 
@@ -313,7 +313,7 @@ def test_requests_made_of_plausible_parts(tmp_path: Path) -> None:
 
 def test_valid_requests_arrive_however_they_are_split(tmp_path: Path) -> None:
     """Each request keeps its own header and body."""
-    with FakeContext(tmp_path, patience=20.0) as bench:
+    with FakeContext(tmp_path, wait_timeout_s=20.0) as bench:
 
         @quick
         @given(st.lists(good_requests, min_size=1, max_size=4), places)

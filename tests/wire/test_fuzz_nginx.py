@@ -35,19 +35,19 @@ ALIVE: Final = b"GET /alive HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 
 
 @contextmanager
-def nginx(folder: Path) -> Iterator[int]:
+def nginx(workdir: Path) -> Iterator[int]:
     """Run an nginx that logs each request as JSON, and yield its port."""
     path = program("nginx")
     if path is None:
         pytest.skip("nginx is not installed: it comes with `make test`")
     port, inner = free_ports(2)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    directories = "\n  ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
-    (folder / "nginx.conf").write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
+    directories = "\n  ".join(f"{kind}_temp_path {workdir}/{kind};" for kind in kinds)
+    (workdir / "nginx.conf").write_text(f"""{"user root;" if os.geteuid() == 0 else ""}
 daemon off;
 worker_processes 1;
-pid {folder}/nginx.pid;
-error_log {folder}/error.log;
+pid {workdir}/nginx.pid;
+error_log {workdir}/error.log;
 events {{ worker_connections 512; }}
 http {{
   {directories}
@@ -59,7 +59,7 @@ http {{
   large_client_header_buffers 8 64k;
   server {{
     listen 127.0.0.1:{port} backlog=512;
-    access_log {folder}/read.log read;
+    access_log {workdir}/read.log read;
     ignore_invalid_headers off;
     underscores_in_headers on;
     location / {{ proxy_pass http://127.0.0.1:{inner}; }}
@@ -67,20 +67,20 @@ http {{
   server {{ listen 127.0.0.1:{inner} backlog=512; return 200 "ok"; }}
 }}
 """)
-    with running([path, "-c", str(folder / "nginx.conf"), "-p", str(folder)], port, folder):
+    with running([path, "-c", str(workdir / "nginx.conf"), "-p", str(workdir)], port, workdir):
         yield port
 
 
 class FakeContext:
     """A proxy in front of nginx, with access to both logs."""
 
-    def __init__(self, folder: Path, port: int) -> None:
-        self.directory = folder
+    def __init__(self, workdir: Path, port: int) -> None:
+        self.directory = workdir
         timeouts = UpstreamTimeouts(response_header=5.0, stall=5.0)
         self.proxy = Proxy(
             [Endpoint("nginx", f"127.0.0.1:{port}")],
             upstream=Upstream("app", timeouts=timeouts),
-            log=str(folder / "access.log"),
+            log=str(workdir / "access.log"),
         )
 
     def send(self, pieces: list[bytes]) -> bytes:
@@ -104,9 +104,9 @@ class FakeContext:
 
 
 @contextmanager
-def bench(folder: Path) -> Iterator[FakeContext]:
-    with nginx(folder) as port:
-        made = FakeContext(folder, port)
+def bench(workdir: Path) -> Iterator[FakeContext]:
+    with nginx(workdir) as port:
+        made = FakeContext(workdir, port)
         with made.proxy as proxy:
             yield made
             assert proxy.talk(ALIVE).startswith(b"HTTP/1.1 200 ")

@@ -22,7 +22,7 @@ def request(line: bytes = b"GET / HTTP/1.1", *fields: bytes, body: bytes = b"") 
 
 
 @pytest.mark.parametrize(
-    ("limit", "status", "end", "octets"),
+    ("limit", "status", "end", "raw_bytes"),
     [
         ("header_size", 431, "too_large", request(b"GET / HTTP/1.1", b"X: " + b"x" * 2048)),
         ("header_size", 431, "too_large", request(b"GET / HTTP/1.1", b"X: " + b"x" * 9999)[:5000]),
@@ -35,14 +35,14 @@ def request(line: bytes = b"GET / HTTP/1.1", *fields: bytes, body: bytes = b"") 
          request(b"POST / HTTP/1.1", b"Transfer-Encoding: chunked", body=b"b\r\n" + b"x" * 11)),
     ],
 )  # fmt: skip
-def test_a_request_over_a_limit(limit: str, status: int, end: str, octets: bytes, tmp_path: Path) -> None:
+def test_a_request_over_a_limit(limit: str, status: int, end: str, raw_bytes: bytes, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     listener = replace(LISTENER, limits=LIMITS)
     with (
         Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener, routes=ROUTES, log=str(log)) as proxy,
     ):
-        answer = proxy.talk(octets)
+        answer = proxy.talk(raw_bytes)
         assert answer.startswith(b"HTTP/1.1 %d " % status), answer
         assert limit.encode() in answer, "it names the key"
         assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "listener", "limit") == {

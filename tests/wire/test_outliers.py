@@ -19,7 +19,7 @@ RULE = Outlier(errors=3, within=10.0, eject=0.5, ejected_max=0.5)
 BUSY = response(b"busy", status=b"503 Service Unavailable")
 
 
-class Moody:
+class SwitchableBackend:
     """A backend script whose response the test can change."""
 
     def __init__(self) -> None:
@@ -52,57 +52,57 @@ def weights(proxy: Proxy) -> set[int]:
     return set(proxy.call(lambda: [each.weight for each in proxy.backends]))
 
 
-def eject_first(proxy: Proxy, moody: Moody) -> None:
-    moody.answer = BUSY
+def eject_first(proxy: Proxy, switchable: SwitchableBackend) -> None:
+    switchable.answer = BUSY
     until(lambda: proxy.talk(GET) and is_out(proxy), "the ejection")
 
 
 def test_one_trial_request_decides_whether_a_backend_returns() -> None:
-    moody = Moody()
+    switchable = SwitchableBackend()
     with (
-        Origin(moody.script) as bad,
+        Origin(switchable.script) as bad,
         Origin(response_script(response(b"good"))) as good,
         Proxy([bad, good], upstream=Upstream("app", outlier=RULE)) as proxy,
     ):
-        eject_first(proxy, moody)
+        eject_first(proxy, switchable)
         first = times_out(proxy)
         asked = len(bad.requests)
         until(lambda: proxy.talk(GET) and len(bad.requests) > asked, "the trial")
         until(lambda: times_out(proxy) > 1, "out again")
         assert first == 1
         assert len(bad.requests) == asked + 1, "one request was enough to know"
-        moody.answer = response(b"well")
+        switchable.answer = response(b"well")
         until(lambda: proxy.talk(GET) and not is_out(proxy), "its return")
 
 
 def test_ejected_backend_is_probed_with_a_get_rather_than_a_post() -> None:
-    moody = Moody()
+    switchable = SwitchableBackend()
     with (
-        Origin(moody.script) as bad,
+        Origin(switchable.script) as bad,
         Origin(response_script(response(b"good"))) as good,
         Proxy([bad, good], upstream=Upstream("app", outlier=RULE)) as proxy,
     ):
-        eject_first(proxy, moody)
+        eject_first(proxy, switchable)
         asked = len(bad.requests)
         until(lambda: proxy.call(lambda: proxy.server.config.upstreams["app"].trials), "a trial")
         for _ in range(10):
             assert b"good" in proxy.talk(POST)
         assert len(bad.requests) == asked
-        moody.answer = response(b"well")
+        switchable.answer = response(b"well")
         until(lambda: b"well" in proxy.talk(GET), "the trial, by a GET")
         assert not is_out(proxy)
 
 
 def test_ejected_backend_is_used_if_all_others_refuse() -> None:
-    moody = Moody()
+    switchable = SwitchableBackend()
     rule = Outlier(errors=3, within=10.0, eject=600.0, ejected_max=0.5)
     with (
-        Origin(moody.script) as back,
+        Origin(switchable.script) as back,
         Origin(response_script(response(b"good", b"Connection: close"))) as good,
         Proxy([back, good], upstream=Upstream("app", outlier=rule)) as proxy,
     ):
-        eject_first(proxy, moody)
-        moody.answer = response(b"well")
+        eject_first(proxy, switchable)
+        switchable.answer = response(b"well")
         good.close()
         until(lambda: b"well" in proxy.talk(GET), "the other backend's response")
         for request in (GET, POST, GET):

@@ -100,7 +100,7 @@ def waiting(words: list[str]) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Play:
+class Scenario:
     """The behaviour of the client, the plugins and the backend for one request."""
 
     method: str
@@ -144,7 +144,7 @@ def pairs(words: list[str]) -> st.SearchStrategy[tuple[str, str]]:
 
 
 PLAYS = st.builds(
-    Play,
+    Scenario,
     method=st.sampled_from(["GET", "HEAD", "POST", "PUT"]),
     framing=st.sampled_from(["none", "length", "chunked"]),
     pieces=st.integers(0, 3),
@@ -255,7 +255,7 @@ def seen(proxy: Proxy, number: int) -> list[tuple[str, str]]:
 
 @settings(max_examples=EXAMPLES or 300, derandomize=not EXAMPLES, suppress_health_check=list(HealthCheck))
 @given(play=PLAYS)
-def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: Play) -> None:
+def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: Scenario) -> None:
     Numbers.last += 1
     number = Numbers.last
     with closing(proxy.connect()) as sock:
@@ -274,7 +274,7 @@ def all_plugins_notified(proxy: Proxy, number: int) -> bool:
     return {who for what, who in found if what == "asked"} == {who for what, who in found if what == "told"}
 
 
-def evaluate(play: Play, sock: socket.socket) -> None:
+def evaluate(play: Scenario, sock: socket.socket) -> None:
     """Check the response. If the connection stays open, check that a plain request works."""
     answer = Answer(sock, play.method)
     assert not answer.extra

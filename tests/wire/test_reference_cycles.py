@@ -60,7 +60,7 @@ from wire.harness import (
 )
 from wire.plugin_harness import proxy_with_hooks
 from wire.test_tunnel import ASK, HELLO, SWITCHING, echoing, open_tunnel, read_exactly
-from wire.tls_harness import MATERIAL, TLS, connected, tls_endpoint, tls_origin, trusting_context
+from wire.tls_harness import PEM_FILES, TLS, connected, tls_endpoint, tls_origin, trusting_context
 from wire.tls_harness import upstream as by_tls
 
 COUNT: Final = 8  # connections per kind; more than COUNT - 2 objects of a type is a leak
@@ -141,14 +141,14 @@ def served(script: Callable[[Connection, int], None] | None = None, **how: Any) 
 
 def in_tls(script: Callable[[Connection, int], None] | None = None, **how: Any) -> Serving:
     listener = replace(how.pop("listener", LISTENER), tls=TLS)
-    return served(script, listener=listener, material=MATERIAL, **how)
+    return served(script, listener=listener, material=PEM_FILES, **how)
 
 
 @contextmanager
 def behind_tls(script: Script, upstream: Upstream, *alpn: str) -> Iterator[Proxy]:
     with (
         tls_origin(script, alpn=alpn) as origin,
-        Proxy([tls_endpoint(origin)], material=MATERIAL, upstream=upstream) as proxy,
+        Proxy([tls_endpoint(origin)], material=PEM_FILES, upstream=upstream) as proxy,
     ):
         yield proxy
 
@@ -179,37 +179,37 @@ def silent(connection: Connection, number: int) -> None:
     connection.request()
 
 
-def ask(proxy: Proxy, octets: bytes = GET) -> None:
+def ask(proxy: Proxy, raw_bytes: bytes = GET) -> None:
     with proxy.connect() as sock:
-        sock.sendall(octets)
+        sock.sendall(raw_bytes)
         read_response(sock)
 
 
-def send(proxy: Proxy, octets: bytes) -> None:
+def send(proxy: Proxy, raw_bytes: bytes) -> None:
     """Send bytes, half-close and read until EOF, ignoring errors."""
     with proxy.connect() as sock, suppress(OSError):
-        sock.sendall(octets)
+        sock.sendall(raw_bytes)
         sock.shutdown(socket.SHUT_WR)
         read_all(sock)
 
 
-def reset(proxy: Proxy, octets: bytes) -> None:
+def reset(proxy: Proxy, raw_bytes: bytes) -> None:
     with proxy.connect() as sock:
-        sock.sendall(octets)
+        sock.sendall(raw_bytes)
         until(lambda: proxy.clients)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-def stay_silent(proxy: Proxy, octets: bytes = b"") -> None:
+def stay_silent(proxy: Proxy, raw_bytes: bytes = b"") -> None:
     """Send bytes, then stay idle until the proxy closes the connection."""
     with proxy.connect() as sock:
-        sock.sendall(octets)
+        sock.sendall(raw_bytes)
         read_all(sock)
 
 
-def ask_in_tls(proxy: Proxy, octets: bytes = GET) -> None:
+def ask_in_tls(proxy: Proxy, raw_bytes: bytes = GET) -> None:
     with connected(proxy) as sock:
-        sock.sendall(octets)
+        sock.sendall(raw_bytes)
         read_response(sock)
 
 
@@ -294,7 +294,7 @@ def talk_in_tunnel_by_tls(proxy: Proxy) -> None:
 
 HASTY = replace(LISTENER, timeouts=QUICK)
 PROXIED = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.1",), timeouts=QUICK)
-PATIENT = replace(PROXIED, timeouts=LISTENER.timeouts)  # handshakes are slow on a busy machine
+LONG_TIMEOUTS = replace(PROXIED, timeouts=LISTENER.timeouts)  # handshakes are slow on a busy machine
 COUNTED = replace(LISTENER, limits=ListenerLimits(connections_per_client=100))
 FULL = replace(LISTENER, limits=ListenerLimits(connections_per_client=0, connections=0))
 MEMORY = Upstream("app", buffer=Buffer(8_000_000, 8_000_000))
@@ -327,7 +327,7 @@ def nobody() -> Iterator[Proxy]:
 @contextmanager
 def nobody_by_tls() -> Iterator[Proxy]:
     gone = Endpoint("x", "https://127.0.0.1:9", host="127.0.0.1")
-    with Proxy([gone], material=MATERIAL, upstream=BY_TLS) as proxy:
+    with Proxy([gone], material=PEM_FILES, upstream=BY_TLS) as proxy:
         yield proxy
 
 
@@ -385,7 +385,7 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "half a proxy header": (serve(listener=PROXIED), lambda proxy: send(proxy, V1[:10])),
     "wrong proxy header": (serve(listener=PROXIED), lambda proxy: send(proxy, GET)),
     "proxy header, silent": (serve(listener=PROXIED), stay_silent),
-    "proxy header and tls": (tls(listener=PATIENT), ask_in_tls_behind_header),
+    "proxy header and tls": (tls(listener=LONG_TIMEOUTS), ask_in_tls_behind_header),
     "counted": (serve(listener=COUNTED), ask),
     "counted in tls": (tls(listener=COUNTED), ask_in_tls),
     "one too many": (serve(listener=FULL), stay_silent),

@@ -90,15 +90,15 @@ def test_watching_a_body_preserves_content_length() -> None:
 
 @pytest.mark.parametrize("waits", ["", "async "])
 @pytest.mark.parametrize(
-    "octets", [b"HTTP/1.1 304 Not Modified\r\nContent-Length: 0\r\n\r\n", response(b"short")]
+    "raw_bytes", [b"HTTP/1.1 304 Not Modified\r\nContent-Length: 0\r\n\r\n", response(b"short")]
 )
-def test_replacing_a_response_keeps_the_backend_connection(octets: bytes, waits: str) -> None:
+def test_replacing_a_response_keeps_the_backend_connection(raw_bytes: bytes, waits: str) -> None:
     hooks = f"""
     {waits}def on_response(self, req, res):
         return reply(410) if res.backend else None
     """
     with (
-        Origin(response_script(octets)) as origin,
+        Origin(response_script(raw_bytes)) as origin,
         proxy_with_hooks([origin], {"one": hooks}) as proxy,
         proxy.connect() as sock,
     ):

@@ -31,19 +31,19 @@ PUT_MUCH = PUT.replace(b"\r\n\r\n", b"\r\nContent-Length: 50000\r\n\r\n") + byte
 BUSY = response(b"busy", status=b"503 Service Unavailable")
 
 
-@pytest.mark.parametrize("octets", [GET_CLOSE, PUT, PUT_MUCH])
-def test_listed_statuses_are_retried_on_another_backend(octets: bytes) -> None:
+@pytest.mark.parametrize("raw_bytes", [GET_CLOSE, PUT, PUT_MUCH])
+def test_listed_statuses_are_retried_on_another_backend(raw_bytes: bytes) -> None:
     upstream = Upstream("app", retries=Retries(statuses=(503,)))
     with (
         Origin(response_script(BUSY)) as busy,
         Origin(response_script(response(b"good"))) as good,
         Proxy([busy, good], upstream=upstream) as proxy,
     ):
-        answers = {proxy.talk(octets)[-4:] for _ in range(6)}
+        answers = {proxy.talk(raw_bytes)[-4:] for _ in range(6)}
 
     assert answers == {b"good"}
     assert busy.requests
-    body = octets.partition(b"\r\n\r\n")[2]
+    body = raw_bytes.partition(b"\r\n\r\n")[2]
     assert {request.partition(b"\r\n\r\n")[2] for request in good.requests} == {body}
 
 

@@ -71,9 +71,9 @@ def through(*requests: bytes, upstream: Upstream | None = None) -> tuple[list[by
     return answers, origin.requests
 
 
-def refused(octets: bytes, status: int = 400) -> None:
+def refused(raw_bytes: bytes, status: int = 400) -> None:
     """Assert that the proxy rejects a request, closes the connection and forwards nothing."""
-    answers, passed = through(octets + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
+    answers, passed = through(raw_bytes + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
     assert answers[0].startswith(b"HTTP/1.1 %d " % status), answers[0][:100]
     assert answers[0].count(b"HTTP/1.1 ") == 1
     assert b"\r\nConnection: close\r\n" in answers[0]
@@ -493,7 +493,7 @@ def test_duty_30_folded_lines_are_refused(fold: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "octets",
+    "raw_bytes",
     [
         b"GET / HTTP/1.1\r\n Host: a\r\n" + LAST,
         b"GET / HTTP/1.1\r\n\tX: y\r\nHost: a\r\n" + LAST,
@@ -508,8 +508,8 @@ def test_duty_30_folded_lines_are_refused(fold: bytes) -> None:
         b"\xef\xbb\xbfGET / HTTP/1.1\r\nHost: a\r\n" + LAST,
     ],
 )
-def test_duty_31_malformed_lines_are_rejected(octets: bytes) -> None:
-    refused(octets)
+def test_duty_31_malformed_lines_are_rejected(raw_bytes: bytes) -> None:
+    refused(raw_bytes)
 
 
 def test_duty_31_header_values_are_opaque_bytes() -> None:

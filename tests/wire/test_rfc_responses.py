@@ -428,7 +428,7 @@ def test_duty_14_hop_by_hop_headers_are_removed_from_1xx() -> None:
 
 
 @pytest.mark.parametrize(
-    ("octets", "advice"),
+    ("raw_bytes", "advice"),
     [
         (b"\x15\x03\x01\x00\x02\x02\x46", b"prefix its address with https://"),
         (b"SSH-2.0-OpenSSH_9.2\r\n", b"check its port"),
@@ -438,10 +438,10 @@ def test_duty_14_hop_by_hop_headers_are_removed_from_1xx() -> None:
         (b"HTTP/1.1 200 OK\nContent-Length: 0\r\n\n", b"bare CR, LF"),
     ],
 )
-def test_non_http_response_fails_immediately_with_a_hint(octets: bytes, advice: bytes) -> None:
+def test_non_http_response_fails_immediately_with_a_hint(raw_bytes: bytes, advice: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        connection.send(octets)
+        connection.send(raw_bytes)
         assert connection.sock.recv(1) == b"", "we leave"
 
     with Origin(script) as origin, Proxy([origin]) as proxy:

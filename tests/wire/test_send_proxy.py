@@ -26,13 +26,13 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import BACKEND, MATERIAL, tls_endpoint, trusting_context, upstream
+from wire.tls_harness import BACKEND, PEM_FILES, tls_endpoint, trusting_context, upstream
 
 CLOSE = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 VERSIONS = pytest.mark.parametrize("version", ["v1", "v2"])
 
 
-class Told(Origin):
+class ProxyHeaderBackend(Origin):
     """A backend that requires a PROXY header and records it for each connection."""
 
     def __init__(self, then: Callable[[Connection], None] | None = None) -> None:
@@ -65,7 +65,7 @@ def ask(sock: socket.socket) -> None:
 @VERSIONS
 def test_backend_connection_is_reused_only_for_the_same_client(version: str) -> None:
     with (
-        Told() as origin,
+        ProxyHeaderBackend() as origin,
         Proxy([origin], upstream=Upstream("app", proxy_protocol=version)) as proxy,
         proxy.connect() as one,
         socket.create_connection(
@@ -88,8 +88,8 @@ def test_over_tls_the_header_comes_first(version: str) -> None:
 
     policy = replace(upstream(), proxy_protocol=version)
     with (
-        Told(shake) as origin,
-        Proxy([tls_endpoint(origin)], upstream=policy, material=MATERIAL) as proxy,
+        ProxyHeaderBackend(shake) as origin,
+        Proxy([tls_endpoint(origin)], upstream=policy, material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         ask(sock)
@@ -101,7 +101,7 @@ def test_addresses_from_an_incoming_proxy_header_are_forwarded() -> None:
     listener = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
     said = ProxyAddresses(("2001:db8::7", 99), ("2001:db8::1", 443))
     policy = Upstream("app", proxy_protocol="v2")
-    with Told() as origin, Proxy([origin], listener=listener, upstream=policy) as proxy:
+    with ProxyHeaderBackend() as origin, Proxy([origin], listener=listener, upstream=policy) as proxy:
         proxy.talk(encode_proxy_header("v1", said) + CLOSE)
         assert origin.told == [said]
 
@@ -111,7 +111,7 @@ def test_x_forwarded_for_from_a_trusted_proxy_sets_the_source() -> None:
     request = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: %b\r\n\r\n"
     policy = Upstream("app", proxy_protocol="v1")
     with (
-        Told() as origin,
+        ProxyHeaderBackend() as origin,
         Proxy([origin], listener=listener, upstream=policy) as proxy,
         proxy.connect() as sock,
     ):
@@ -124,7 +124,7 @@ def test_x_forwarded_for_from_a_trusted_proxy_sets_the_source() -> None:
 
 def test_stale_connection_is_replaced_with_the_same_header() -> None:
     with (
-        Told() as origin,
+        ProxyHeaderBackend() as origin,
         Proxy([origin], upstream=Upstream("app", proxy_protocol="v1")) as proxy,
         proxy.connect() as sock,
     ):
@@ -139,7 +139,7 @@ def test_idle_connections_of_disconnected_clients_are_evicted() -> None:
     """Otherwise they would fill the pool, and no active client's connection would be reused."""
     policy = Upstream("app", proxy_protocol="v1")
     policy = replace(policy, keepalive=replace(policy.keepalive, idle_max=2))
-    with Told() as origin, Proxy([origin], upstream=policy) as proxy:
+    with ProxyHeaderBackend() as origin, Proxy([origin], upstream=policy) as proxy:
         for _ in range(4):
             proxy.talk(CLOSE)
         with proxy.connect() as sock:
@@ -155,7 +155,7 @@ def test_changing_proxy_protocol_prevents_connection_reuse() -> None:
         proxy.talk(CLOSE)
         until(lambda: proxy.idle == 1, "a connection kept")
         policy = Upstream("app", proxy_protocol="v1")
-        with Told() as told:
+        with ProxyHeaderBackend() as told:
             endpoint = Endpoint(told.address, told.address)
             for proxy_protocol, count in (("v1", 1), ("v2", 2), ("v2", 3)):
                 upstreams = (replace(policy, proxy_protocol=proxy_protocol),)
@@ -184,7 +184,7 @@ def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> Non
         connection.sock = context.wrap_socket(connection.sock, server_side=True)
 
     check = Health.model_validate({"path": "/healthz"})
-    with Told(shake if kind == "https" else None) as origin:
+    with ProxyHeaderBackend(shake if kind == "https" else None) as origin:
         subject = ProbeTarget(
             "app", origin.address, "a", check, proxy_header=encode_proxy_header(version, None)
         )

@@ -32,10 +32,10 @@ from wire.harness import (
 from wire.tls_harness import (
     CLIENT,
     GET,
-    MATERIAL,
+    PEM_FILES,
     REQUIRE,
-    STRANGER,
     TLS,
+    UNTRUSTED_CERT,
     ask,
     connected,
     handshakes,
@@ -111,7 +111,7 @@ def test_returning_client_resumes_its_session() -> None:
 
 @pytest.mark.parametrize("name", ["a.example", "x.wild.example", "unknown.example", None])
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-@pytest.mark.parametrize("cert", [None, STRANGER], ids=["none", "stranger"])
+@pytest.mark.parametrize("cert", [None, UNTRUSTED_CERT], ids=["none", "stranger"])
 def test_no_sni_name_bypasses_a_required_client_certificate(
     name: str | None, version: ssl.TLSVersion, cert: trustme.LeafCert | None
 ) -> None:
@@ -129,7 +129,7 @@ def test_no_sni_name_bypasses_a_required_client_certificate(
 
 @pytest.mark.parametrize(
     ("cert", "why"),
-    [(None, "the client sent no certificate"), (STRANGER, "certificate verification failed: ")],
+    [(None, "the client sent no certificate"), (UNTRUSTED_CERT, "certificate verification failed: ")],
 )
 def test_rejected_client_certificate_is_logged_once(
     cert: trustme.LeafCert | None, why: str, caplog: pytest.LogCaptureFixture
@@ -178,7 +178,7 @@ def stall(sock: socket.socket) -> None:
 
 
 @pytest.mark.parametrize(
-    ("octets", "result", "answer"),
+    ("raw_bytes", "result", "answer"),
     [
         (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", "failed", b"HTTP/1.1 400 "),
         (b"\0" * 400, "failed", b""),
@@ -187,11 +187,11 @@ def stall(sock: socket.socket) -> None:
         (b"", "timeout", b""),
     ],
 )
-def test_invalid_handshake_is_closed_and_counted(octets: bytes, result: str, answer: bytes) -> None:
+def test_invalid_handshake_is_closed_and_counted(raw_bytes: bytes, result: str, answer: bytes) -> None:
     short_timeout = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3))
     with serving(listener=short_timeout if result == "timeout" else LISTENER) as (proxy, _):
         with proxy.connect() as sock:
-            sock.sendall(octets)
+            sock.sendall(raw_bytes)
             assert read_all(sock).startswith(answer)
         until(lambda: handshakes(proxy, result) == 1, "a count")
         until(lambda: proxy.clients == 0, "the client's end")
@@ -262,7 +262,7 @@ def test_bodies_pass_both_ways() -> None:
 
     with (
         Origin(echo) as origin,
-        Proxy([origin], listener=replace(LISTENER, tls=TLS), material=MATERIAL) as proxy,
+        Proxy([origin], listener=replace(LISTENER, tls=TLS), material=PEM_FILES) as proxy,
         connected(proxy) as sock,
     ):
         head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(body)
@@ -290,7 +290,7 @@ def test_a_client_that_does_not_read_is_paused() -> None:
 
     with (
         Origin(flood) as origin,
-        Proxy([origin], listener=replace(LISTENER, tls=TLS), material=MATERIAL) as proxy,
+        Proxy([origin], listener=replace(LISTENER, tls=TLS), material=PEM_FILES) as proxy,
         connected(proxy) as sock,
     ):
         sock.sendall(GET)
@@ -300,7 +300,7 @@ def test_a_client_that_does_not_read_is_paused() -> None:
 
 def test_curl_and_openssl_can_connect(tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
-    ca.write_bytes(MATERIAL["ca"])
+    ca.write_bytes(PEM_FILES["ca"])
     with serving() as (proxy, _):
         curl = subprocess.run(
             ["curl", "-sS", "--cacert", ca, "--connect-to", f"a.example:443:127.0.0.1:{proxy.port}",
@@ -385,7 +385,7 @@ def test_a_tunnel_from_tls_to_tls() -> None:
             [tls_endpoint(origin)],
             listener=replace(LISTENER, tls=TLS),
             upstream=upstream(),
-            material=MATERIAL,
+            material=PEM_FILES,
         ) as proxy,
         connected(proxy) as sock,
     ):
@@ -408,7 +408,7 @@ def test_stalled_handshakes_are_evicted_for_new_clients() -> None:
     limited = replace(LISTENER, tls=TLS, limits=ListenerLimits(connections=20))
     with (
         Origin(response_script(response(b"ok"))) as origin,
-        Proxy([origin], listener=limited, material=MATERIAL) as proxy,
+        Proxy([origin], listener=limited, material=PEM_FILES) as proxy,
         ExitStack() as stack,
     ):
         place = ("127.0.0.1", proxy.port)

@@ -20,13 +20,13 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.tls_harness import BACKEND, CA, GET, MATERIAL, STRANGER, tls_endpoint, tls_origin, upstream
+from wire.tls_harness import BACKEND, CA, GET, PEM_FILES, UNTRUSTED_CERT, tls_endpoint, tls_origin, upstream
 
 
 def test_tls_backend_connections_are_pooled() -> None:
     with (
         tls_origin(response_script(response())) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(5):
@@ -41,7 +41,7 @@ def test_tls_backend_connections_are_pooled() -> None:
     [
         (BACKEND, "wrong.example", {}, "hostname mismatch"),
         (BACKEND, "127.0.0.1", {"name": "wrong.example"}, "hostname mismatch"),
-        (STRANGER, "client.example", {}, "unable to get local issuer certificate"),
+        (UNTRUSTED_CERT, "client.example", {}, "unable to get local issuer certificate"),
         (BACKEND, "127.0.0.1", {"ca": ""}, "unable to get local issuer certificate"),
     ],
 )
@@ -50,7 +50,7 @@ def test_backend_that_fails_verification_gets_no_request(
 ) -> None:
     with (
         tls_origin(response_script(response()), cert) as origin,
-        Proxy([tls_endpoint(origin, host)], upstream=upstream(**tls), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin, host)], upstream=upstream(**tls), material=PEM_FILES) as proxy,
     ):
         answer = proxy.talk(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
 
@@ -66,7 +66,7 @@ def test_backend_that_fails_verification_gets_no_request(
 def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str) -> None:
     with (
         tls_origin(response_script(response())) as origin,
-        Proxy([tls_endpoint(origin, host)], upstream=upstream(name=name), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin, host)], upstream=upstream(name=name), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -76,9 +76,9 @@ def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str
 def test_post_is_retried_after_a_failed_handshake() -> None:
     post = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
     with (
-        tls_origin(response_script(response()), STRANGER) as bad,
+        tls_origin(response_script(response()), UNTRUSTED_CERT) as bad,
         tls_origin(response_script(response())) as good,
-        Proxy([tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(4):
@@ -97,7 +97,7 @@ def test_no_fallback_to_plain_text() -> None:
 
     with (
         Origin(plain) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
     ):
         answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 502 ")
@@ -108,8 +108,8 @@ def test_no_fallback_to_plain_text() -> None:
 
 def test_verify_false_accepts_any_certificate() -> None:
     with (
-        tls_origin(response_script(response()), STRANGER) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(verify=False, ca=""), material=MATERIAL) as proxy,
+        tls_origin(response_script(response()), UNTRUSTED_CERT) as origin,
+        Proxy([tls_endpoint(origin)], upstream=upstream(verify=False, ca=""), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -120,7 +120,9 @@ def test_verify_false_accepts_any_certificate() -> None:
 def test_backend_can_require_a_client_certificate(certificate: str) -> None:
     with (
         tls_origin(response_script(response()), asks=True) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(certificate=certificate), material=MATERIAL) as proxy,
+        Proxy(
+            [tls_endpoint(origin)], upstream=upstream(certificate=certificate), material=PEM_FILES
+        ) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -136,7 +138,7 @@ def test_close_delimited_body_without_close_notify_is_truncated() -> None:
 
     with (
         tls_origin(cut) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
     ):
         answer = proxy.talk(GET)
         assert b"half a bo" in answer
@@ -152,7 +154,7 @@ def test_close_delimited_body_with_close_notify_is_complete() -> None:
 
     with (
         tls_origin(end) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
     ):
         assert proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n").endswith(b"0\r\n\r\n")
 
@@ -161,7 +163,7 @@ def test_late_session_tickets_do_not_close_an_idle_connection() -> None:
     """TLS 1.3 sends tickets after the handshake. They must not count as stray response bytes."""
     with (
         tls_origin(response_script(response())) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
     ):
         # The client disconnects first, so the connection is pooled without being used.
         proxy.lose_client_while_connecting(GET)
@@ -175,7 +177,7 @@ def test_late_session_tickets_do_not_close_an_idle_connection() -> None:
 def test_changed_tls_settings_close_idle_connections() -> None:
     with (
         tls_origin(response_script(response())) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -198,7 +200,7 @@ def test_connection_that_was_pending_during_a_tls_change_is_not_reused() -> None
 
     with (
         Origin(handshake_after_the_reload) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -232,7 +234,7 @@ def test_new_connection_resumes_the_previous_session(version: ssl.TLSVersion) ->
 
     with (
         Origin(secured) as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for count in range(1, 4):
@@ -282,7 +284,7 @@ def asking(host: str) -> bytes:
 def test_sni_can_follow_the_request_host() -> None:
     with (
         Sites("a.example", "b.example") as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for host in ("a.example", "B.example:8443", "a.example.", "b.example", "127.0.0.1"):
@@ -295,7 +297,7 @@ def test_sni_can_follow_the_request_host() -> None:
 def test_bogus_client_host_does_not_count_against_the_backend() -> None:
     with (
         Sites("a.example") as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for host, status in (("a.example", b"200"), ("." * 9, b"200"), ("made-up.example", b"502")):
@@ -310,7 +312,7 @@ def rejecting_origin() -> Origin:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     BACKEND.configure_cert(context)
     context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(cadata=MATERIAL["other"].decode())
+    context.load_verify_locations(cadata=PEM_FILES["other"].decode())
     context.set_alpn_protocols(["h2", "http/1.1"])
 
     def reject(connection: Connection, number: int) -> None:
@@ -330,7 +332,7 @@ def test_alert_after_the_handshake_is_logged_by_name(
     policy = replace(upstream(certificate=certificate), protocol=protocol)
     with (
         rejecting_origin() as origin,
-        Proxy([tls_endpoint(origin)], upstream=policy, material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=policy, material=PEM_FILES) as proxy,
     ):
         answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
         assert proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")["tls",] >= 1
@@ -343,7 +345,7 @@ def test_post_is_retried_if_a_backend_rejects_the_client_certificate() -> None:
     with (
         rejecting_origin() as bad,
         tls_origin(response_script(response())) as good,
-        Proxy([tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=MATERIAL) as proxy,
+        Proxy([tls_endpoint(bad), tls_endpoint(good)], upstream=upstream(), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for _ in range(4):

@@ -17,10 +17,10 @@ import pytest
 from lb.net.tls import load_cert_and_key
 from lb.proxy.sockets import tls
 from lb.proxy.sockets.tls import TlsTransport
-from wire.tls_harness import MATERIAL, trusting_context
+from wire.tls_harness import PEM_FILES, trusting_context
 
 SERVER = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-load_cert_and_key(SERVER, MATERIAL["a"])
+load_cert_and_key(SERVER, PEM_FILES["a"])
 CLIENT = trusting_context()
 
 

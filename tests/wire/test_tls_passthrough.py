@@ -25,7 +25,7 @@ from wire.tcp_harness import TCP, echo, ending, greeting, logged, read_to_end, r
 from wire.test_clients import CHROMIUM
 from wire.tls_harness import (
     CA,
-    MATERIAL,
+    PEM_FILES,
     REQUIRE,
     TLS,
     ask,
@@ -303,7 +303,7 @@ def test_name_that_becomes_passthrough_during_the_handshake_is_not_decrypted() -
 def trusted_keys() -> str:
     """Return the key hashes for Chromium to trust. It coalesces only with a valid certificate."""
     hashes = []
-    for pem in (MATERIAL["wild"], VAULT_CERT.private_key_pem.bytes()):
+    for pem in (PEM_FILES["wild"], VAULT_CERT.private_key_pem.bytes()):
         key = serialization.load_pem_private_key(pem, None).public_key()
         info = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
         hashes.append(base64.b64encode(hashlib.sha256(info).digest()).decode())

@@ -20,7 +20,7 @@ from wire.harness import LISTENER, Proxy, until
 from wire.tls_harness import (
     CLIENT,
     GET,
-    MATERIAL,
+    PEM_FILES,
     REQUIRE,
     TLS,
     ask,
@@ -199,7 +199,7 @@ def test_certificate_is_loaded_once_when_a_client_first_needs_it(monkeypatch: py
         install_tls(proxy, replace(TLS, certificates=renewed))
         assert served("x.wild.example") == {"*.wild.example"}
         assert served("a.example") == {"a.example", "new.example"}
-        assert loaded == [MATERIAL["wild"], MATERIAL["a"], MATERIAL["new"]]
+        assert loaded == [PEM_FILES["wild"], PEM_FILES["a"], PEM_FILES["new"]]
         assert len(proxy.server.config.tls[LISTENER.name]._contexts.groups) == 2
 
 

@@ -53,10 +53,10 @@ def open_tunnel(proxy: Proxy, more: bytes = b"", *, slowly: bool = False) -> soc
     return sock
 
 
-def first_line(proxy: Proxy, octets: bytes) -> bytes:
+def first_line(proxy: Proxy, raw_bytes: bytes) -> bytes:
     """Send a request on a new connection and return the status line."""
     with proxy.connect() as sock:
-        sock.sendall(octets)
+        sock.sendall(raw_bytes)
         return sock.recv(1000).partition(b"\r\n")[0]
 
 

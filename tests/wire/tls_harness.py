@@ -24,9 +24,9 @@ def pem_of(cert: trustme.LeafCert) -> bytes:
 
 
 CLIENT = CA.issue_cert("client.example", common_name='me, "I" é')
-STRANGER = OTHER_CA.issue_cert("client.example")
+UNTRUSTED_CERT = OTHER_CA.issue_cert("client.example")
 BACKEND = CA.issue_cert("127.0.0.1", "backend.example")
-MATERIAL = {
+PEM_FILES = {
     "a": pem_of(CA.issue_cert("a.example")),
     "wild": pem_of(CA.issue_cert("*.wild.example")),
     "new": pem_of(CA.issue_cert("new.example", "a.example")),
@@ -48,14 +48,14 @@ def serving(tls: ListenerTls = TLS, listener: Listener = LISTENER, **more: objec
     """Run a TLS listener in front of a backend that returns `ok`."""
     with (
         Origin(response_script(response())) as origin,
-        Proxy([origin], listener=replace(listener, tls=tls), material=MATERIAL, **more) as proxy,  # type: ignore[arg-type]
+        Proxy([origin], listener=replace(listener, tls=tls), material=PEM_FILES, **more) as proxy,  # type: ignore[arg-type]
     ):
         yield Served(proxy, origin)
 
 
 def trusting_context(cert: trustme.LeafCert | None = None) -> ssl.SSLContext:
     """Return a client context that trusts the test CA, with an optional client certificate."""
-    context = ssl.create_default_context(cadata=MATERIAL["ca"].decode())
+    context = ssl.create_default_context(cadata=PEM_FILES["ca"].decode())
     if cert is not None:
         cert.configure_cert(context)
     return context
@@ -89,8 +89,8 @@ def handshakes(proxy: Proxy, result: str) -> float:
     return by_result.get((result,), 0)
 
 
-def ask(sock: ssl.SSLSocket, octets: bytes = GET) -> tuple[bytes, bytes]:
-    sock.sendall(octets)
+def ask(sock: ssl.SSLSocket, raw_bytes: bytes = GET) -> tuple[bytes, bytes]:
+    sock.sendall(raw_bytes)
     return read_response(sock)
 
 
@@ -108,7 +108,7 @@ def tls_origin(
         context.set_alpn_protocols(alpn)
     if asks:
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(cadata=MATERIAL["ca"].decode())
+        context.load_verify_locations(cadata=PEM_FILES["ca"].decode())
 
     def secured(connection: Connection, number: int) -> None:
         connection.sock = context.wrap_socket(connection.sock, server_side=True)

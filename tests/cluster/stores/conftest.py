@@ -10,18 +10,18 @@ import pytest
 from lb.cluster import journal_replica, leader_rpc, raft_replica
 from lb.cluster.stores import etcd, redis, zookeeper
 
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
 @pytest.fixture(scope="package", autouse=True)
-def _patience() -> Iterator[None]:
+def _wait_timeout_s() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admin_harness, "PATIENCE", PATIENCE)
+        patch.setattr(admin_harness, "WAIT_TIMEOUT_S", WAIT_TIMEOUT_S)
         for module in (etcd, redis, zookeeper):
-            patch.setattr(module, "CALL_TIMEOUT_S", PATIENCE)
+            patch.setattr(module, "CALL_TIMEOUT_S", WAIT_TIMEOUT_S)
         for module in (journal_replica, raft_replica):
-            patch.setattr(module, "REQUEST_TIMEOUT_S", PATIENCE)
-        patch.setattr(leader_rpc, "FORWARD_TIMEOUT_S", PATIENCE)
+            patch.setattr(module, "REQUEST_TIMEOUT_S", WAIT_TIMEOUT_S)
+        patch.setattr(leader_rpc, "FORWARD_TIMEOUT_S", WAIT_TIMEOUT_S)
         yield
 
 

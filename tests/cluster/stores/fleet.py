@@ -21,18 +21,18 @@ from lb.cluster.transport.peers import PeerIdentity
 from lb.config.schema import Cluster as ClusterConfig
 
 SECRET = "a-secret-of-the-tests-0123456789"
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
-class Desk(AdminHarness):
+class MemberAdmin(AdminHarness):
     """An `AdminHarness` backed by a real cluster member's registry."""
 
-    def __init__(self, folder: Path, name: str, config: ClusterConfig, sock: socket.socket) -> None:
-        folder.mkdir(exist_ok=True)
-        (folder / "admin.sock").unlink(missing_ok=True)
-        super().__init__(folder, unix=True)  # Copying the registry needs a trusted caller.
+    def __init__(self, workdir: Path, name: str, config: ClusterConfig, sock: socket.socket) -> None:
+        workdir.mkdir(exist_ok=True)
+        (workdir / "admin.sock").unlink(missing_ok=True)
+        super().__init__(workdir, unix=True)  # Copying the registry needs a trusted caller.
         self.instance.name = name
-        self._directory = folder
+        self._directory = workdir
         self.config = config
         self.patient = False
         self._group_sock = sock
@@ -62,7 +62,7 @@ class Desk(AdminHarness):
 
     def ask(self, *words: Any, **more: Any) -> AdminResponse:
         """Send a request like `AdminHarness`. If patient, retry while there is no quorum."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while True:
             answer = super().ask(*words, **more)
             if not self.patient or answer.status != 503 or time.monotonic() > deadline:
@@ -88,22 +88,22 @@ class Desk(AdminHarness):
             names = {each.name for each in group.registry.members.values()}
             return self.instance.name in names
 
-        assert await self.group.wait_until(here, PATIENCE), ClusterOperations(self.group).status()
+        assert await self.group.wait_until(here, WAIT_TIMEOUT_S), ClusterOperations(self.group).status()
 
 
 class Fleet:
     """Instances by name. A stopped instance keeps its address and data."""
 
-    def __init__(self, folder: Path, server: Server | None, names: str) -> None:
-        self.directory = folder
-        self.desks: dict[str, Desk] = {}
+    def __init__(self, workdir: Path, server: Server | None, names: str) -> None:
+        self.directory = workdir
+        self.nodes: dict[str, MemberAdmin] = {}
         self._server = server
         self._ports = dict(zip("abc", free_ports(3), strict=True))
         members = {name: f"127.0.0.1:{self._ports[name]}" for name in names}
         self._where: dict[str, Any] = {"store": server.url} if server else {"members": members}
 
-    def __getitem__(self, name: str) -> Desk:
-        return self.desks[name]
+    def __getitem__(self, name: str) -> MemberAdmin:
+        return self.nodes[name]
 
     @property
     def server(self) -> Server:
@@ -122,8 +122,8 @@ class Fleet:
         sock.listen()
         listen = f"127.0.0.1:{self._ports[name]}"
         config = ClusterConfig(listen=listen, secret=(SECRET,), **self._where)
-        desk = self.desks[name] = Desk(self.directory / name, name, config, sock)
-        desk.__enter__()
+        node = self.nodes[name] = MemberAdmin(self.directory / name, name, config, sock)
+        node.__enter__()
         if wait:
             self.wait(name)
 
@@ -131,22 +131,22 @@ class Fleet:
         self[name].run(self[name].formed())
 
     def stop(self, name: str) -> None:
-        self.desks.pop(name).__exit__()
+        self.nodes.pop(name).__exit__()
 
     def end(self) -> None:
-        for name in tuple(self.desks):
+        for name in tuple(self.nodes):
             self.stop(name)
 
 
 @contextlib.contextmanager
-def fleet(folder: Path, kind: str, names: str = "ab") -> Iterator[Fleet]:
+def fleet(workdir: Path, kind: str, names: str = "ab") -> Iterator[Fleet]:
     """Start instances that use this kind of store; `embedded` uses the built-in log."""
     with contextlib.ExitStack() as stack:
         server = None
         if kind != "embedded":
-            server = SERVERS[kind](folder)
+            server = SERVERS[kind](workdir)
             stack.enter_context(server.running())
-        made = Fleet(folder, server, names)
+        made = Fleet(workdir, server, names)
         stack.callback(made.end)
         for name in names:
             made.start(name, wait=False)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from admin.test_events import Stream
-from cluster.stores.fleet import Desk, fleet
+from cluster.stores.fleet import MemberAdmin, fleet
 from e2e.harness import until
 
 APP = "/v1/upstreams/app"
@@ -20,23 +20,23 @@ class Pair:
     """Two instances and the kind of store that they use."""
 
     kind: str
-    a: Desk
-    b: Desk
+    a: MemberAdmin
+    b: MemberAdmin
 
     @property
-    def leader(self) -> Desk:
+    def leader(self) -> MemberAdmin:
         return self.a if self.a.get("/v1/cluster").plain["leader"] == "a" else self.b
 
     @property
-    def follower(self) -> Desk:
+    def follower(self) -> MemberAdmin:
         return self.b if self.leader is self.a else self.a
 
 
 @pytest.fixture(scope="module", params=["embedded", "etcd", "redis", "zookeeper"])
 def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     with fleet(tmp_path_factory.mktemp("fleet"), request.param) as made:
-        for desk in made.desks.values():
-            desk.patient = True
+        for node in made.nodes.values():
+            node.patient = True
         yield Pair(request.param, made["a"], made["b"])
 
 
@@ -98,8 +98,8 @@ def test_events_are_ordered_and_resume_on_another_instance(pair: Pair) -> None:
 def test_a_lease_is_renewed_on_any_instance(pair: Pair) -> None:
     path = f"{APP}/backends/127.0.0.1:9009"
     assert pair.follower.ask("PUT", path, {"ttl": "15s"}).status == 201
-    for desk in (pair.a, pair.b):
-        assert desk.ask("POST", f"{path}/renew").status == 200
+    for node in (pair.a, pair.b):
+        assert node.ask("POST", f"{path}/renew").status == 200
     assert pair.a.ask("DELETE", path).status == 200
     assert pair.b.ask("POST", f"{path}/renew").code == "not-found"
 
@@ -128,8 +128,8 @@ def test_a_rollout_is_voted_on_and_shown_by_all(pair: Pair) -> None:
     assert pair.b.ask("POST", f"/v1/rollouts/{offered.plain['id']}/rollback").status == 200
 
 
-def votes(desk: Desk, name: str) -> bool:
-    members = {each["name"]: each for each in desk.get("/v1/cluster").plain["members"]}
+def votes(node: MemberAdmin, name: str) -> bool:
+    members = {each["name"]: each for each in node.get("/v1/cluster").plain["members"]}
     return bool(members[name]["role"] == "voter")
 
 

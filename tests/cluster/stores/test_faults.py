@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from store_servers import Etcd
 
-from cluster.stores.fleet import Desk, Fleet, fleet
+from cluster.stores.fleet import Fleet, MemberAdmin, fleet
 from e2e.harness import until
 
 APP = "/v1/upstreams/app"
@@ -18,22 +18,22 @@ FIRST = f"{APP}/backends/127.0.0.1:9001"
 ANSWER_SECONDS = 30.0  # The guarantee is 5 seconds, but the machine may be slow.
 
 
-def weight(desk: Desk) -> Any:
-    return desk.get(APP).plain["backends"][0]["weight"]
+def weight(node: MemberAdmin) -> Any:
+    return node.get(APP).plain["backends"][0]["weight"]
 
 
-def detail(desk: Desk) -> str:
-    return str(desk.get("/v1/cluster").plain.get("detail", ""))
+def detail(node: MemberAdmin) -> str:
+    return str(node.get("/v1/cluster").plain.get("detail", ""))
 
 
-def write(desk: Desk, weight: int) -> int:
-    return desk.ask("PATCH", FIRST, {"weight": weight}).status
+def write(node: MemberAdmin, weight: int) -> int:
+    return node.ask("PATCH", FIRST, {"weight": weight}).status
 
 
 @pytest.mark.usefixtures("impatient")
 def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd") as group:
-        a, b = group.desks.values()
+        a, b = group.nodes.values()
         until(lambda: write(a, 5) == 200, "it is written to")
         until(lambda: weight(b) == 5, "all have it")
         group.server.kill()
@@ -51,7 +51,7 @@ def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
 def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
     """Restored from a backup, it has fewer revisions than clients have seen."""
     with fleet(tmp_path, "etcd") as group:
-        a, b = group.desks.values()
+        a, b = group.nodes.values()
         server = group.server
         server.kill()
         shutil.copytree(server.folder / "data", tmp_path / "backup")
@@ -62,14 +62,14 @@ def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
         shutil.rmtree(server.folder / "data")
         shutil.copytree(tmp_path / "backup", server.folder / "data")
         server.start()
-        for desk in (a, b):
-            until(lambda desk=desk: "went back to revision" in detail(desk), "it is noticed")  # type: ignore[misc]
-            assert weight(desk) == 5
-            assert desk.ask("PATCH", FIRST, {"weight": 6}).code == "no-quorum"
-            assert "set cluster.store to a new path" in detail(desk)
-        for desk in (a, b):
-            desk.use_store(f"{server.url}/two")
-            until(lambda desk=desk: write(desk, 6) == 200, "writes resume with the existing data")  # type: ignore[misc]
+        for node in (a, b):
+            until(lambda node=node: "went back to revision" in detail(node), "it is noticed")  # type: ignore[misc]
+            assert weight(node) == 5
+            assert node.ask("PATCH", FIRST, {"weight": 6}).code == "no-quorum"
+            assert "set cluster.store to a new path" in detail(node)
+        for node in (a, b):
+            node.use_store(f"{server.url}/two")
+            until(lambda node=node: write(node, 6) == 200, "writes resume with the existing data")  # type: ignore[misc]
 
 
 @pytest.mark.usefixtures("impatient")

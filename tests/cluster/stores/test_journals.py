@@ -15,7 +15,7 @@ from lb.cluster.stores.factory import create_journal
 from lb.cluster.stores.journal import EntriesCompacted, Journal, JournalEntry, StoreUnavailable
 from lb.config.schema import Cluster as ClusterConfig
 
-PATIENCE = 60.0
+WAIT_TIMEOUT_S = 60.0
 NUMBERS = count(1)
 
 

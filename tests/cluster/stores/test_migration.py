@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from store_servers import Etcd, Redis
 
-from cluster.stores.fleet import Desk, fleet
+from cluster.stores.fleet import MemberAdmin, fleet
 from e2e.harness import until
 from lb.cluster import divergence
 from lb.cluster.migration import destination_store_config
@@ -18,50 +18,50 @@ APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"
 
 
-def write(desk: Desk, weight: int) -> Any:
-    return desk.ask("PATCH", FIRST, {"weight": weight})
+def write(node: MemberAdmin, weight: int) -> Any:
+    return node.ask("PATCH", FIRST, {"weight": weight})
 
 
 def test_cluster_migrates_to_a_store_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "lb.cluster")
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded") as group:
-        desks = list(group.desks.values())
+        nodes = list(group.nodes.values())
         revision = 0
-        for desk in desks:
-            desk.patient = True
+        for node in nodes:
+            node.patient = True
         for weight, place in ((5, server.url), (6, f"{server.url}/two"), (7, "members")):
-            last = write(desks[0], weight)
+            last = write(nodes[0], weight)
             assert last.status == 200
             assert last.plain["revision"] > revision
-            moved = desks[1].ask("POST", "/v1/store/migrate", {"to": place})
+            moved = nodes[1].ask("POST", "/v1/store/migrate", {"to": place})
             assert moved.status == 200
-            until(lambda: write(desks[0], 9).code == "store-migrated", "nothing is written any more")
-            for desk in desks:
-                desk.use_store(None if place == "members" else place)
-            for desk in desks:
-                until(lambda desk=desk: write(desk, weight).status == 200, "writes resume")  # type: ignore[misc]  # noqa: B023
-                shown = desk.get(f"{APP}?consistent=true")
+            until(lambda: write(nodes[0], 9).code == "store-migrated", "nothing is written any more")
+            for node in nodes:
+                node.use_store(None if place == "members" else place)
+            for node in nodes:
+                until(lambda node=node: write(node, weight).status == 200, "writes resume")  # type: ignore[misc]  # noqa: B023
+                shown = node.get(f"{APP}?consistent=true")
                 assert shown.plain["backends"][0]["weight"] == weight
                 revision = int(shown.headers["X-Revision"])
                 assert revision > last.plain["revision"] + 1_000_000
-            assert {each["name"] for each in members(desks[0])} == {"a", "b"}
+            assert {each["name"] for each in members(nodes[0])} == {"a", "b"}
     # The term is not always 1 if members take turns.
     assert "is the cluster leader (term " in caplog.text
     assert "(term 0)" not in caplog.text
 
 
-def members(desk: Desk) -> Any:
-    return desk.get("/v1/cluster").plain["members"]
+def members(node: MemberAdmin) -> Any:
+    return node.get("/v1/cluster").plain["members"]
 
 
-def compare_states(desk: Desk) -> dict[int, str]:
+def compare_states(node: MemberAdmin) -> dict[int, str]:
     """Hash the current registry, compare it with the other members', and return all hashes."""
-    others = desk.group.monitor
-    desk.run(others.poll_members())
+    others = node.group.monitor
+    node.run(others.poll_members())
     for _ in range(2):  # A registry is hashed when two rounds in a row find it unchanged.
-        desk.run(others.halt_if_diverged())
-    assert desk.group.halted is None
+        node.run(others.halt_if_diverged())
+    assert node.group.halted is None
     assert not others.mismatch
     return dict(others.divergence.export_hashes())
 
@@ -81,12 +81,12 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
         assert a.ask("POST", "/v1/store/migrate", {"to": "members"}).status == 200
         until(lambda: b.group.registry.moved, "both members know of the move")
         addresses = {"a": a.config.listen, "b": b.config.listen}
-        for desk in (a, b):
-            settings = {"members": addresses, "voter": desk is a}
-            desk.config = desk.config.model_copy(update=settings)
-            desk.use_store(None)
-        for desk in (a, b):
-            until(lambda desk=desk: write(desk, 1).status == 200, "the new log")  # type: ignore[misc]
+        for node in (a, b):
+            settings = {"members": addresses, "voter": node is a}
+            node.config = node.config.model_copy(update=settings)
+            node.use_store(None)
+        for node in (a, b):
+            until(lambda node=node: write(node, 1).status == 200, "the new log")  # type: ignore[misc]
 
         shared: set[int] = set()
         for weight in range(2, 2 + divergence.HASHES_MAX):
@@ -97,18 +97,18 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
 
 def test_migration_to_an_unusable_store_changes_nothing(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd", "a") as group:
-        desk, url = group["a"], group.server.url
+        node, url = group["a"], group.server.url
         for place, code in (
             (url, "conflict"),
             ("consul://x", "bad-request"),
             ("etcd://127.0.0.1:9", "conflict"),
         ):
-            assert desk.ask("POST", "/v1/store/migrate", {"to": place}).code == code
-            assert write(desk, 3).status == 200
-        assert desk.ask("POST", "/v1/store/migrate", {"to": f"{url}/two"}).status == 200
-        assert write(desk, 4).code == "store-migrated"
-        assert desk.ask("POST", "/v1/store/migrate", {"to": ""}).status == 200
-        assert write(desk, 4).status == 200
+            assert node.ask("POST", "/v1/store/migrate", {"to": place}).code == code
+            assert write(node, 3).status == 200
+        assert node.ask("POST", "/v1/store/migrate", {"to": f"{url}/two"}).status == 200
+        assert write(node, 4).code == "store-migrated"
+        assert node.ask("POST", "/v1/store/migrate", {"to": ""}).status == 200
+        assert write(node, 4).status == 200
 
 
 def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) -> None:
@@ -135,28 +135,28 @@ def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) 
 def test_cancelling_a_migration_requires_a_reachable_store(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
-        desk = group["a"]
-        assert desk.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
+        node = group["a"]
+        assert node.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
         server.kill()
-        assert desk.ask("POST", "/v1/store/migrate", {"to": ""}).code == "conflict"
-        assert write(desk, 3).code == "store-migrated"
+        assert node.ask("POST", "/v1/store/migrate", {"to": ""}).code == "conflict"
+        assert write(node, 3).code == "store-migrated"
         server.start()
-        assert desk.ask("POST", "/v1/store/migrate", {"to": ""}).status == 200
-        assert write(desk, 3).status == 200
+        assert node.ask("POST", "/v1/store/migrate", {"to": ""}).status == 200
+        assert write(node, 3).status == 200
 
 
 def test_target_store_gets_its_own_password(tmp_path: Path) -> None:
     server = Redis(tmp_path, "--requirepass", "its-own-password")
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
-        desk = group["a"]
-        desk.config = desk.config.model_copy(update={"store_password": "its-own-password"})
-        refused = desk.ask("POST", "/v1/store/migrate", {"to": server.url})
+        node = group["a"]
+        node.config = node.config.model_copy(update={"store_password": "its-own-password"})
+        refused = node.ask("POST", "/v1/store/migrate", {"to": server.url})
         assert refused.code == "conflict"
         assert "Authentication" in refused.plain["detail"]
         for place in (server.url, ""):
             said = {"to": place, "password": "its-own-password"}
-            assert desk.ask("POST", "/v1/store/migrate", said).status == 200
-        assert write(desk, 3).status == 200
+            assert node.ask("POST", "/v1/store/migrate", said).status == 200
+        assert write(node, 3).status == 200
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from cluster.stores.test_journals import journals
 from lb.cluster.stores.journal import StoreError, StoreFull
 
 
-async def refusal(folder: Path, *more: str) -> str:
+async def refusal(workdir: Path, *more: str) -> str:
     """Start a misconfigured server, and return the reason that it is rejected."""
-    server = Redis(folder, *more)
+    server = Redis(workdir, *more)
     with server.running(), pytest.raises(StoreError) as caught:
         async with journals(server):
             pass

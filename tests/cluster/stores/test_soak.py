@@ -18,7 +18,7 @@ from urllib.error import HTTPError
 import pytest
 from store_servers import SERVERS, Server
 
-from cluster.stores.fleet import Desk, Fleet, fleet
+from cluster.stores.fleet import Fleet, MemberAdmin, fleet
 from cluster.stores.test_etcd import ask
 from e2e.harness import until
 from lb.cluster import journal_replica, journal_snapshots
@@ -33,11 +33,11 @@ WRITERS = 2 * journal_replica.DIRECT_ITEMS_MAX  # On each instance, so that they
 class Writer:
     """Writes backends in turn, and records the acknowledged writes."""
 
-    def __init__(self, desk: Desk, number: int) -> None:
+    def __init__(self, node: MemberAdmin, number: int) -> None:
         self.done: dict[str, int] = {}  # The last acknowledged weight of each backend.
         self.maybe: dict[str, set[int]] = {}  # Later weights with an unknown outcome.
         self.answers = 0
-        self._desk = desk
+        self._desk = node
         self._number = number
         self._end = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -63,12 +63,12 @@ class Writer:
         self._thread.join()
 
 
-def is_current(desk: Desk) -> bool:
-    return desk.get("/v1/upstreams/app?consistent=true").status == 200
+def is_current(node: MemberAdmin) -> bool:
+    return node.get("/v1/upstreams/app?consistent=true").status == 200
 
 
 def registries(group: Fleet) -> list[Registry]:
-    return [desk.instance.store.registry for desk in group.desks.values()]
+    return [node.instance.store.registry for node in group.nodes.values()]
 
 
 def strike(server: Server, rng: random.Random) -> None:
@@ -97,8 +97,8 @@ def test_no_acknowledged_write_is_lost(kind: str, tmp_path: Path, monkeypatch: p
         monkeypatch.setattr(module, "CALL_TIMEOUT_S", 2.0)
     rng = random.Random(7)
     with fleet(tmp_path, kind, "abc") as group:
-        desks = [*group.desks.values()] * WRITERS
-        writers = [Writer(desk, number) for number, desk in enumerate(desks)]
+        nodes = [*group.nodes.values()] * WRITERS
+        writers = [Writer(node, number) for number, node in enumerate(nodes)]
         until_ = monotonic() + SECONDS
         try:
             while monotonic() < until_:
@@ -107,8 +107,8 @@ def test_no_acknowledged_write_is_lost(kind: str, tmp_path: Path, monkeypatch: p
         finally:
             for writer in writers:
                 writer.stop()
-        for desk in group.desks.values():
-            until(partial(is_current, desk), "it has all that was written")
+        for node in group.nodes.values():
+            until(partial(is_current, node), "it has all that was written")
         until(lambda: len({state_hash(each) for each in registries(group)}) == 1, "all are alike")
         backends = registries(group)[0].upstreams["app"].backends
         for writer in writers:

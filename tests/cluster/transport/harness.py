@@ -38,7 +38,7 @@ from waiting import async_until
 
 GROUP = "0af1" * 8
 SECRET = b"correct horse battery staple"
-PATIENCE = 30.0
+WAIT_TIMEOUT_S = 30.0
 
 Result = TypeVar("Result")
 
@@ -49,7 +49,7 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
         return runner.run(work)
 
 
-until = partial(async_until, timeout_s=PATIENCE, step_s=0.002)
+until = partial(async_until, timeout_s=WAIT_TIMEOUT_S, step_s=0.002)
 
 
 def claim_of(name: str, member: int = 0, group: str = GROUP, **other: Any) -> PeerIdentity:
@@ -244,7 +244,7 @@ class RawClient:
         self.tls.write(data)
         return self._out.read()
 
-    async def receive(self, seconds: float = PATIENCE) -> bytes:
+    async def receive(self, seconds: float = WAIT_TIMEOUT_S) -> bytes:
         """Return the next bytes, which are empty once the peer has closed."""
         tls = self.tls
         async with asyncio.timeout(seconds):
@@ -258,7 +258,7 @@ class RawClient:
         self.got += data
         return data
 
-    async def wait_closed(self, seconds: float = PATIENCE) -> None:
+    async def wait_closed(self, seconds: float = WAIT_TIMEOUT_S) -> None:
         """Wait until the peer closes the connection."""
         while await self.receive(seconds):
             pass

@@ -15,7 +15,7 @@ import pytest
 
 from cluster.transport.harness import (
     GROUP,
-    PATIENCE,
+    WAIT_TIMEOUT_S,
     Instance,
     Member,
     RawClient,
@@ -156,23 +156,23 @@ async def test_a_call_gets_a_reply_by_id_and_by_address() -> None:
         a.connect_to(b)
         await until(lambda: a.reaches(b))
         for to in (2, b.address):
-            said = await a.peers.call(to, "standing", {"x": [1, "ü"]}, PATIENCE)
+            said = await a.peers.call(to, "standing", {"x": [1, "ü"]}, WAIT_TIMEOUT_S)
             assert said == {"name": "b", "asked_by": "a", "x": [1, "ü"]}
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(to, "join", {}, PATIENCE)
+                await a.peers.call(to, "join", {}, WAIT_TIMEOUT_S)
             assert (refused.value.code, refused.value.message) == ("never", "it does not")
             assert refused.value.hint == "ask another"
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(to, "dance", {}, PATIENCE)
+                await a.peers.call(to, "dance", {}, WAIT_TIMEOUT_S)
             assert refused.value.code == "unknown-method"
         with pytest.raises(PeerUnreachable) as gone:
-            await a.peers.call(9, "who", {}, PATIENCE)
+            await a.peers.call(9, "who", {}, WAIT_TIMEOUT_S)
         assert not gone.value.sent
         for nowhere in ("127.0.0.1:1", "no port", "nowhere.invalid:1"):
             with pytest.raises(PeerUnreachable):
-                await a.peers.call(nowhere, "who", {}, PATIENCE)
+                await a.peers.call(nowhere, "who", {}, WAIT_TIMEOUT_S)
         with pytest.raises(PeerRefused) as refused:
-            await a.peers.call(a.address, "who", {}, PATIENCE)
+            await a.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
         assert refused.value.code == "ourselves"
 
 
@@ -182,12 +182,12 @@ async def test_non_member_may_call_only_two_methods() -> None:
     stray = Instance(claim_of("stray", 7, "beef" * 8), with_secret())
     async with instances(a, fresh, stray):
         for asks in (fresh, stray):
-            said = await asks.peers.call(a.address, "who", {}, PATIENCE)
+            said = await asks.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
             assert said["asked_by"] == asks.name
             with pytest.raises(PeerRefused) as refused:
-                await asks.peers.call(a.address, "standing", {}, PATIENCE)
+                await asks.peers.call(a.address, "standing", {}, WAIT_TIMEOUT_S)
             assert refused.value.code == "not-a-member"
-        said = await fresh.peers.call(stray.address, "who", {}, PATIENCE)
+        said = await fresh.peers.call(stray.address, "who", {}, WAIT_TIMEOUT_S)
         assert said["name"] == "stray"
 
 
@@ -207,10 +207,10 @@ async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
         with pytest.raises(PeerTimeout, match="b did not respond to the slow call"):
             await a.peers.call(2, "slow", {}, 0.05)
         released.set()  # No caller waits for this response any more.
-        assert await a.peers.call(2, "who", {}, PATIENCE)
+        assert await a.peers.call(2, "who", {}, WAIT_TIMEOUT_S)
         released.clear()
         started.clear()
-        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "123"]
+        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123"]
         await started.wait()
         await b.peers.close()
         for call in calls:
@@ -233,13 +233,13 @@ async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "12345"]
+        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "12345"]
         await until(lambda: sum(call.done() for call in calls) == 2)
         released.set()
         done = await asyncio.gather(*calls, return_exceptions=True)
         busy = [each for each in done if isinstance(each, PeerRefused)]
         assert [each.code for each in busy] == ["busy", "busy"]
-        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "123456"]
+        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123456"]
         done = await asyncio.gather(*calls, return_exceptions=True)
         assert sum(isinstance(each, PeerUnreachable) for each in done) == 1
 
@@ -259,7 +259,7 @@ async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptur
         await until(lambda: a.reaches(b))
         for method, code in (("broken", "bug"), ("foreseen", "failed")):
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(2, method, {}, PATIENCE)
+                await a.peers.call(2, method, {}, WAIT_TIMEOUT_S)
             assert refused.value.code == code
         assert a.reaches(b)
     assert [record.exc_info is not None for record in caplog.records if "bug" in record.msg] == [True]
@@ -275,9 +275,9 @@ async def test_oversized_response_is_rejected() -> None:
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        assert len((await a.peers.call(2, "large", {"size": 4 << 20}, PATIENCE))["x"]) == 4 << 20
+        assert len((await a.peers.call(2, "large", {"size": 4 << 20}, WAIT_TIMEOUT_S))["x"]) == 4 << 20
         with pytest.raises(PeerRefused) as refused:
-            await a.peers.call(2, "large", {"size": 5 << 20}, PATIENCE)
+            await a.peers.call(2, "large", {"size": 5 << 20}, WAIT_TIMEOUT_S)
         assert refused.value.code == "too-large"
 
 
@@ -292,7 +292,7 @@ async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool)
         wire.hold(there=there, back=back)
         await until(lambda: not a.reaches(b) and not b.reaches(a))
         took = time.monotonic() - started
-        assert 1.0 < took < PATIENCE / 2, "two seconds, where there is time for it"
+        assert 1.0 < took < WAIT_TIMEOUT_S / 2, "two seconds, where there is time for it"
         wire.release()
         await until(lambda: a.reaches(b) and b.reaches(a))
         assert a.peers.send(2, message(1, 2))
@@ -432,7 +432,7 @@ async def test_joining_member_reconnects_with_its_new_identity() -> None:
 
 async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     # The older connection must not be detected by the idle timeout.
-    monkeypatch.setattr(peers, "IDLE_TIMEOUT_S", 2 * PATIENCE)
+    monkeypatch.setattr(peers, "IDLE_TIMEOUT_S", 2 * WAIT_TIMEOUT_S)
     (a,) = make_instances(1, with_secret)
     async with instances(a):
         first = await (await Member.to(a.address)).prepare(claim_of("b", 2))

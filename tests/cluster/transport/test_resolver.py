@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from cluster.transport.harness import (
-    PATIENCE,
+    WAIT_TIMEOUT_S,
     Instance,
     instances,
     listening_socket,
@@ -24,7 +24,7 @@ from lb.cluster.transport.connection import PeerUnreachable
 from lb.cluster.transport.resolver import PeerResolver
 
 
-class Names:
+class SlowResolverLoop:
     """An event loop with slow name resolution."""
 
     def __init__(self, seconds: float, hosts: Sequence[str] = ("127.0.0.1",)) -> None:
@@ -58,7 +58,7 @@ async def test_members_connect_though_lookups_outlast_the_dial_timeout(
     monkeypatch.setattr(peers, "CONNECT_TIMEOUT_S", 1.0)
     a, b = make_instances(2, with_secret)
     async with instances(a, b):
-        names = Names(1.5)
+        names = SlowResolverLoop(1.5)
         names.serve(a)
         a.connect_to(b, by={"b": named(b)})
         # Slow name resolution must not make a member count as lost.
@@ -73,7 +73,7 @@ async def test_unresponsive_address_leaves_time_for_the_next() -> None:
     async with instances(a, b):
         port = int(b.address.rpartition(":")[2])
         with listening_socket("127.0.0.2", port):
-            Names(0.0, ("127.0.0.2", "127.0.0.1")).serve(a)
+            SlowResolverLoop(0.0, ("127.0.0.2", "127.0.0.1")).serve(a)
             a.connect_to(b, by={"b": named(b)})
             await until(lambda: a.reaches(b))
 
@@ -82,7 +82,7 @@ async def test_unresponsive_address_leaves_time_for_the_next() -> None:
 async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
     monkeypatch: pytest.MonkeyPatch, code: str, nameless: bool
 ) -> None:
-    places, names = PeerResolver(), Names(0.0)
+    places, names = PeerResolver(), SlowResolverLoop(0.0)
 
     async def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(getattr(socket, code), "it failed")
@@ -96,12 +96,12 @@ async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
 
 
 async def test_lookup_outlives_its_caller_and_expires_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    places, names = PeerResolver(), Names(0.1)
+    places, names = PeerResolver(), SlowResolverLoop(0.1)
     places._loop = cast(asyncio.AbstractEventLoop, names)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
             await places.resolve("lb-b.example:1")
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         assert await places.resolve("lb-b.example:1") == [("127.0.0.1", 1)]
         assert names.asked == 1
         monkeypatch.setattr("lb.cluster.transport.resolver.CACHE_TTL_S", 0.0)

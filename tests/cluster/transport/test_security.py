@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from cluster.transport.harness import (
-    PATIENCE,
+    WAIT_TIMEOUT_S,
     Instance,
     RawClient,
     TcpProxy,
@@ -40,9 +40,9 @@ NEW, OLD = b"the new secret", b"the old secret"
 class Files:
     """A member's TLS files; `put` replaces them."""
 
-    def __init__(self, folder: Path, name: str, ca: trustme.CA = CA) -> None:
-        self.cert, self.key = folder / f"{name}.pem", folder / f"{name}.key"
-        self.ca = folder / f"{name}-ca.pem"
+    def __init__(self, workdir: Path, name: str, ca: trustme.CA = CA) -> None:
+        self.cert, self.key = workdir / f"{name}.pem", workdir / f"{name}.key"
+        self.ca = workdir / f"{name}-ca.pem"
         self.put(name, ca)
         self.trust(CA)
 
@@ -58,9 +58,9 @@ class Files:
         return PeerCredentials.tls(str(self.cert), str(self.key), str(self.ca))
 
 
-def members(folder: Path, *names: str) -> list[Instance]:
+def members(workdir: Path, *names: str) -> list[Instance]:
     return [
-        Instance(claim_of(name, number), Files(folder, name).security())
+        Instance(claim_of(name, number), Files(workdir, name).security())
         for number, name in enumerate(names, 1)
     ]
 
@@ -76,7 +76,7 @@ async def test_members_with_cluster_certificates_connect(tmp_path: Path) -> None
         await until(lambda: len(b.heard) == len(said) and a.heard)
 
         assert [data for _, data in b.heard] == said
-        assert await a.peers.call(b.address, "standing", {}, PATIENCE)
+        assert await a.peers.call(b.address, "standing", {}, WAIT_TIMEOUT_S)
         assert b"accrdgrp" not in wire.dialled[0]
 
 
@@ -99,7 +99,7 @@ async def test_mismatched_certificate_is_rejected(
         for asks, other in ((a, b), (b, a)):
             for _ in range(2):
                 with pytest.raises((PeerRefused, PeerUnreachable)) as refused:
-                    await asks.peers.call(other.address, "who", {}, PATIENCE)
+                    await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
                 assert why in str(refused.value)
         a.connect_to(b)
         b.connect_to(a)
@@ -150,7 +150,7 @@ async def test_missing_certificate_old_tls_and_plaintext_are_rejected(tmp_path: 
         async with instances(b):
             for asks, other in ((a, b), (b, a)):
                 with pytest.raises((PeerRefused, PeerUnreachable), match=r"`cluster\.tls`"):
-                    await asks.peers.call(other.address, "who", {}, PATIENCE)
+                    await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
 
 
 async def test_new_certificate_and_ca_are_loaded(
@@ -168,14 +168,14 @@ async def test_new_certificate_and_ca_are_loaded(
         before = set(a.peers._connections)
         files.cert.write_text("half a")
         await until(lambda: said(caplog))
-        assert await a.peers.call(b.address, "who", {}, PATIENCE), "the old pair serves"
+        assert await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S), "the old pair serves"
         files.put("a", OTHER_CA)
         await until(lambda: "reloaded the cluster certificates" in caplog.text)
         with pytest.raises((PeerRefused, PeerUnreachable)):
-            await a.peers.call(b.address, "who", {}, PATIENCE)
+            await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S)
         others.trust(CA, OTHER_CA)
         await until(lambda: caplog.text.count("reloaded the cluster certificates") == 2)
-        assert await a.peers.call(b.address, "who", {}, PATIENCE)
+        assert await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S)
         assert before <= a.peers._connections, "existing connections stay open"
     assert sum("keeping the previous ones" in text for text in said(caplog)) == 1
 
@@ -249,8 +249,8 @@ async def test_secrets_change_while_members_are_connected() -> None:
             for each in (a, b):
                 before = links(each)
                 each.security.update_from(PeerCredentials.secret(secrets))
-                assert await a.peers.call(b.address, "who", {}, PATIENCE)
-                assert await b.peers.call(a.address, "who", {}, PATIENCE)
+                assert await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S)
+                assert await b.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
                 assert links(each) == before
         for each in (a, b):
             each.security.update_from(PeerCredentials.secret((NEW,)))

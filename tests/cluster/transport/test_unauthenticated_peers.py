@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from cluster.transport.harness import (
     GROUP,
-    PATIENCE,
     SECRET,
+    WAIT_TIMEOUT_S,
     Instance,
     Member,
     MitmProxy,
@@ -137,7 +137,7 @@ async def test_byte_by_byte_handshake_gets_no_extra_time(monkeypatch: pytest.Mon
         member = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         hello = member.hello()
         left = asyncio.ensure_future(member.wait_closed())
-        deadline = asyncio.get_running_loop().time() + PATIENCE
+        deadline = asyncio.get_running_loop().time() + WAIT_TIMEOUT_S
         for byte in hello[:-1]:
             if left.done() or asyncio.get_running_loop().time() > deadline:
                 break
@@ -200,7 +200,7 @@ async def test_wrong_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> Non
         for asks, other in ((a, b), (b, a)):
             for _ in range(3):
                 with pytest.raises(PeerRefused) as refused:
-                    await asks.peers.call(other.address, "who", {}, PATIENCE)
+                    await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
                 assert refused.value.code == "wrong-secret"
         assert not a.peers.connected
         assert not a.peers.refusals, "unauthenticated claims are not trusted"
@@ -218,7 +218,7 @@ async def test_mismatched_security_modes_are_rejected(theirs: Callable[[], PeerC
     async with instances(a, b):
         for asks, other in ((a, b), (b, a)):
             with pytest.raises(PeerRefused) as refused:
-                await asks.peers.call(other.address, "who", {}, PATIENCE)
+                await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
             assert refused.value.code in ("security", "wrong-secret")
 
 
@@ -293,7 +293,7 @@ async def test_dialler_rejects_reflected_messages() -> None:
     async with instances(a, b):
         async with TcpProxy(a.address) as wire:
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(wire.address, "who", {}, PATIENCE)
+                await a.peers.call(wire.address, "who", {}, WAIT_TIMEOUT_S)
             assert refused.value.code == "ourselves"
         member = await (await Member.to(b.address)).prepare(claim_of("a", 1))
         await member.write_bytes(member.hello())
@@ -331,7 +331,7 @@ async def test_older_tls_versions_are_rejected(guard: Callable[[], PeerCredentia
         stranger.sock.close()
         sock = listening_socket()
         sock.setblocking(False)
-        call = asyncio.ensure_future(a.peers.call(address_of(sock), "who", {}, PATIENCE))
+        call = asyncio.ensure_future(a.peers.call(address_of(sock), "who", {}, WAIT_TIMEOUT_S))
         near, _ = await asyncio.get_running_loop().sock_accept(sock)
         near.setblocking(False)
         server = guard().contexts.server
@@ -465,7 +465,7 @@ def test_arbitrary_member_input_causes_no_internal_error(frames: list[tuple[int,
 
 async def answer_of(instance: Instance) -> object:
     try:
-        return await instance.peers.call(2, "who", {}, PATIENCE)
+        return await instance.peers.call(2, "who", {}, WAIT_TIMEOUT_S)
     except AccordError as error:
         return error
 
@@ -535,7 +535,7 @@ async def test_removed_member_is_notified() -> None:
         await until(lambda: b.peers.refusals)
         assert b.peers.refusals[1].message == a.turned_down
         with pytest.raises(PeerRefused, match="was removed"):
-            await b.peers.call(a.address, "standing", {}, PATIENCE)
+            await b.peers.call(a.address, "standing", {}, WAIT_TIMEOUT_S)
 
 
 async def test_without_tls_or_secret_only_local_peers_are_allowed() -> None:
@@ -545,7 +545,7 @@ async def test_without_tls_or_secret_only_local_peers_are_allowed() -> None:
             await a.peers.open(listening_socket("0.0.0.0"))
         for address in ("192.0.2.1:7000", "[2001:db8::1]:7000"):
             with pytest.raises(OperatorError, match="loopback address"):
-                await a.peers.call(address, "who", {}, PATIENCE)
+                await a.peers.call(address, "who", {}, WAIT_TIMEOUT_S)
         a.peers.set_members({2: ("b", "192.0.2.1:7000")})
         await until(lambda: a.peers._logged)
         stranger = await (await Member.to(a.address)).prepare(
@@ -566,12 +566,12 @@ async def test_callers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             await member.handshake(ConnectionPurpose.CALLS)
             held.append(member)
         with pytest.raises(PeerRefused) as refused:
-            await fresh.peers.call(a.address, "who", {}, PATIENCE)
+            await fresh.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
         assert refused.value.code == "busy"
         for member in held:
             member.sock.close()
         await until(lambda: not a.peers._connections)
-        assert await fresh.peers.call(a.address, "who", {}, PATIENCE)
+        assert await fresh.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
 
 
 async def test_call_to_an_unreachable_address_fails() -> None:
