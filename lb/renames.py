@@ -103,7 +103,7 @@ _WAS_RENAMED: Final = '" was renamed to "'
 _NAMED_TABLES: Final = ("listener", "route", "upstream")
 
 
-def public_name(stored: str) -> str:
+def public_code_or_state(stored: str) -> str:
     """Return the spelling of a stored error code or state that operators see."""
     return STORED.get(stored, str(stored))
 

@@ -38,7 +38,7 @@ from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict
 from lb.registry.restore import restorable_parts
-from lb.renames import public_name
+from lb.renames import public_code_or_state
 from lb.support.json_types import JsonDict
 
 RESTORE_BYTES_MAX: Final = 64 << 20
@@ -248,7 +248,7 @@ def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:
     elif ok:
         reason = f"{left} of {len(voters)} voters stay up, and a quorum needs {needed}"
     elif not status.quorum:
-        reason = f"the cluster already has no quorum ({public_name(status.state)})"
+        reason = f"the cluster already has no quorum ({public_code_or_state(status.state)})"
     elif len(voters) == 1:
         reason = "this is the only voter, so no changes can be made while it is down"
     else:

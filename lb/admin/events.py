@@ -46,7 +46,7 @@ from lb.registry import (
     affected_rollout,
     to_full_dict,
 )
-from lb.renames import public_name
+from lb.renames import public_code_or_state
 from lb.support.aligned_timers import aligned_delay
 
 HISTORY_REVISIONS_MAX: Final = 10_000
@@ -457,7 +457,11 @@ def event_dict(applied: AppliedEntry) -> api.Event:
     if isinstance(command, MoveMember) and (member := registry.members.get(command.member)):
         data["member"] = member.name
     if rollout := affected_rollout(command, registry):
-        data["rollout"] = {"id": rollout.id, "name": rollout.name, "state": public_name(rollout.stage)}
+        data["rollout"] = {
+            "id": rollout.id,
+            "name": rollout.name,
+            "state": public_code_or_state(rollout.stage),
+        }
     return data
 
 

@@ -30,7 +30,7 @@ from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routing import host_matches
-from lb.renames import API_PARAMETERS, public_name, rename_message, renamed_api_path
+from lb.renames import API_PARAMETERS, public_code_or_state, rename_message, renamed_api_path
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
@@ -169,7 +169,7 @@ def error_to_api_problem(error: AccordError) -> ApiProblem:
             hint = error.hint or "retry with the same idempotency_key; the change will not be applied twice"
             return ApiProblem("unknown-outcome", error.message, hint)
         case _:
-            code = public_name(getattr(error, "code", ""))  # A refusal carries its problem code.
+            code = public_code_or_state(getattr(error, "code", ""))  # A refusal carries its problem code.
             return ApiProblem(code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint)
 
 

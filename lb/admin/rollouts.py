@@ -29,7 +29,7 @@ from lb.admin.write_endpoints import request_actor
 from lb.config.rollout import LOCAL_SECTIONS, strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
-from lb.renames import CONFIG_KEYS, public_name, rename_message
+from lb.renames import CONFIG_KEYS, public_code_or_state, rename_message
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
 CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.
@@ -152,7 +152,7 @@ def rollout_dict(rollout: Rollout) -> api.Rollout:
     data: api.Rollout = {
         "id": rollout.id,
         "name": rollout.name,
-        "state": public_name(rollout.stage),
+        "state": public_code_or_state(rollout.stage),
         "reason": rollout.why,
         "by": to_full_dict(offered.by),
         "at": offered.at,

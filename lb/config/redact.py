@@ -52,7 +52,7 @@ def value_if_safe_to_show(path: Path, literal: str) -> str | None:
     """
     if literal.startswith(("[", "{", '"""', "'''")):
         return None  # The items of a list or table are considered separately.
-    if path[:1] != ("include",) and not _is_non_secret_path(Config, path, literal):
+    if path[:1] != ("include",) and not _is_non_secret_key_path(Config, path, literal):
         return None
     redacted = redact_password(literal, lambda password: "*" * len(password))
     # These may be credentials in a form that `redact_password` does not recognise.
@@ -61,17 +61,17 @@ def value_if_safe_to_show(path: Path, literal: str) -> str | None:
     return None if has_escapes or has_userinfo or _URL_USER.search(redacted) else redacted
 
 
-def _is_non_secret_path(annotation: Any, path: Path, literal: str) -> bool:
+def _is_non_secret_key_path(annotation: Any, path: Path, literal: str) -> bool:
     """Whether `path` leads from a type of the schema to a known key that holds no secret."""
     origin, inner = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return not _has_secret_annotation(inner) and _is_non_secret_path(inner[0], path, literal)
+        return not _has_secret_annotation(inner) and _is_non_secret_key_path(inner[0], path, literal)
     if origin in (Union, UnionType):
-        return any(_is_non_secret_path(each, path, literal) for each in inner if each is not type(None))
+        return any(_is_non_secret_key_path(each, path, literal) for each in inner if each is not type(None))
     if origin is list:  # A single value may be written in place of a list.
-        return _is_non_secret_path(inner[0], path[1:] if path and type(path[0]) is int else path, literal)
+        return _is_non_secret_key_path(inner[0], path[1:] if path and type(path[0]) is int else path, literal)
     if origin is dict:
-        return bool(path) and _is_non_secret_path(inner[1], path[1:], literal)
+        return bool(path) and _is_non_secret_key_path(inner[1], path[1:], literal)
     if isinstance(annotation, type) and issubclass(annotation, Section):
         return _is_non_secret_key(annotation, path, literal)
     return not path
@@ -88,7 +88,7 @@ def _is_non_secret_key(section: type[Section], path: Path, literal: str) -> bool
     # A secret is sometimes pasted in place of the name of its file.
     if key.endswith("_file") or _has_secret_annotation(field.metadata):
         return False
-    return _is_non_secret_path(field.annotation, path[1:], literal)
+    return _is_non_secret_key_path(field.annotation, path[1:], literal)
 
 
 def _has_secret_annotation(metadata: Iterable[object]) -> bool:

@@ -11,7 +11,7 @@ import gc
 import sys
 
 from lb.control import parser_process
-from lb.ipc import child_process
+from lb.ipc import child_runtime
 from lb.telemetry import daemon_log
 
 SWITCH_INTERVAL_S = 0.0005  # Python's default is 0.005.
@@ -19,7 +19,7 @@ SWITCH_INTERVAL_S = 0.0005  # Python's default is 0.005.
 
 def main() -> int:
     """Run the controller."""
-    args = child_process.parse_args(fd=int, config=str)
+    args = child_runtime.parse_args(fd=int, config=str)
     parser = parser_process.fork_parser()
     parser_process.send_parse_request(parser.stdin, args.config, at_start=True)
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
@@ -31,7 +31,7 @@ def main() -> int:
     gc.freeze()  # A collection would write to memory pages shared with the forked parser.
     gc.enable()
     daemon_log.start("controller")
-    return child_process.main(lambda: run_controller_with_restarts(args.config, args.fd, parser))
+    return child_runtime.main(lambda: run_controller_with_restarts(args.config, args.fd, parser))
 
 
 if __name__ == "__main__":

@@ -63,7 +63,7 @@ from lb.health.prober import Prober, ProbeTargetCollector
 from lb.ipc import channel
 from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
 from lb.ipc.channel import Message
-from lb.ipc.child_process import SupervisorLink
+from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import PURGES, ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory, Scope
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry

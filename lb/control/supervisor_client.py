@@ -18,7 +18,7 @@ from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 
 if TYPE_CHECKING:
     from lb.config.schema import Config
-    from lb.ipc.child_process import SupervisorLink
+    from lb.ipc.child_runtime import SupervisorLink
     from lb.registry import Registry
 
 BIND_TIMEOUT_S = 10.0  # The supervisor retries for 2 s; the rest allows for its other work.

@@ -21,9 +21,9 @@ from time import monotonic
 
 import orjson
 
-from lb.ipc import channel, child_process
+from lb.ipc import channel, child_runtime
 from lb.ipc.channel import Frame, FrameStream, Message
-from lb.ipc.child_process import SupervisorLink
+from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta, unpack
 from lb.ipc.shared_table import SharedTableMemory
 from lb.proxy.explain_cache import explain_cache
@@ -396,11 +396,11 @@ class Worker:
 
 def main() -> int:
     """Run a worker process and return its exit code."""
-    args = child_process.parse_args(fd=int, slot=int)
+    args = child_runtime.parse_args(fd=int, slot=int)
     daemon_log.start(f"worker {args.slot}")
     suppress_sni_decode_tracebacks()
     set_trim_threshold(FREED_BYTES_MAX)
-    return child_process.main(lambda: Worker(args.slot).main(args.fd))
+    return child_runtime.main(lambda: Worker(args.slot).main(args.fd))
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import NoReturn
 
-from lb.ipc.child_process import EXIT_DISK_FAILED
+from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.raft.messages import PersistRequest, Snapshot
 from lb.storage.log_store import DiskFullError, LogStore, StorageFailedError
 

@@ -24,12 +24,12 @@ import uvloop
 from lb.errors import OperatorError, StartError, error_reason
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import Message
-from lb.ipc.child_process import (
+from lb.ipc.child_runtime import (
     SUPERVISOR_SIGNALS,
     ensure_std_streams,
+    print_error_and_get_status,
     raise_fd_limit,
     refuse_if_asserts_disabled,
-    report_error,
 )
 from lb.supervisor.children import RUNNING_PIDS, Child, find_hung_children
 from lb.supervisor.controller import ControllerManager
@@ -279,11 +279,11 @@ def run(config_path: str, fd: int | None = None, *, stay_alive: bool = False) ->
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(main())
     except OperatorError as error:
-        return report_error(error)
+        return print_error_and_get_status(error)
     except OSError as error:
         if error.errno not in SYSCALL_DENIED_ERRNOS:
             raise
-        return report_error(
+        return print_error_and_get_status(
             StartError(
                 f"the system denied a required system call: {error_reason(error)}",
                 "check SystemCallFilter in the systemd unit, or the container's seccomp profile",

@@ -18,7 +18,7 @@ from pathlib import Path
 from lb.errors import StartError, error_reason
 from lb.ipc import channel
 from lb.ipc.channel import Channel, Message
-from lb.ipc.child_process import SUPERVISOR_SIGNALS
+from lb.ipc.child_runtime import SUPERVISOR_SIGNALS
 from lb.ipc.forked_process import ForkedProcess
 from lb.support.linux import open_pidfd
 

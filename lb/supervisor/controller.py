@@ -11,7 +11,7 @@ from typing import Protocol
 from lb.errors import StartError
 from lb.ipc import channel
 from lb.ipc.channel import Message
-from lb.ipc.child_process import EXIT_DISK_FAILED
+from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.supervisor.children import (
     Backoff,
     Child,

@@ -241,13 +241,13 @@ class Upgrader:
 
     def forward_to_new_supervisor(self, kind: str, fds: Sequence[int], **fields: object) -> None:
         """Forward a state change that happens after the state was sent."""
-        child_process = self._instance.new_supervisor
-        if child_process is not None and self._step in (
+        child = self._instance.new_supervisor
+        if child is not None and self._step in (
             UpgradeStep.STARTING,
             UpgradeStep.HANDOVER,
             UpgradeStep.WAITING,
         ):
-            child_process.channel.send(kind, fds, **fields)
+            child.channel.send(kind, fds, **fields)
 
     def _hand_over_control(self) -> None:
         """Reply to the requester and hand over control, now that the new workers are serving."""
@@ -258,14 +258,14 @@ class Upgrader:
         self._control.hand_over(self._on_controller_standby)
 
     def _on_controller_standby(self) -> None:
-        child_process = self._instance.new_supervisor
+        child = self._instance.new_supervisor
         if self._step is UpgradeStep.ROLLBACK:
             return  # Our controller resumes once the new one has released the data_dir.
-        if self._step is not UpgradeStep.HANDOVER or child_process is None:
+        if self._step is not UpgradeStep.HANDOVER or child is None:
             self._control.activate()
             return
         self._step = UpgradeStep.WAITING
-        child_process.channel.send("control", disk_failed=self._control.disk_failed)
+        child.channel.send("control", disk_failed=self._control.disk_failed)
         self._schedule_failure_timeout(
             READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s"
         )
@@ -302,21 +302,21 @@ class Upgrader:
         self._instance.upgrade = {"error": reason, "at": datetime.now(UTC).timestamp()}
         self._respond_to_upgrade_requests(reason)
         handed_over = self._step in (UpgradeStep.HANDOVER, UpgradeStep.WAITING)
-        child_process = self._instance.new_supervisor
+        child = self._instance.new_supervisor
         self._step = UpgradeStep.ROLLBACK if handed_over else UpgradeStep.NONE
-        if child_process is None:
+        if child is None:
             self._resume_controller()
             return
-        child_process.channel.send("abort")
+        child.channel.send("abort")
         # Let it drain its requests, unless we are waiting for the data_dir.
         timeout = ABORT_TIMEOUT_S if handed_over else self._instance.drain + ABORT_DRAIN_MARGIN_S
-        self._timer = self._instance.loop.call_later(timeout, self._kill_after_timeout, child_process)
+        self._timer = self._instance.loop.call_later(timeout, self._kill_after_timeout, child)
 
-    def _kill_after_timeout(self, child_process: Child) -> None:
+    def _kill_after_timeout(self, child: Child) -> None:
         """Kill a new supervisor that has not aborted in time. Its workers drain on their own."""
-        if self._instance.new_supervisor is child_process:
+        if self._instance.new_supervisor is child:
             log.error("upgrade: the new supervisor did not exit in time: killed")
-            child_process.kill()
+            child.kill()
 
     def _resume_controller(self) -> None:
         if self._step is UpgradeStep.ROLLBACK:
@@ -405,9 +405,9 @@ class Upgrader:
             self._respond(request_id, error)
 
     def _respond(self, request_id: int, error: str) -> None:
-        controller, child_process = self._instance.controller, self._instance.new_supervisor
+        controller, child = self._instance.controller, self._instance.new_supervisor
         if controller is not None and controller.is_initialized:
-            pid = 0 if child_process is None else child_process.pid
+            pid = 0 if child is None else child.pid
             at = datetime.now(UTC).timestamp()
             controller.channel.send("upgraded", id=request_id, error=error, at=at, pid=pid)
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import until
-from lb.ipc.child_process import EXIT_DISK_FAILED
+from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.raft.messages import HardState, PersistRequest, SnapMeta, Snapshot
 from lb.storage.filesystem import RealFileSystem
 from lb.storage.log_store import LogStore, PreallocSizes, StorageFailedError

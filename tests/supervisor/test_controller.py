@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from lb.ipc.child_process import EXIT_DISK_FAILED
+from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.supervisor.controller import ControllerManager
 from lb.supervisor.state import Phase
 

@@ -130,10 +130,10 @@ def main(work: Callable[[], Coroutine[Any, Any, int]]) -> int:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(work())
     except OperatorError as error:
-        return report_error(error)
+        return print_error_and_get_status(error)
 
 
-def report_error(error: OperatorError) -> int:
+def print_error_and_get_status(error: OperatorError) -> int:
     """Print an error and its hint to stderr, and return its exit status."""
     sys.stderr.write(f"{format_cli_error(error)}\n")
     sys.stderr.flush()
