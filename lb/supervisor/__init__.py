@@ -215,7 +215,10 @@ class Supervisor:
 
     def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
-        self._shutdown.stop(drain)
+        if self._takeover is not None and self._instance.phase is Phase.TAKING_OVER:
+            self._takeover.defer_stop(drain)
+        else:
+            self._shutdown.stop(drain)
 
     def on_heartbeat(self, child: Child, message: Message) -> None:
         """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+from collections.abc import Callable
 from enum import Enum
 
 from lb.errors import StartError
@@ -65,6 +66,7 @@ class Takeover:
         self._free: list[int] = []  # metrics memory that no worker writes to any more
         self._stage = TakeoverStage.RECEIVING
         self._stop_signalled = self._stop_forwarded = float("-inf")
+        self._deferred_stop: Callable[[], None] | None = None
         instance.phase = Phase.TAKING_OVER
         instance.sockets.foreign_owned = True
         instance.controller_standby = True
@@ -185,6 +187,8 @@ class Takeover:
             log.info("upgrade: this process has taken over the instance")
             self._workers.announce_if_all_serving()
             self._control.notify_takeover_complete()
+            if self._deferred_stop is not None:
+                self._deferred_stop()
 
     def _on_predecessor_drained(self, _: Message, __: list[int]) -> None:
         if self._instance.predecessor_until is not None:
@@ -214,6 +218,14 @@ class Takeover:
             self._channel.send("failed", reason=reason)
             self._roll_back()
 
+    def defer_stop(self, drain: float | None) -> None:
+        """
+        Shut down as soon as this process owns the instance. `drain` overrides the timeout, in seconds.
+
+        The new controller serves the admin API shortly before the old supervisor hands over the instance.
+        """
+        self._deferred_stop = lambda: self._shutdown.stop(drain)
+
     def _on_abort(self, _: Message, __: list[int]) -> None:
         if self._instance.phase is Phase.TAKING_OVER:
             self._roll_back()
@@ -223,6 +235,10 @@ class Takeover:
 
     def _roll_back(self) -> None:
         log.warning("upgrade aborted: the new version finishes its in-flight requests and then exits")
+        if self._deferred_stop is not None:
+            log.error(
+                "the aborted upgrade lost a stop request, so the instance keeps running; run `lb stop` again"
+            )
         self._shutdown.drain_for_handover(len(self._current))  # Only we hold the sockets of any extra slots.
         self._control.hand_over(self._on_controller_standby, ROLLBACK_TIMEOUT_S)
 

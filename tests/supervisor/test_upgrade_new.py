@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 
 from lb.ipc.channel import close_fds, make_channel_sockets
+from lb.supervisor import Supervisor
 from lb.supervisor.state import Phase
 from lb.supervisor.upgrade_new import DUPLICATE_STOP_S, Takeover
 
@@ -72,3 +73,23 @@ def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
         close_fds(taking._current)
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.
     assert left == [2]
+
+
+def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
+    stops = list[tuple[Phase, float | None]]()
+    instance = SimpleNamespace(loop=Loop(), sockets=SimpleNamespace(), drain=30.0, predecessor_until=None)
+    shutdown = SimpleNamespace(stop=lambda drain: stops.append((instance.phase, drain)))
+    workers = SimpleNamespace(announce_if_all_serving=lambda: None)
+    control = SimpleNamespace(notify_takeover_complete=lambda: None)
+    old, new = make_channel_sockets()
+    with closing(old):
+        parts = (instance, workers, control, shutdown, SimpleNamespace(is_done=False))
+        takeover = Takeover(new.detach(), *cast(Any, parts))
+        supervisor = SimpleNamespace(_takeover=takeover, _instance=instance, _shutdown=shutdown)
+        Supervisor.on_stop_request(cast(Any, supervisor), 1.0)
+        assert stops == []
+        old.send(b'{"kind":"yours"}')
+        instance.loop.readable()
+        instance.predecessor_until = None
+    instance.loop.readable()  # The channel sees that its peer closed, and closes too.
+    assert stops == [(Phase.SERVING, 1.0)]
