@@ -33,7 +33,7 @@ REST_SECONDS = 0.02  # Maximum delay between a client's calls.
 WAIT_TIMEOUT_S = (2.0, 6.0, 6.0, 20.0)
 WATCH_SECONDS = 3.0  # A watcher switches instance after this long without data.
 
-Desk = tuple[str, int | str]  # An instance's name and admin API address.
+AdminEndpoint = tuple[str, int | str]  # An instance's name and admin API address.
 
 
 class SharedClientState:
@@ -115,7 +115,7 @@ class Client(threading.Thread):
     def __init__(
         self,
         number: int,
-        desks: Sequence[Desk],
+        admin_endpoints: Sequence[AdminEndpoint],
         notes: SharedClientState,
         *,
         consistent: bool = True,
@@ -123,13 +123,13 @@ class Client(threading.Thread):
     ) -> None:
         super().__init__(name=f"client {number}", daemon=True)
         self._number = number
-        self._desks = desks
+        self._admin_endpoints = admin_endpoints
         self._notes = notes
         self._consistent = consistent
         self._kinds = KINDS if consistent or number % 2 else (Kind.READ,)
         self._wait_timeout_s = TRY_SECONDS[number % len(TRY_SECONDS)]
         self._rng = random.Random(number)
-        self._at = number % len(desks)
+        self._at = number % len(admin_endpoints)
         self._connection: http.client.HTTPConnection | None = None
         self._rest = rest
         self._pause = threading.Event().wait
@@ -212,7 +212,7 @@ class Client(threading.Thread):
         self, method: str, path: str, body: str | None = None, fields: dict[str, str] | None = None
     ) -> ApiResponse:
         if self._connection is None:
-            self._connection = connection_to(self._desks[self._at][1], self._wait_timeout_s)
+            self._connection = connection_to(self._admin_endpoints[self._at][1], self._wait_timeout_s)
         self._connection.request(method, path, body, fields or {})
         answer = self._connection.getresponse()
         return ApiResponse(answer.status, json.loads(answer.read()), answer.headers.get("ETag", ""))
@@ -221,20 +221,20 @@ class Client(threading.Thread):
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-        self._at = self._rng.randrange(len(self._desks))
+        self._at = self._rng.randrange(len(self._admin_endpoints))
 
 
 class Watcher(threading.Thread):
     """Follows the cluster's events, resuming from its last revision when it changes instance."""
 
-    def __init__(self, number: int, desks: Sequence[Desk], start: int) -> None:
+    def __init__(self, number: int, admin_endpoints: Sequence[AdminEndpoint], start: int) -> None:
         super().__init__(name=f"watcher {number}", daemon=True)
         self.watched = WatcherLog(f"watcher {number}", start)
         self.resumed: Counter[str] = Counter()
         self.surprises: list[str] = []
         self.may_skip = False  # Set after all instances have restarted and lost their events.
         self._oldest: dict[str, int] = {}  # The oldest retained revision of each instance.
-        self._desks = desks
+        self._admin_endpoints = admin_endpoints
         self._rng = random.Random(number)
         self._over = threading.Event()
 
@@ -251,7 +251,7 @@ class Watcher(threading.Thread):
     def run(self) -> None:
         """Watch until `finish` is called."""
         while not self._over.is_set():
-            name, place = self._rng.choice(self._desks)
+            name, place = self._rng.choice(self._admin_endpoints)
             connection = connection_to(place, WATCH_SECONDS)
             try:
                 self._follow(name, connection)
@@ -287,7 +287,7 @@ class Watcher(threading.Thread):
         if not self.may_skip or self.watched.skipped:
             return
         self._oldest[name] = oldest
-        if len(self._oldest) == len(self._desks):
+        if len(self._oldest) == len(self._admin_endpoints):
             self.watched.skipped = range(self.newest + 1, min(self._oldest.values()))
 
     def hear(self, frame: dict[str, str]) -> None:

@@ -21,7 +21,7 @@ from typing import Protocol
 from chaos.proxy import Link, Proxy
 from e2e.cluster_harness import Cluster, Instance, suspended
 
-Strike = Callable[["FaultTargets"], AbstractContextManager[None]]
+FaultInjection = Callable[["FaultTargets"], AbstractContextManager[None]]
 
 
 class PartitionableNetwork(Protocol):
@@ -112,7 +112,7 @@ def deafen_the_leader(fault_targets: FaultTargets) -> Iterator[None]:
     yield
 
 
-def weather(change: Callable[[random.Random, Link], None]) -> Strike:
+def weather(change: Callable[[random.Random, Link], None]) -> FaultInjection:
     """Return a fault that applies `change` to most links, with a random strength for each."""
 
     @contextlib.contextmanager
@@ -231,7 +231,7 @@ def kill_two(fault_targets: FaultTargets) -> Iterator[None]:
         yield
 
 
-NETWORK: dict[str, Strike] = {
+NETWORK: dict[str, FaultInjection] = {
     "leader cut off": cut_off_the_leader,
     "member cut off": cut_off_anyone,
     "pair cut": cut_a_pair,
@@ -244,7 +244,7 @@ NETWORK: dict[str, Strike] = {
     "records spoilt": weather(spoil),
     "connections reset": reset,
 }
-PROCESSES: dict[str, Strike] = {
+PROCESSES: dict[str, FaultInjection] = {
     "leader killed": kill_the_leader,
     "member killed": kill_anyone,
     "controller killed": kill_a_controller,
@@ -261,12 +261,12 @@ ON_THE_WIRE = ("cut", "delayed", "slowed", "reordered", "repeated", "spoilt", "r
 class FaultSchedule:
     """Deals the faults in shuffled order, and reshuffles once all have been used."""
 
-    def __init__(self, strikes: dict[str, Strike], rng: random.Random) -> None:
+    def __init__(self, strikes: dict[str, FaultInjection], rng: random.Random) -> None:
         self._strikes = strikes
         self._rng = rng
         self._left: list[str] = []
 
-    def draw(self) -> tuple[str, Strike]:
+    def draw(self) -> tuple[str, FaultInjection]:
         """Return the next fault and its name."""
         if not self._left:
             self._left = list(self._strikes)

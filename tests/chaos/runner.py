@@ -73,16 +73,16 @@ class ClientPool:
         consistent: bool = True,
         rest: float = REST_SECONDS,
     ) -> None:
-        desks = [(each.name, each.admin_endpoint) for each in group]
+        admin_endpoints = [(each.name, each.admin_endpoint) for each in group]
         self.notes = SharedClientState(seed, calls_max)
         self._group = group
         group.wait_on_all(knows_its_upstreams, "what the files say has been decided")
         start = group.leader().status()["revision"] + 1
         self._clients = [
-            Client(number, desks, self.notes, consistent=consistent, rest=rest)
+            Client(number, admin_endpoints, self.notes, consistent=consistent, rest=rest)
             for number in range(1, CLIENTS + 1)
         ]
-        self._watchers = [Watcher(number, desks, start) for number in range(1, WATCHERS + 1)]
+        self._watchers = [Watcher(number, admin_endpoints, start) for number in range(1, WATCHERS + 1)]
 
     def start(self) -> None:
         """Start all clients and watchers."""

@@ -45,7 +45,7 @@ class Group(Protocol):
     def calm(self) -> bool:
         """Whether fault injection has ended, so that every call must succeed."""
 
-    def desks(self) -> list[CallHandler]:
+    def call_handlers(self) -> list[CallHandler]:
         """Return the running members."""
 
 
@@ -65,7 +65,7 @@ class Client:
         self._rng = notes.rng
         self._attempt = 0
         self._tried: set[int] = set()  # Attempts of this call that may have been applied.
-        self._desk: CallHandler | None = None
+        self._call_handler: CallHandler | None = None
         self._wait_timeout_s = 0
 
     def start(self, calls: int) -> None:
@@ -98,24 +98,24 @@ class Client:
             return
         self._attempt += 1
         attempt = self._attempt
-        desks = self._group.desks()
-        if self._desk not in desks or self._rng.random() < 0.1:
-            self._desk = self._rng.choice(desks) if desks else None
+        call_handlers = self._group.call_handlers()
+        if self._call_handler not in call_handlers or self._rng.random() < 0.1:
+            self._call_handler = self._rng.choice(call_handlers) if call_handlers else None
         wait = int(self._plan.election * (0.5 + self._rng.random()))
         self._agenda.after(wait, self._waited, attempt)
-        if self._desk is None:
+        if self._call_handler is None:
             return
         self._tried.add(attempt)
         if call.kind is Kind.READ:
-            self._desk.read(self, attempt, call.key)
+            self._call_handler.read(self, attempt, call.key)
             return
         data = encode(self.number, call.number, call.kind, call.key, (call.put, call.expected))
         ballast = b" " + b"x" * self._plan.payload if self._plan.payload else b""
-        self._desk.write(self, attempt, call.number, data + ballast)
+        self._call_handler.write(self, attempt, call.number, data + ballast)
 
     def _waited(self, attempt: int) -> None:
         if self.call is not None and attempt == self._attempt:
-            self._desk = None
+            self._call_handler = None
             self._try()
 
     def answered(self, attempt: int, done: bool, value: Value, revision: int) -> None:
@@ -138,7 +138,7 @@ class Client:
             return
         if why is CallFailure.NOT_DONE:
             self._tried.discard(attempt)
-        self._desk = None
+        self._call_handler = None
         pause = int(self._plan.election * (0.05 + 0.2 * self._rng.random()))
         self._attempt += 1  # Invalidate the pending timeout.
         self._agenda.after(pause, self._again, self._attempt)

@@ -234,7 +234,7 @@ class LeasedBackend:
         self._attempt += 1
         wait = int(self._world.plan.election * (0.5 + self._rng.random()))
         self._agenda.after(wait, self._waited, self._attempt)
-        call_handler = self._desk()
+        call_handler = self._call_handler()
         if call_handler is None:
             return
         if self._renewing:
@@ -247,7 +247,7 @@ class LeasedBackend:
         stamped = replace(self._command, at=call_handler.wall)
         call_handler.write(self, self._attempt, 0, encode_for_registry(stamped))
 
-    def _desk(self) -> Member | None:
+    def _call_handler(self) -> Member | None:
         """Return the member to contact: the latest leader, or any member, even a stale leader."""
         leader = self._world.leader()
         if leader is not None and self._rng.random() < (0.8 if self._renewing else 0.5):

@@ -496,7 +496,7 @@ class Member:
     def write(
         self, client: Client | LeasedBackend | Holder | None, attempt: int, number: int, data: bytes
     ) -> None:
-        """Submit a command; see `clients.Desk`. Without a client, no response is sent."""
+        """Submit a command; see `clients.CallHandler`. Without a client, no response is sent."""
         if self.paused or self.node is None:
             return
         if self.disk.full:
@@ -516,7 +516,7 @@ class Member:
             self._refuse(FailedCall(ctx, FailedCallOutcome.NOT_APPLIED, "refused"))
 
     def read(self, client: Client | LeasedBackend | Holder, attempt: int, key: str, term: int = 0) -> None:
-        """Submit a read. See `clients.Desk`, and `PendingAttempt` for `term`."""
+        """Submit a read. See `clients.CallHandler`, and `PendingAttempt` for `term`."""
         if self.paused or self.node is None:
             return
         ctx = self._world.next_ctx()

@@ -294,7 +294,7 @@ MUTANTS = (
     ),
     Mutant(
         "expiry forwarded by an old leader",
-        "simulator.leases:Landlord.expire",
+        "simulator.leases:LeaseTimerDriver.expire",
         (("if node.role is not Role.LEADER:", "if not self.clocks.term:"),),
         (LAST,),
         (
@@ -317,7 +317,7 @@ MUTANTS = (
     ),
     Mutant(
         "leases are taken over before an entry of the own term is applied",
-        "simulator.leases:Landlord.look",
+        "simulator.leases:LeaseTimerDriver.look",
         ((" and machine.term == node.term", ""),),
         (LAST,),
         first=230,
@@ -337,7 +337,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lock ends by the clock of a former leader",
-        "simulator.locks:Keeper.expire",
+        "simulator.locks:LockTimerDriver.expire",
         (("if node.role is not Role.LEADER or", "if not self.clocks.term or"),),
         (HELD,),
         (
@@ -355,8 +355,8 @@ MUTANTS = (
     ),
     Mutant(
         "locks end by the clock on the wall",
-        "simulator.locks:Keeper.now",
-        (("self._world.agenda.now", "(self._world.agenda.now + self._member.wall_offset)"),),
+        "simulator.locks:LockTimerDriver.now",
+        (("self._world.event_queue.now", "(self._world.event_queue.now + self._member.wall_offset)"),),
         (HELD, "liveness"),
         first=LOCK_SEEDS[62],
     ),

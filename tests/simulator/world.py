@@ -126,7 +126,7 @@ class World:
                 found = member
         return found
 
-    def desks(self) -> list[CallHandler]:
+    def call_handlers(self) -> list[CallHandler]:
         """Return the members that clients may ask."""
         return [member for member in self.members if member.running and not member.leaving]
 

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from chaos.faults import NETWORK, PROCESSES, FaultSchedule, FaultTargets, Strike
+from chaos.faults import NETWORK, PROCESSES, FaultInjection, FaultSchedule, FaultTargets
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_ended
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
@@ -119,7 +119,7 @@ def full_disk(fault_targets: FaultTargets) -> Iterator[None]:
         yield
 
 
-DISKS: dict[str, Strike] = {"slow disk": slow_disk, "leader's disk full": full_disk}
+DISKS: dict[str, FaultInjection] = {"slow disk": slow_disk, "leader's disk full": full_disk}
 
 
 class Soak:
@@ -132,10 +132,10 @@ class Soak:
         self._group = group
         self.client_pool = ClientPool(group, seed, rest=REST_SECONDS)
         self.leader_poller = LeaderPoller(group)
-        desks = [(each.name, each.admin_endpoint) for each in group]
-        self.expiry_recorder = ExpiryRecorder(9, desks, group.leader().status()["revision"] + 1)
-        self.tenants = [LeasedBackend(number, desks, seed) for number in range(1, TENANTS + 1)]
-        self.holders = [Holder(number, desks, seed) for number in range(1, HOLDERS + 1)]
+        admin_endpoints = [(each.name, each.admin_endpoint) for each in group]
+        self.expiry_recorder = ExpiryRecorder(9, admin_endpoints, group.leader().status()["revision"] + 1)
+        self.tenants = [LeasedBackend(number, admin_endpoints, seed) for number in range(1, TENANTS + 1)]
+        self.holders = [Holder(number, admin_endpoints, seed) for number in range(1, HOLDERS + 1)]
 
     @property
     def parties(self) -> list[FailoverClient]:

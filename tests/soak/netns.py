@@ -84,7 +84,7 @@ class MemberNamespace:
 
 
 class NamespaceNetwork:
-    """The network of one cluster; see `chaos.faults.Wires` and `e2e.cluster_harness.Network`."""
+    """The network of one cluster. It implements `PartitionableNetwork` and `cluster_harness.Network`."""
 
     def __init__(self) -> None:
         self.places: dict[str, MemberNamespace] = {}

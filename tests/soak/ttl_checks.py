@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from chaos.clients import Desk, Watcher
+from chaos.clients import AdminEndpoint, Watcher
 from e2e.harness import connection_to
 
 TTL = 5.0
@@ -86,8 +86,8 @@ def check_locks(held: Iterable[Held]) -> Iterator[str]:
 class ExpiryRecorder(Watcher):
     """Records which leases expired and when each event arrived."""
 
-    def __init__(self, number: int, desks: Sequence[Desk], start: int) -> None:
-        super().__init__(number, desks, start)
+    def __init__(self, number: int, admin_endpoints: Sequence[AdminEndpoint], start: int) -> None:
+        super().__init__(number, admin_endpoints, start)
         self.ends: list[LeaseExpiry] = []
 
     def hear(self, frame: dict[str, str]) -> None:
@@ -104,13 +104,13 @@ class ExpiryRecorder(Watcher):
 class FailoverClient(threading.Thread):
     """A holder of a lease or lock. It uses any instance and switches after an error."""
 
-    def __init__(self, name: str, desks: Sequence[Desk], seed: int) -> None:
+    def __init__(self, name: str, admin_endpoints: Sequence[AdminEndpoint], seed: int) -> None:
         super().__init__(name=name, daemon=True)
         self.counts: Counter[str] = Counter()
         self.over = threading.Event()
         self.rng = random.Random(f"{seed}/{name}")
-        self._desks = desks
-        self._at = self.rng.choice(desks)
+        self._admin_endpoints = admin_endpoints
+        self._at = self.rng.choice(admin_endpoints)
 
     def ask(self, method: str, path: str, body: object = None, wait_timeout_s: float = 0.0) -> Any:
         """Return the JSON body of a successful response, or None."""
@@ -121,20 +121,20 @@ class FailoverClient(threading.Thread):
             answer = connection.getresponse()
             said = json.loads(answer.read())
         except (OSError, http.client.HTTPException, ValueError):
-            self._at = self.rng.choice(self._desks)
+            self._at = self.rng.choice(self._admin_endpoints)
             return None
         finally:
             connection.close()
         if answer.status >= 500:
-            self._at = self.rng.choice(self._desks)
+            self._at = self.rng.choice(self._admin_endpoints)
         return said if answer.status in (200, 201) else None
 
 
 class LeasedBackend(FailoverClient):
     """A backend that registers itself and renews, and is dead now and then."""
 
-    def __init__(self, number: int, desks: Sequence[Desk], seed: int) -> None:
-        super().__init__(f"tenant {number}", desks, seed)
+    def __init__(self, number: int, admin_endpoints: Sequence[AdminEndpoint], seed: int) -> None:
+        super().__init__(f"tenant {number}", admin_endpoints, seed)
         self.leases: list[Lease] = []
         self._key = f"10.8.0.{number}:80"
         self._path = f"/v1/upstreams/{UPSTREAM}/backends/{self._key}"
@@ -176,8 +176,8 @@ class LeasedBackend(FailoverClient):
 class Holder(FailoverClient):
     """Queues for a lock, holds it briefly, and then releases it or is cut off."""
 
-    def __init__(self, number: int, desks: Sequence[Desk], seed: int) -> None:
-        super().__init__(f"holder {number}", desks, seed)
+    def __init__(self, number: int, admin_endpoints: Sequence[AdminEndpoint], seed: int) -> None:
+        super().__init__(f"holder {number}", admin_endpoints, seed)
         self.held: list[Held] = []
 
     def run(self) -> None:
