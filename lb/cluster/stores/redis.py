@@ -167,6 +167,8 @@ class RedisJournal:
     async def _require_durable_settings(self) -> None:
         """Raise StoreError if the server could lose acknowledged writes."""
         info = await self._redis.info()
+        if info["loading"]:  # Redis reports `aof_enabled:0` until it has replayed its append-only file.
+            raise BusyLoadingError("Redis is loading its data")
         always = await self._redis.config_get("appendfsync")
         problems = [
             problem

@@ -9,7 +9,8 @@ from store_servers import Redis
 
 from cluster.stores.test_etcd import fill
 from cluster.stores.test_journals import journals
-from lb.cluster.stores.journal import StoreError, StoreFull
+from lb.cluster.stores.journal import StoreError, StoreFull, StoreUnavailable
+from lb.cluster.stores.redis import RedisJournal
 
 
 async def refusal(workdir: Path, *more: str) -> str:
@@ -45,3 +46,19 @@ async def test_full_server_is_reported(tmp_path: Path) -> None:
         async with journals(server) as [journal]:
             with pytest.raises(StoreFull, match="Redis is full"):
                 await fill(journal)
+
+
+async def test_server_that_is_loading_its_data_is_only_unavailable(tmp_path: Path) -> None:
+    """Regression: a restarted server was rejected with "appendonly is not yes"."""
+    # After the restart, each command takes 10 ms to replay, and Redis serves clients after 1,024 of them.
+    server = Redis(tmp_path, "--key-load-delay", "10000")
+
+    with server.running():
+        async with journals(server) as [journal]:
+            assert isinstance(journal, RedisJournal)
+            await journal._redis.eval("for n = 1, 20000 do redis.call('set', n, 1) end", 0)
+        server.kill()
+        server.start()
+        with pytest.raises(StoreUnavailable, match="loading"):
+            async with journals(server):
+                pass
