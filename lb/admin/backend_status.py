@@ -13,7 +13,7 @@ from typing import NamedTuple, cast
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.balance.outlier import Ejection
+from lb.balance.outlier import Ejected, Ejection
 from lb.health.ejections import CAUSES
 from lb.health.overrides import DOWN, UP
 from lb.health.prober import CheckStatus
@@ -58,18 +58,23 @@ class BackendStatus(NamedTuple):
 
 
 def backend_status(
-    instance: ControllerApi, upstream: str, backend: BackendEntry, problem: str = ""
+    instance: ControllerApi,
+    upstream: str,
+    backend: BackendEntry,
+    problem: str = "",
+    ejected_now: Ejected | None = None,
 ) -> BackendStatus:
     """
     Compute a backend's status. This must be fast, because it runs for thousands of backends.
 
     `problem` describes recent failures or slowness seen by the workers; see
-    `RecentStats.problem_backends`.
+    `RecentStats.problem_backends`. `ejected_now` is the result of `instance.ejected()`, if the
+    caller has already read it.
     """
     address = backend.address
     endpoints = _endpoint_check_statuses(instance, upstream, address, instance.resolved())
     health = _best_health(_has_health_check(instance, upstream), endpoints)
-    ejections = instance.ejected().get(upstream, {})
+    ejections = (instance.ejected() if ejected_now is None else ejected_now).get(upstream, {})
     ejected = bool(ejections) and bool(endpoints) and all(each in ejections for each in endpoints)
     last = _last_check(endpoints)
     forced = instance.forced().get(upstream, {}).get(backend.key)
@@ -118,11 +123,13 @@ def _append_dns_problem(reason: str, dns_problem: str | None) -> str:
     return "; ".join(filter(None, (reason, dns_problem)))
 
 
-def endpoint_dicts(instance: ControllerApi, upstream: str, address: str) -> list[api.Endpoint]:
+def endpoint_dicts(
+    instance: ControllerApi, upstream: str, address: str, ejected_now: Ejected
+) -> list[api.Endpoint]:
     """Return the health and ejection status of each endpoint of a backend."""
     resolved = instance.resolved()  # Read once, because it can change between calls.
     endpoints = _endpoint_check_statuses(instance, upstream, address, resolved)
-    ejections = instance.ejected().get(upstream, {})
+    ejections = ejected_now.get(upstream, {})
     addresses = endpoints_of(address, resolved, _uses_tls_for_discovered_endpoints(instance, upstream))
     return [
         {

@@ -381,7 +381,8 @@ def backend_dict(
 ) -> api.Backend:
     """Return a backend in the admin API's JSON format."""
     problem = recent.problem_backends(reading).get((upstream, backend.key), "")
-    status = backend_status(instance, upstream, backend, problem)
+    ejected_now = instance.ejected()  # Read once, so that the backend and its endpoints agree.
+    status = backend_status(instance, upstream, backend, problem, ejected_now)
     labels = {"upstream": upstream, "backend": backend.key}
     return {
         "address": backend.address,
@@ -410,7 +411,7 @@ def backend_dict(
         "latency_ms": recent.backend_latency(reading, upstream, backend.key),
         # At revision 0, the backend comes from the config file and is not in the registry yet.
         "changed": to_full_dict(backend.changed) if backend.revision else None,
-        "endpoints": endpoint_dicts(instance, upstream, backend.address),
+        "endpoints": endpoint_dicts(instance, upstream, backend.address, ejected_now),
     }
 
 
