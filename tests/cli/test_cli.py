@@ -79,7 +79,7 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
         (["run", "-c", "x.toml", "--listen", ":1", "--to", "a:1"], "either a config file or these options"),
         (["run", "--tls", "a.org"], "--tls needs a backend"),
         (["run", "--listen", ":1", "--to", "a:1", "--http", ":80"], "require --tls"),
-        (["run", "--tls", "*.a.org", "--to", "a:1"], "ACME DNS challenge"),
+        (["run", "--tls", "*.a.org", "--to", "a:1"], "ACME DNS-01 challenge"),
         (["run", "x.toml"], "-c x.toml"),
         (["run", "--admin", ":9900"], "--admin requires"),
         (["run", "--listen", "web:80", "--to", "a:1"], "not an IP address"),

@@ -57,6 +57,7 @@ OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
     *("plugin check", "plugin new", "plugin test", "top", "stop", "upgrade", "store migrate", "cluster cert"),
     *("cluster bootstrap", "cluster recover", "cluster bump-revision", "wal verify", "wal dump"),
+    "docker",
 }
 
 

@@ -123,12 +123,12 @@ def test_common_paths_are_flagged_as_normal_by_the_parser() -> None:
 
 
 @settings(max_examples=300)
-@given(workdirs=st.lists(st.sampled_from(["a", "b", ".", ".."]), max_size=10), folder=st.booleans())
-def test_dot_segments_are_resolved_as_the_rfc_does(workdirs: list[str], workdir: bool) -> None:
+@given(segments=st.lists(st.sampled_from(["a", "b", ".", ".."]), max_size=10), is_directory=st.booleans())
+def test_dot_segments_are_resolved_as_the_rfc_does(segments: list[str], is_directory: bool) -> None:
     """RFC 3986, 5.2.4, except that paths above the root are rejected."""
-    path = "/" + "/".join(workdirs) + ("/" if workdir and workdirs else "")
+    path = "/" + "/".join(segments) + ("/" if is_directory and segments else "")
     kept: list[str] = []
-    for one in workdirs:
+    for one in segments:
         if one == ".." and not kept:
             with pytest.raises(ClientError):
                 normalise_path(path)
@@ -137,7 +137,7 @@ def test_dot_segments_are_resolved_as_the_rfc_does(workdirs: list[str], workdir:
             kept.pop()
         elif one != ".":
             kept.append(one)
-    ends_open = bool(workdirs) and (workdir or workdirs[-1] in (".", ".."))
+    ends_open = bool(segments) and (is_directory or segments[-1] in (".", ".."))
 
     assert normalise_path(path) == "/" + "".join(f"{one}/" for one in kept)[: None if ends_open else -1]
 
