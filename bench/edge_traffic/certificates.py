@@ -17,8 +17,8 @@ from edge_traffic.testbed import Samples, Server, Testbed
 
 CERTIFICATE_ROWS = ("certs-start", "certs-renew", "certs-reload")
 _ROUTES_PER_SITE = 2.5
-_SETTLE_INTERVAL_S = 1.5
-_SETTLE_CHECKS_MAX = 30
+_SETTLE_INTERVAL_S = 5.0  # Accord compares its config with the file once, a few seconds after a start.
+_SETTLE_CHECKS_MAX = 10
 
 
 def _site_host(site: int) -> str:
