@@ -50,13 +50,15 @@ async def test_full_server_is_reported(tmp_path: Path) -> None:
 
 async def test_server_that_is_loading_its_data_is_only_unavailable(tmp_path: Path) -> None:
     """Regression: a restarted server was rejected with "appendonly is not yes"."""
-    # After the restart, each command takes 10 ms to replay, and Redis serves clients after 1,024 of them.
-    server = Redis(tmp_path, "--key-load-delay", "10000")
+    # At 0.1 ms per command, the replay takes at least 30 s. Redis serves clients after every 1,024 commands,
+    # so a longer delay would make the journal's requests time out.
+    server = Redis(tmp_path, "--key-load-delay", "100")
 
     with server.running():
         async with journals(server) as [journal]:
             assert isinstance(journal, RedisJournal)
-            await journal._redis.eval("for n = 1, 20000 do redis.call('set', n, 1) end", 0)
+            for _ in range(30):
+                await journal._redis.eval("for n = 1, 10000 do redis.call('set', n, 1) end", 0)
         server.kill()
         server.start()
         with pytest.raises(StoreUnavailable, match="loading"):
