@@ -45,10 +45,12 @@ def main() -> None:
             wheel = build_compiled_wheel(python, version, architecture)
             results[wheel] = check_compiled_wheel(python, version, wheel, architecture)
             results.update(build_packages(python, version, wheel, architecture))
+    cluster_result = check_mixed_cluster(architectures)
     sums = "".join(f"{sha256_hex(path.read_bytes())}  {path.name}\n" for path in sorted(OUT.iterdir()))
     (OUT / "SHA256SUMS").write_text(sums)
     for file, result in results.items():
         print(f"{file.stat().st_size / 1e6:6.1f} MB  {file.name}  {result}")
+    print(f"mixed-architecture cluster: {cluster_result}")
     for pattern, prerequisite in missing_files(OUT).items():
         print(f"not built: {pattern} requires {prerequisite}")
     if CURRENT_PYTHON not in pythons or NATIVE not in architectures:
@@ -204,26 +206,35 @@ def check_deb(package: Path, architecture: Architecture) -> str:
     suite = {"12": "bookworm", "13": "trixie"}[release]
     root = WORK / suite
     run("rm", "-rf", root)
-    install_command = f'chroot "$1" apt-get install --yes --no-install-recommends /{package.name}'
-    hooks = (f"copy-in {package} /", install_command)
+    # This machine's apt installs the dependencies, because an emulated apt needs many minutes.
+    dependencies = run("dpkg-deb", "--field", package, "Depends").strip().replace(" ", "")
+    options = ("--variant=essential", f"--architectures={architecture.debian}", f"--include={dependencies}")
+    hooks = (f"copy-in {package} /", f'chroot "$1" dpkg --install /{package.name}')
     # mmdebstrap looks for QEMU only in the system's settings, but the runner provides it.
-    options = ("--variant=apt", f"--architectures={architecture.debian}", "--skip=check/qemu")
-    run(
-        *architecture.runner,
-        "mmdebstrap",
-        *options,
-        *(f"--customize-hook={each}" for each in hooks),
-        suite,
-        root,
-    )
+    options += ("--skip=check/qemu", *(f"--customize-hook={each}" for each in hooks))
+    run(*architecture.runner, "mmdebstrap", *options, suite, root)
     return check_in_chroot(root, "/usr/lib/accord-lb/bin/python", architecture)
+
+
+def check_mixed_cluster(architectures: list[Architecture]) -> str:
+    """Run two native members and one emulated member from the standalone bundles, and return the result."""
+    commands = {
+        each: unpack(archive) / "lb"
+        for each in architectures
+        for archive in OUT.glob(f"*-linux-{each.name}.tar.gz")
+    }
+    if len(commands) < len(ARCHITECTURES):
+        return "not tested, because it needs the standalone bundles of both architectures"
+    [emulated] = [each for each in commands if not each.is_native]
+    members = (commands[NATIVE], commands[NATIVE], commands[emulated])
+    return run(*emulated.runner, sys.executable, "packaging/cluster_smoke_test.py", *members).strip()
 
 
 def unpack(archive: Path) -> Path:
     """Extract an archive to a fresh location, and return its single top-level directory."""
-    destination = WORK / "unpacked"
+    destination = WORK / "unpacked" / archive.name
     run("rm", "-rf", destination)
-    destination.mkdir()
+    destination.mkdir(parents=True)
     run("tar", "--extract", "--file", archive, "--directory", destination)
     [top_level] = destination.iterdir()
     return top_level
@@ -239,9 +250,8 @@ def check_in_chroot(root: Path, python: str, architecture: Architecture) -> str:
         ' && exec chroot "$0" "$1" /smoke_test.py /usr/bin/lb'
     )
     try:
-        return run(*architecture.runner, "unshare", "--mount", "sh", "-c", script, root, python).splitlines()[
-            -1
-        ]
+        output = run(*architecture.runner, "unshare", "--mount", "sh", "-c", script, root, python)
+        return output.splitlines()[-1]
     finally:
         (root / "smoke_test.py").unlink()
 

@@ -29,8 +29,8 @@ STOP_TIMEOUT_S = 60.0
 REQUESTS = 10
 CONFIG = """\
 [node]
-name = "smoke-test"
-data_dir = "{directory}/state"
+name = "{name}"
+data_dir = "{directory}/{name}"
 workers = 1
 [admin]
 address = "127.0.0.1:{admin}"
@@ -116,7 +116,8 @@ def smoke_test(command: Sequence[str]) -> str:
         stack.callback(backend.shutdown)
         port, admin = free_ports(2)
         config = Path(directory, "lb.toml")
-        text = CONFIG.format(directory=directory, port=port, admin=admin, backend=backend.server_port)
+        ports = {"port": port, "admin": admin, "backend": backend.server_port}
+        text = CONFIG.format(name="smoke-test", directory=directory, **ports)
         config.write_text(text)
         log = stack.enter_context(Path(directory, "log").open("w+"))
         process = subprocess.Popen(

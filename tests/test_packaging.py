@@ -96,6 +96,21 @@ def test_emulated_program_can_execute_another_one(tmp_path: Path) -> None:
     assert subprocess.run(command, check=False, timeout=60).returncode == 42
 
 
+@pytest.mark.long
+def test_cluster_smoke_test_passes_only_if_every_member_runs() -> None:
+    lb = str(Path(sys.executable).with_name("lb"))
+    script = [sys.executable, str(PACKAGING / "cluster_smoke_test.py")]
+
+    working, broken = (
+        subprocess.run([*script, lb, lb, last], capture_output=True, text=True, check=False)
+        for last in (lb, "/bin/false")
+    )
+
+    assert working.returncode == 0, working.stderr
+    assert broken.returncode == 1
+    assert "did not reach this state: all members are voters" in broken.stderr
+
+
 def test_sbom_lists_installed_and_declared_packages() -> None:
     words = [sys.executable, str(PACKAGING / "sbom.py"), "deb/debian/libc6@2.36-9"]
     sbom = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
