@@ -504,8 +504,9 @@ class Sender:
             self._budget.remaining += self._charged - charged
             self._charged = charged
 
-    def close_and_release_window_budget(self) -> None:
-        """Close, and return all window growth to the worker's budget."""
+    def close_and_release_resources(self) -> None:
+        """Close, return all window growth to the worker's budget, and empty the encoder's table."""
         self._closed = True
+        self._encoder.set_max_table_size(0)  # The links between its entries can form reference cycles.
         self._budget.remaining += self._charged
         self._charged = 0

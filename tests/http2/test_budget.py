@@ -108,7 +108,7 @@ class Peer(ConnectionMemoryAccount):
 
     def shed_memory(self, size: int) -> None:
         self.engine.close_and_drop_buffers()
-        self.engine.close_and_release_window_budget()
+        self.engine.close_and_release_resources()
         self.closed = True
 
     def step(self, rng: random.Random) -> None:

@@ -62,7 +62,7 @@ def test_large_body_at_high_latency_takes_few_round_trips(up: bool, sized: bool)
     if sized or not up:  # Otherwise the end of the body was not known in advance.
         assert server.recv_window <= 2 * INITIAL_WINDOW or not up
     for end in (client, server):
-        end.close_and_release_window_budget()
+        end.close_and_release_resources()
     assert WORKER_BUDGET.remaining == before
 
 

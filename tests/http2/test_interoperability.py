@@ -233,5 +233,5 @@ def test_messages_arrive_intact_and_no_window_leaks(
             assert talk.came[message] == talk.sent[message]
     end = talk.ours
     assert (end.unread, end.queued, len(end.streams)) == (0, 0, 0)
-    end.close_and_release_window_budget()
+    end.close_and_release_resources()
     assert WORKER_BUDGET.remaining == before

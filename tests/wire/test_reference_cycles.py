@@ -358,6 +358,7 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "no tls": (in_tls, lambda proxy: send(proxy, GET)),
     "http2": (served, ask_in_http2),
     "http2 by tls": (in_tls, ask_in_http2_by_tls),
+    "http2, repeated header": (serve(response_script(response(b"", b"X-A: 1", b"X-A: 1"))), ask_in_http2),
     "http2 left": (served, leave_http2),
     "http2 broken": (served, lambda proxy: send(proxy, PREFACE + b"\0" * 100)),
     "half a head": (served, lambda proxy: send(proxy, b"GET / HTT")),

@@ -372,7 +372,7 @@ class Http2BackendConnection(Http2Socket):
         """Close the socket and fail all open streams."""
         self.end_reason = reason
         self.deadline = NEVER
-        self.engine.close_and_release_window_budget()
+        self.engine.close_and_release_resources()
         if self._transport.get_write_buffer_size():
             self._transport.abort()  # `close` would wait for a backend that may never read.
         else:

@@ -286,7 +286,7 @@ class Http2Connection(Http2Socket):
         self.worker.deadlines.unwatch(self)
         self.server.on_connection_closed(self)
         self._abort_exchanges("client_closed")
-        self.engine.close_and_release_window_budget()
+        self.engine.close_and_release_resources()
         self._account.connection = None
         self.worker.budget.report_usage_and_enforce(self._account, 0, monotonic())
 
