@@ -147,7 +147,7 @@ class Connection(Sender):
         self._ready.clear()
         self._decoder.drop_partial_block()
         self._out, self._partial = [], b""
-        self.queued = self._queue_memory = self._out_size = self._block_stream = 0
+        self.queued = self._queue_memory = self._out_size = self._out_copied = self._block_stream = 0
 
     # Receiving frames.
 

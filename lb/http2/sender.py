@@ -71,6 +71,7 @@ class Sender:
         "_last_peer_id",
         "_next_id",
         "_out",
+        "_out_copied",
         "_out_size",
         "_overhead_frames",
         "_queue_memory",
@@ -105,6 +106,7 @@ class Sender:
         self._overhead_frames = 0  # frames that made no progress; see `Connection._count_no_progress_frame`
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
+        self._out_copied = 0  # This many pieces at the start of `_out` are known not to be views.
         self._last_data_id = 0  # If `_out` ends with a DATA frame and its payload, this is its stream.
         self._ready: dict[int, Stream] = {}  # streams with queued data and an open send window
         self._initial_window = DEFAULT_WINDOW_SIZE
@@ -140,8 +142,19 @@ class Sender:
             del ready[stream_id]  # Round robin: one frame per stream.
             self._send_queued_data(stream)
         self._out = []
-        self._out_size = self._acks = self._last_data_id = 0
+        self._out_size = self._out_copied = self._acks = self._last_data_id = 0
         return b"".join(out)
+
+    def copy_unwritten_views(self) -> None:
+        """
+        Replace the views in unwritten frames with copies. Call this if the frames have to wait.
+
+        A view keeps its whole buffer alive, such as a cached body, and no budget counts that memory.
+        """
+        out = self._out
+        for index in range(self._out_copied, len(out)):
+            out[index] = bytes(out[index])
+        self._out_copied = len(out)
 
     def _write_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
         size = len(payload)

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 from h2.settings import SettingCodes
 
-from http2.harness import connect
+from http2.harness import Client, connect
 from lb.proxy.cache import store as store_module
 from wire.cache_harness import MINUTE, age_cache, ask, body, caching, purge
 from wire.harness import Connection, Proxy, read_all, response, until
@@ -122,6 +122,25 @@ def test_a_stalled_reader_keeps_no_evicted_body_alive(how: str) -> None:
         answer = client.answers[client.send(b"/", (b"range", b"bytes=0-9"))]
         while not answer.status:
             client.read()
+        proxy.call(lambda: store.set_limit(0))
+        gc.collect()
+        assert sys.getrefcount(old) <= 2  # the variable and the argument
+
+
+def test_unwritten_http2_frames_keep_no_evicted_body_alive() -> None:
+    """A client grants large windows, stops reading its socket, and then cancels the stream."""
+    page = response(TEXT * 2, MINUTE)
+    with caching(page, memory=MEMORY, narrow=True) as (proxy, _), Client(proxy.connect_slowly()) as client:
+        ask(proxy, host="a.example")
+        store = proxy.server.config.cache.store
+        old = proxy.call(lambda: next(iter(store._order)).body)
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 2**24})
+        client.h2.increment_flow_control_window(2**24)
+        stream = client.send()
+        until(lambda: proxy.is_write_blocked, "backpressure")
+        client.h2.reset_stream(stream)
+        client.flush()
+        until(lambda: not proxy.call(lambda: store.pinned), "the end of the reader")
         proxy.call(lambda: store.set_limit(0))
         gc.collect()
         assert sys.getrefcount(old) <= 2  # the variable and the argument

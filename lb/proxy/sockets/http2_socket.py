@@ -75,6 +75,7 @@ class Http2Socket(ABC):
             if len(data) < size:
                 break
         if self.write_paused or had_backlog:
+            engine.copy_unwritten_views()
             self._pause_reading_if_backlogged()
         self._in_after_write = True
         try:
