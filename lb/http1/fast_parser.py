@@ -1,5 +1,5 @@
 """
-A single-pass fast path for parsing common ("plain") heads. `head` parses all others.
+A single-pass fast path for parsing common ("plain") heads. `parser` parses all others.
 
 A plain request has a method in `PLAIN_METHODS`, an origin-form target and HTTP/1.1. Its headers are
 forwarded unchanged, except for one Host, a Content-Length, and a Connection with one common option.
@@ -8,8 +8,8 @@ byte once or twice, so it is faster only when compiled with mypyc.
 
 The parser finds the end of the head itself, so the input may continue beyond it.
 
-`head` is the reference implementation. Tests check that, for any input that this module accepts,
-`head` returns the same result.
+`parser` is the reference implementation. Tests check that, for any input that this module accepts,
+`parser` returns the same result.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _CONNECTION: Final = 6
 _HOST_NAME: Final = 7
 _KEEP_ALIVE: Final = 8
 _LENGTH: Final = 9
-_SLOW_PATH: Final = 10  # Needs the full parser in `head`.
+_SLOW_PATH: Final = 10  # The header needs the full parser in `lb.http1.parser`.
 _REQUEST_CATEGORIES: Final = {
     **dict.fromkeys(CONDITIONAL_HEADERS, _CONDITION),
     b"authorization": _AUTHORIZATION,
@@ -260,8 +260,7 @@ def _parse_header_lines(
 
     Returns:
         The lines to forward, the `name_hash_bits` mask of their names, and the offset after the last
-        line's
-            CRLF. The offset is 0 if a line is not plain.
+        line's CRLF. The offset is 0 if a line is not plain.
     """
     is_request = isinstance(fields, RequestFields)
     name_filter = _REQUEST_FILTER if is_request else _RESPONSE_FILTER

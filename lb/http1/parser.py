@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import httptools
 
@@ -42,9 +42,6 @@ from lb.http1.start_lines import (
     parse_status_line,
     validate_partial_response,
 )
-
-if TYPE_CHECKING:
-    pass
 
 END_OF_HEAD: Final = b"\r\n\r\n"
 HEAD_CACHED_MAX: Final = 4096  # Bytes. A longer head is parsed again each time.
@@ -170,7 +167,7 @@ def copy_request_with_changes(
 
 
 def with_headers(head: RequestHead, forwarded: bytes) -> RequestHead:
-    """Return a copy of `head` with new header lines. Framing, host and login are unchanged."""
+    """Return a copy of `head` with new header lines. Framing, host and `auth_scheme` are unchanged."""
     fields = head.fields.copy()
     fields.forwarded = forwarded
     return RequestHead(head.raw, head.method, head.target, head.minor, fields)
@@ -237,10 +234,8 @@ def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
             forwarded.append(line)
         if rule is not _forward_unchanged_sentinel:
             rule(fields, value.strip(b" \t"), nominated)
-    if fields.chunked and fields.length >= 0:
-        raise ClientError(
-            400, "Content-Length and Transfer-Encoding must not both be present"
-        )  # RFC 9112 6.1
+    if fields.chunked and fields.length >= 0:  # RFC 9112 6.1
+        raise ClientError(400, "Content-Length and Transfer-Encoding must not both be present")
     options = _parse_hop_by_hop_headers(fields, nominated)
     fields.forwarded = _join_forwarded_lines(forwarded, options)
     if fields.identity:
@@ -403,9 +398,8 @@ def _parse_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _parse_authorization(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.auth_scheme = fields.auth_scheme or connection_bound_auth_scheme(
-        value
-    )  # The line is also forwarded.
+    # The line is also forwarded.
+    fields.auth_scheme = fields.auth_scheme or connection_bound_auth_scheme(value)
 
 
 def _parse_max_forwards(fields: RequestFields, value: bytes, _: set[bytes]) -> None:

@@ -270,9 +270,8 @@ class Connection(Sender):
                 self.unread += len(payload)
             elif not stream.remote_closed:
                 self._count_no_progress_frame()
-                self._update_stream_window(
-                    stream, at_least=stream.target_window // 4
-                )  # Padding also uses up the window.
+                # Padding also uses up the window.
+                self._update_stream_window(stream, at_least=stream.target_window // 4)
                 self.update_connection_window()
             self._emit_data(stream, payload)
             if stream.remote_closed and stream.local_closed:

@@ -49,7 +49,7 @@ _NORMALISED_PATH: Final = charset({*range(0x21, 0x7F)} - {*b"#%;\\"})
 _PERCENT: Final = 0x25
 _QUERY: Final = 0x3F
 _CHUNKED: Final = b"\r\ntransfer-encoding: chunked"
-_EMPTY: Final = b"\r\ncontent-length: 0"
+_ZERO_LENGTH: Final = b"\r\ncontent-length: 0"
 _STATUSES: Final = {
     b"%d" % status: (status, b"%d %b" % (status, reason))
     for status, reason in REASONS.items()
@@ -116,7 +116,8 @@ def translate_request_fast(  # noqa: C901, PLR0912  # One branch for each role.
         or not _is_plain_host(host, known_host)
         or (seen & LENGTH and not is_valid_length(length))
         or (seen & TE and parsed.te != b"trailers")
-        or len(fields) - len(cookies) >= fields_max  # The pseudo-headers stand for the added lines.
+        # The three required pseudo-headers leave room for the Host, Cookie and framing lines.
+        or len(fields) - len(cookies) >= fields_max
     ):
         return None
     lines = b"".join(pieces)
@@ -167,7 +168,7 @@ def _set_request_framing(parsed: RequestFields, method: bytes, length: bytes, *,
         return _CHUNKED
     if method in METHODS_WITH_CONTENT:
         parsed.length = 0
-        return _EMPTY
+        return _ZERO_LENGTH
     return b""
 
 
@@ -209,6 +210,6 @@ def translate_response_fast(fields: Headers, method: bytes, *, end_stream: bool)
         parsed.block = b"%b%b%b\r\n" % (before_length, framing, lines)
     else:
         parsed.length, parsed.chunked = 0 if end_stream else -1, not end_stream
-        parsed.block = b"%b%b\r\n" % (lines, _EMPTY if end_stream else _CHUNKED)
+        parsed.block = b"%b%b\r\n" % (lines, _ZERO_LENGTH if end_stream else _CHUNKED)
     parsed.forwarded, parsed.names, parsed.plain = before_length + lines, names, True
     return ResponseHead(b"HTTP/1.1 %b%b\r\n" % (text, parsed.block), 1, status, text, parsed)

@@ -14,7 +14,7 @@ INITIAL_WINDOW: Final = 64 * 1024  # initial size, per stream and per client con
 STREAM_WINDOW_MAX: Final = 8 * 1024 * 1024
 # Window bytes that one worker may grant beyond the initial windows.
 WINDOW_BUDGET_BYTES: Final = 64 * 1024 * 1024
-GRANT_DIVISOR: Final = 8  # One grant takes at most 1/SHARES of the remainder, leaving some for others.
+GRANT_DIVISOR: Final = 8  # One grant takes at most the remaining budget divided by this number.
 # Window size in bytes for nearby peers, and until the round-trip time is known.
 NEAR_WINDOW: Final = 1024 * 1024
 TARGET_RATE: Final = 400 * 1024 * 1024  # target throughput of one stream, in bytes per second

@@ -101,7 +101,7 @@ def decode(data: bytes) -> bytes | None:
 def decode_with_tables(data: bytes) -> bytes | None:
     """Decode four bits per step, using only integers."""
     nodes, counts, symbols = _STEPS
-    text = bytearray(data + data)  # This is only a buffer with room for two symbols per byte.
+    text = bytearray(data + data)  # The content is irrelevant. A byte yields at most two symbols.
     size: i64 = 0
     node: i64 = 0
     seen: i64 = 0

@@ -92,9 +92,8 @@ class MemoryBudget:
         self.limit = limit
         self.stalled_limit = stalled_limit
         self.held = 0
-        self._accounts: dict[
-            ConnectionMemoryAccount, None
-        ] = {}  # The accounts that hold any memory, oldest first.
+        # The accounts that hold any memory, oldest first.
+        self._accounts: dict[ConnectionMemoryAccount, None] = {}
         self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
 
     @property

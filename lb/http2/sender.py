@@ -21,7 +21,8 @@ WINDOW_MAX: Final = 2**31 - 1
 BACKEND_WINDOW: Final = 2**30  # connection window for backends; only the stream windows limit them
 DEFAULT_WINDOW_SIZE: Final = 65535  # default initial window size, in bytes (RFC 9113 6.9.2)
 CLOSED_STREAMS_MAX: Final = 1024  # closed streams that are remembered
-_FORGOTTEN_AT_ONCE: Final = 64  # Finding a dictionary's oldest key is too slow to do for each stream.
+# Closed streams are evicted in batches, because finding a dictionary's oldest key is slow.
+_EVICTION_BATCH: Final = 64
 AHEAD_MAX: Final = 64 * 1024  # bytes that are framed ahead of `data_to_send`
 OBJECT_BYTES: Final = 64  # Bytes of memory that each queued piece takes in addition to its content.
 READ_MIN: Final = 128  # the fewest bytes that a peer is assumed to read per WINDOW_UPDATE
@@ -76,7 +77,7 @@ class Sender:
         "_overhead_frames",
         "_queue_memory",
         "_ready",
-        "_recent",
+        "_recent_stream",
         "_server",
         "_stream_windows",
         "bdp",
@@ -92,7 +93,7 @@ class Sender:
 
     def __init__(self, settings: Mapping[int, int], budget: WindowBudget, *, server: bool) -> None:
         self.streams: dict[int, Stream] = {}
-        self._recent: Stream | None = None  # an open stream: see `find_stream`
+        self._recent_stream: Stream | None = None  # The last result of `find_stream`, while it is open.
         self._server = server
         self._encoder = Encoder()
         self._events: list[Event] = []
@@ -129,9 +130,9 @@ class Sender:
 
     def find_stream(self, stream_id: int) -> Stream | None:
         """Return an open stream, or None. Consecutive calls are mostly for the same stream."""
-        stream = self._recent
+        stream = self._recent_stream
         if stream is None or stream.id != stream_id:
-            stream = self._recent = self.streams.get(stream_id)
+            stream = self._recent_stream = self.streams.get(stream_id)
         return stream
 
     def data_to_send(self, amount: int = WINDOW_MAX) -> bytes:
@@ -368,7 +369,7 @@ class Sender:
     def _close_stream(self, stream: Stream, code: int, reason: str = "", *, aborted: bool = False) -> None:
         stream_id = stream.id
         del self.streams[stream_id]
-        self._recent = None
+        self._recent_stream = None
         if self._ready:
             self._ready.pop(stream_id, None)
         self.queued -= stream.queued
@@ -388,8 +389,8 @@ class Sender:
     def _remember_closed_stream(self, stream_id: int, *, aborted: bool) -> None:
         closed = self._closed_streams
         closed[stream_id] = aborted
-        if len(closed) >= CLOSED_STREAMS_MAX + _FORGOTTEN_AT_ONCE:
-            for oldest in tuple(islice(closed, _FORGOTTEN_AT_ONCE)):
+        if len(closed) >= CLOSED_STREAMS_MAX + _EVICTION_BATCH:
+            for oldest in tuple(islice(closed, _EVICTION_BATCH)):
                 del closed[oldest]
 
     def _on_last_stream_closed(self) -> None:

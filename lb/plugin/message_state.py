@@ -2,9 +2,9 @@
 The changes that plugins have made to a message, as the data path reads them.
 
 `Request` and `Response` in `api` extend these classes. This part is read several times per request,
-so it is compiled with mypyc. It also has the properties that plugins use most, which cost a third as
-much here. The public classes cannot be compiled, because plugins may set
-arbitrary attributes on them.
+so it is compiled with mypyc. It also has the properties that plugins use most, which run three times
+as fast when compiled. The public classes cannot be compiled, because plugins may set arbitrary
+attributes on them.
 """
 
 from __future__ import annotations
@@ -103,7 +103,6 @@ class ResponseState:
         headers = self._headers
         if headers is None:
             fields = self._source.fields
-            owned = RESPONSE_READ_ONLY
-            headers = Headers(fields.block, fields.forwarded, owned, fields.plain, fields.names)
+            headers = Headers(fields.block, fields.forwarded, RESPONSE_READ_ONLY, fields.plain, fields.names)
             self._headers = headers
         return headers

@@ -572,8 +572,8 @@ class Exchange(FilterExchange):
             if self._client.write_paused:
                 # `pause_response` lets a cache fetch continue, but 1xx responses must not pile up.
                 self.pause_backend()
-                for stage in self.filters:
-                    stage.on_interim_backpressure()
+                for response_filter in self.filters:
+                    response_filter.on_interim_backpressure()
         if is_continue:
             self._on_continue_sent()
 
@@ -602,9 +602,13 @@ class Exchange(FilterExchange):
         redirects = self._route.accel_redirects
         if redirects.enabled or not self.client_info.trusted:
             # A file needs no buffering, which would only copy it to another file.
-            stages = [each for each in self.filters if not isinstance(each, ResponseBufferFilter)]
-            at = stages.index(self.hooks) if self.hooks is not None and self.hooks in stages else len(stages)
-            self.set_filters(*stages[:at], AccelFilter(self, redirects, head), *stages[at:])
+            filters = [each for each in self.filters if not isinstance(each, ResponseBufferFilter)]
+            at = (
+                filters.index(self.hooks)
+                if self.hooks is not None and self.hooks in filters
+                else len(filters)
+            )
+            self.set_filters(*filters[:at], AccelFilter(self, redirects, head), *filters[at:])
 
     def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
         self._state = _RESPONDING
@@ -638,14 +642,14 @@ class Exchange(FilterExchange):
             # On cached routes, do not pause, because other clients may be waiting for this response.
             if self._route.cache is None:
                 self.pause_backend()
-        elif not any(stage.pause() for stage in reversed(self.filters)):
+        elif not any(response_filter.pause() for response_filter in reversed(self.filters)):
             self.pause_backend()
 
     def resume_response(self) -> None:
         if self.awaiting_response:
             resumed = self.hooks is not None and self.hooks.holds_response
         else:
-            resumed = any(stage.resume() for stage in reversed(self.filters))
+            resumed = any(response_filter.resume() for response_filter in reversed(self.filters))
         if not resumed and not self._client.write_paused:
             self.resume_backend()
 
@@ -758,12 +762,12 @@ class Exchange(FilterExchange):
         return self.status == _SWITCHING_PROTOCOLS
 
     def on_tunnel_client_eof(self) -> None:
-        for stage in self.filters:
-            stage.on_tunnel_client_eof()
+        for response_filter in self.filters:
+            response_filter.on_tunnel_client_eof()
 
     def send_websocket_close(self) -> None:
-        for stage in self.filters:
-            stage.send_websocket_close()
+        for response_filter in self.filters:
+            response_filter.send_websocket_close()
 
     # Failed attempts: retry, or send a local reply.
 
@@ -1100,8 +1104,8 @@ class Exchange(FilterExchange):
         self._key = b""
 
     def _close_filters(self) -> None:
-        for stage in self.filters:
-            stage.close()
+        for response_filter in self.filters:
+            response_filter.close()
         self.filters = ()
         self.request_filter = None
 
@@ -1227,8 +1231,8 @@ class Exchange(FilterExchange):
 
     def detach_client(self) -> None:
         self._client = self._make_background_client()
-        for stage in self.filters[1:]:
-            stage.close()
+        for response_filter in self.filters[1:]:
+            response_filter.close()
         self.set_filters(self.filters[0])
 
     def _make_background_client(self) -> BackgroundClient:

@@ -114,9 +114,8 @@ class MetricsWriter:
     def __init__(self, memory: Memory) -> None:
         self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self.view = memoryview(self._memory).cast("q")
-        self.dirty: list[
-            BufferedResponseStats[Any]
-        ] = []  # tallies with counts since the last `flush`, each once
+        # The statistics that have changed since the last `flush`. Each is listed once.
+        self.dirty: list[BufferedResponseStats[Any]] = []
         self._bases: dict[tuple[str, Labels], int] = {}
         self._slots_used = 0
         self._holes: dict[int, list[int]] = {}  # reusable records, by size in words
@@ -153,8 +152,8 @@ class MetricsWriter:
 
     def flush(self) -> None:
         """Flush the tallies to shared memory. Call this on each tick and before exiting."""
-        for tally in self.dirty:
-            tally.flush()
+        for stats in self.dirty:
+            stats.flush()
         self.dirty.clear()
 
     def set_existing_config_objects(self, present: set[OwnerKey], now: float) -> None:
@@ -202,9 +201,8 @@ class MetricsWriter:
 
     def _get_or_create_series(self, name: str, labels: Labels, slots: int) -> int:
         owners = _config_objects_in_labels(labels)
-        self._removed.pop(
-            owners, None
-        )  # It may have been re-added since the last `set_existing_config_objects`.
+        # The objects may have been added again since the last `set_existing_config_objects`.
+        self._removed.pop(owners, None)
         base = self._bases.get((name, labels))
         if base is not None:
             return base
@@ -247,9 +245,8 @@ class MetricsWriter:
     def _write_record(self, at: int, size: int, slots: int, text: bytes) -> None:
         view = self.view
         if at < view[END]:
-            size = _unpack_record_header(
-                view[at]
-            ).size  # Keep the hole's size, which `_iter_records` depends on.
+            # Keep the hole's size, which `_iter_records` depends on.
+            size = _unpack_record_header(view[at]).size
         text_at = (at + RECORD_HEAD + slots) * 8
         self._begin_edit()
         for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):

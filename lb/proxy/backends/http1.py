@@ -459,9 +459,8 @@ class BackendConnection(BackendStream):
             head = parse_response(data[: end + 4], self._head)
         self._head = head if len(head.raw) <= HEAD_CACHED_MAX else None
         if self._head is None:
-            self._extend_timeout_if_streaming(
-                head
-            )  # Decide now, since these headers are too large to retain.
+            # Decide now, since these headers are too large to retain.
+            self._extend_timeout_if_streaming(head)
         return head
 
     def _handle_final_response(self, exchange: BackendExchange, head: ResponseHead, rest: BytesLike) -> None:

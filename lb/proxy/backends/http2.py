@@ -106,9 +106,8 @@ class Http2BackendConnection(Http2Socket):
         self.deadline = NEVER
         self.head_max = pool.assumed_header_limit(monotonic())  # the backend's header size limit, in bytes
         self._advertised_head_max = 0  # the limit from its SETTINGS, or 0
-        self._large_head_request: tuple[int, Http2BackendStream] | None = (
-            None  # the last large-header request
-        )
+        # The header size and the stream of the last request that had large headers.
+        self._large_head_request: tuple[int, Http2BackendStream] | None = None
         self.pool = pool
         self._poll = select.poll()
         self.scheme = b"http"

@@ -233,10 +233,8 @@ class CacheFill(ResponseFilter):
             self.next_filter.send_reply(reply)
 
     def fail_attempt(self, failure: Failure, detail: str) -> None:
-        if (
-            self._entry is not None and not self._exchange.client_half_closed
-        ):  # The backend truncated the body.
-            self._record_backend_failure(monotonic())
+        if self._entry is not None and not self._exchange.client_half_closed:
+            self._record_backend_failure(monotonic())  # The backend truncated the body.
         self.next_filter.fail_attempt(failure, detail)
 
     # The client's departure.

@@ -181,9 +181,8 @@ class ClientConnection(Client):
         self._body: BodyReader | None = None
         self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
-        self._splice_enabled = (
-            False  # The client has sent a large body, so `SmallFirstReadProtocol` reads from it.
-        )
+        # True once the client has sent a large body. `SmallFirstReadProtocol` then reads from it.
+        self._splice_enabled = False
         self._read_paused = False  # The exchange paused reading because the backend is slow.
         self._watching_pause = False
         self._linger_until = NEVER
@@ -678,9 +677,8 @@ class ClientConnection(Client):
         self._server.open_exchange(self, head, started)
         if self._early_body:
             self.deliver_early_body()
-        elif (
-            self._buffer and self._phase is not _IDLE
-        ):  # If idle, `_next_pipelined_request` is already scheduled.
+        elif self._buffer and self._phase is not _IDLE:
+            # On an idle connection, `_next_pipelined_request` is already scheduled instead.
             data, self._buffer = self._buffer, b""
             self.data_received(data)
 

@@ -191,9 +191,8 @@ class Http2Connection(Http2Socket):
         self._waiting: dict[Http2Stream, tuple[Headers, list[Event]]] = {}
         self._got_settings = False  # The client's SETTINGS have arrived.
         self._goaway_fragile = False  # A GOAWAY makes this client fail its in-flight requests.
-        self._holding_requests = (
-            False  # New requests are held until none is in flight: see `_advance_shutdown`.
-        )
+        # If true, new requests are held until none is in flight: see `_advance_shutdown`.
+        self._holding_requests = False
         self._last_frame_at = now  # when a frame last arrived or the last stream closed
         self._idle_since = now  # when the last stream ended
         self._partial_frame = False  # Only an incomplete frame has arrived since `_last_frame_at`.
@@ -201,12 +200,11 @@ class Http2Connection(Http2Socket):
         self._unacked = UNKNOWN
         self._draining_since = now if http1.draining or http1.rejection else NEVER
         self._notice_sent_at = NEVER
-        self._flood_tokens = float(
-            h2_settings.CONTROL_RATE_LIMIT[0]
-        )  # tokens left for control frames and the like
-        self._reset_tokens = float(h2_settings.RESET_RATE_LIMIT[0])  # tokens that are left
+        # The tokens that are left in the buckets for control frames and for stream resets.
+        self._flood_tokens = float(h2_settings.CONTROL_RATE_LIMIT[0])
+        self._reset_tokens = float(h2_settings.RESET_RATE_LIMIT[0])
         self._flood_refill_at = self._reset_refill_at = now
-        self._calm_goaway_sent = False  # It has been sent a GOAWAY for too many resets.
+        self._calm_goaway_sent = False  # The client has been sent a GOAWAY for too many resets.
         self._host: bytes | None = None  # the last host that was accepted on this connection
 
     @property

@@ -198,7 +198,7 @@ class PluginChain:
         self.stripped_headers = tuple(stripped)  # Identity headers to strip from client requests.
         # Other plugins' private cookies.
         self.cookies = frozenset(each.encode() for each in cookies)
-        # The route has no plugins, but shares its upstream with a route whose plugins identify users.
+        # True if the chain runs no plugin, and only strips the headers and cookies of other routes' plugins.
         self.only_strips = not (self.plugins or self.replaced_statuses)
         self.in_flight = 0  # In-flight requests that use this chain.
         self.sampling = False  # Time the next request's hooks for the metrics.
@@ -312,10 +312,10 @@ class PluginChain:
 
 
 def _make_reject_hook(loaded: LoadedPlugin) -> RequestHook:
-    def refuse(_: Request) -> Reply:
+    def reject(_: Request) -> Reply:
         return loaded.error_reply()
 
-    return refuse
+    return reject
 
 
 def _finish_hook_for_earlier_requests(loaded: LoadedPlugin) -> Callable[[Request, Result], None]:

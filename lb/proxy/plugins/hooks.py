@@ -222,9 +222,9 @@ class PluginHooks(ResponseFilter):
             exchange.request_id = req._id.encode()
         exchange.replace_request_head(_apply_request_changes(exchange.head, req))
         early = self._take_early_body()
-        for payload, whole in early or ():
+        for payload, end_stream in early or ():
             # The transforms and the body framing were not known until now.
-            self.on_request_data(payload, end_stream=whole)
+            self.on_request_data(payload, end_stream=end_stream)
             if exchange.is_finished or self._response_hooked:  # A local reply is already in progress.
                 return
         if req.new_body is not None:

@@ -438,14 +438,8 @@ class PluginHost:
             if kind != category or not own:
                 continue
             try:
-                found.append(
-                    (
-                        own,
-                        find_balancers_or_health_checks(load_module(self._plugin_code_dict(code)), category)[
-                            own
-                        ],
-                    )
-                )
+                module = load_module(self._plugin_code_dict(code))
+                found.append((own, find_balancers_or_health_checks(module, category)[own]))
             except (PluginError, KeyError) as error:
                 log.error("%s %s cannot be loaded: %s", category.replace("_", " "), own, error)
         return found
