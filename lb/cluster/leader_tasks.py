@@ -177,8 +177,8 @@ class LeaderTasks:
             before = self._loop.time()
             pause = await self._wait_for_next_check(busy=self._timers.has_timers)
             self._sync_timers_with_term()
-            if self._loop.time() > before + pause + STALL_S:
-                self._timers.restart_timers_after_stall(self._loop.time())
+            if (now := self._loop.time()) > before + pause + STALL_S:
+                self._timers.extend_after_stall(now, now - before)
             if self._timers.term and not self._replica.registry.moved:
                 with self._suppress_proposal_errors():
                     await self._propose_due_expiries()

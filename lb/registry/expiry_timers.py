@@ -13,13 +13,11 @@ is proposed, the item cannot be renewed here, because it may already have expire
 The caller must:
 
 - Call `update_term` when the first entry of its own term is applied, not when it is elected. Until
-    then,
-  the log may still contain an expiry that the previous leader proposed.
-- Acknowledge a renewal only after a majority has subsequently confirmed a leader, and
-    `is_leader_in`
+  then, the log may still contain an expiry that the previous leader proposed.
+- Acknowledge a renewal only after a majority has subsequently confirmed a leader, and `is_leader_in`
   shows that it is this member in the same term. Otherwise a new leader, unaware of the renewal, may
   have expired the item.
-- Call `extend_all` after a stall, during which clients could not renew.
+- Call `extend_after_stall` after a stall, during which clients could not renew.
 
 `now` is the process's monotonic time and `at` is wall-clock time, both in seconds. Temporary
 overrides use a separate timer in `timed_changes`, because they cannot be renewed and so need no restart.
@@ -71,9 +69,12 @@ class TimerSet(Generic[ItemT]):
         self.deadlines = {item: now + duration + extra for item, duration, _ in items}
         self._earliest = min(self.deadlines.values(), default=math.inf)
 
-    def restart_unless_expiry_proposed(self, items: TimedItems[ItemT], now: float) -> None:
-        """Restart all timers, except for items whose expiry has been proposed."""
-        self.deadlines |= {item: now + duration for item, duration, _ in items if item not in self.proposed}
+    def extend_all(self, items: TimedItems[ItemT], now: float, seconds: float) -> None:
+        """Add `seconds` to each timer, up to its full duration, unless its expiry has been proposed."""
+        for item, duration, _ in items:
+            if item in self.deadlines and item not in self.proposed:
+                deadline = self.deadlines[item]
+                self.deadlines[item] = max(deadline, min(deadline + seconds, now + duration))
 
     def sync_items(self, items: TimedItems[ItemT], now: float) -> set[ItemT]:
         """Track exactly the given items, keeping existing deadlines. Return the new items."""
@@ -141,12 +142,16 @@ class LeaderTimers:
         self._locks.restart_all(_lock_timers(seen), now, extra)
         self._rollouts.restart_all(_rollout_timers(seen), now, extra)
 
-    def restart_timers_after_stall(self, now: float) -> None:
-        """Restart all timers after a stall, during which clients could not renew."""
-        self._renewed = {}
-        self._leases.restart_unless_expiry_proposed(_lease_timers(self._registry), now)
-        self._locks.restart_unless_expiry_proposed(_lock_timers(self._registry), now)
-        self._rollouts.restart_unless_expiry_proposed(_rollout_timers(self._registry), now)
+    def extend_after_stall(self, now: float, stall: float) -> None:
+        """
+        Extend all timers after a stall of `stall` seconds, during which clients could not renew.
+
+        The stall does not count, and clients get as long again to retry. Restarting the timers instead
+        would keep everything alive on a busy leader that stalls briefly once per TTL.
+        """
+        self._leases.extend_all(_lease_timers(self._registry), now, 2 * stall)
+        self._locks.extend_all(_lock_timers(self._registry), now, 2 * stall)
+        self._rollouts.extend_all(_rollout_timers(self._registry), now, 2 * stall)
 
     def is_leader_in(self, term: int, leader_term: int) -> bool:
         """Whether this member still leads in `term`, the term of a renewal. See `update_term`."""
@@ -215,7 +220,7 @@ class LeaderTimers:
                     yield command
 
     def lease_expiry_command(self, now: float, member: str, at: float) -> ExpireLeases | None:
-        """Return the command that expires the leases found by `would_allow`, or None."""
+        """Return the command that expires the leases that are due, or None."""
         due = sorted(self._leases.expired_items(now))
         if not due:
             return None

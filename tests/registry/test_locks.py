@@ -261,7 +261,7 @@ def test_waiter_is_dropped_after_its_timeout() -> None:
 def test_holders_get_a_full_ttl_after_a_leader_pause() -> None:
     leader = Leader(take("a"))
 
-    leader.clocks.restart_timers_after_stall(500.0)
+    leader.clocks.extend_after_stall(500.0, stall=500.0)
 
     assert leader.due(500.0 + TTL - 0.1) == []
     assert leader.renew(8, 501.0)

@@ -49,7 +49,7 @@ class Leader:
 
 
 def test_a_new_leader_gives_every_lease_its_full_ttl_and_an_election_timeout() -> None:
-    """T65: this holds regardless of the renewals that the previous leader saw."""
+    """This holds regardless of the renewals that the previous leader saw."""
     leader = Leader(ONE)
 
     assert leader.due(TTL + ELECTION + GATHER - 0.01) == []
@@ -246,18 +246,37 @@ def test_a_new_leader_does_not_renew_a_suspect_automatically() -> None:
     assert not leader.renew(ONE, 501.0)
 
 
-def test_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
-    """Hazard 28: no backend could renew while the leader was stalled."""
+def test_long_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
+    """No backend could renew while the leader was stalled."""
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.register(TWO, 5.0)
     assert leader.due(TTL + GATHER) == [ONE]
 
-    leader.clocks.restart_timers_after_stall(19.0)
+    leader.clocks.extend_after_stall(19.0, stall=TTL)
 
     assert not leader.renew(ONE, 19.5)
     assert TWO not in leader.due(19.0 + TTL - 0.01)
     assert TWO in leader.due(19.0 + TTL + GATHER)
+
+
+def test_frequent_short_stalls_delay_an_expiry_but_do_not_prevent_it() -> None:
+    leader = Leader()
+    leader.register(ONE, 0.0)
+
+    for now in (5.0, 10.0, 15.0):
+        leader.clocks.extend_after_stall(now, stall=1.0)
+
+    assert leader.due(TTL + 6.0 + GATHER - 0.01) == []
+    assert leader.due(TTL + 6.0 + GATHER) == [ONE]
+
+
+def test_stall_does_not_shorten_the_margin_of_a_new_leader() -> None:
+    leader = Leader(ONE)
+
+    leader.clocks.extend_after_stall(0.6, stall=0.6)
+
+    assert leader.due(TTL + ELECTION + GATHER - 0.01) == []
 
 
 def test_former_leader_proposes_nothing() -> None:
