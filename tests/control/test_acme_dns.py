@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, urlsplit
 import dns.name
 import pytest
 from acme_servers import CHALLENGE_ZONE, KEY_SECRET, READ_ONLY_ZONE, ZONE, ReplicatedZone
-from soak.netns import ip, leave_the_network
+from soak.netns import ip, isolate_thread_network
 
 from e2e.harness import free_ports
 from lb.config.acme import AcmeDns
@@ -196,7 +196,7 @@ def test_unreachable_server_is_skipped_only_if_another_confirms(
 @pytest.mark.skipif(os.geteuid() != 0, reason="port 53 needs a network namespace, which needs root")
 def test_authoritative_servers_are_found_through_ns_records(tmp_path: Path) -> None:
     def in_namespace() -> None:
-        leave_the_network()
+        isolate_thread_network()
         ip("address", "add", "127.0.0.2/8", "dev", "lo")
         # The IPv6 address has no route, as on a machine with only IPv4.
         zone = ReplicatedZone(

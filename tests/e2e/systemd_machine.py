@@ -127,7 +127,7 @@ def connected_machine(directory: Path, switch: ThreadPoolExecutor, address: str)
     """
     Start a test machine that is named after its new directory, with an address in a /24 network.
 
-    `switch` has one thread, which has called `leave_the_network`.
+    `switch` has one thread, which has called `isolate_thread_network`.
     """
     directory.mkdir()
     with machine(directory) as started:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from soak.netns import NamespaceNetwork, leave_the_network
+from soak.netns import NamespaceNetwork, isolate_thread_network
 
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import HttpResponse, until
@@ -100,7 +100,7 @@ def web(tmp_path: Path) -> Iterator[Callable[[str], PartitionableCluster]]:
             wires = NamespaceNetwork()
             stack.callback(wires.close)
             switch = stack.enter_context(ThreadPoolExecutor(1))
-            switch.submit(leave_the_network).result()
+            switch.submit(isolate_thread_network).result()
             more = f"voters = {len(names)}"
             parts = partial(
                 Cluster, tmp_path, CONFIG, names, network=wires, make=NamespacedInstance, more=more

@@ -210,23 +210,23 @@ def test_wall_clock_jumps_do_not_affect_timers(three: Cluster) -> None:
     with in_use(three):
         for offset in (HOUR, -HOUR, 0):
             set_clock(leader, offset)
-            until(lambda offset=offset: abs(stamp(leader) - time.time() - offset) < 60, "it shows")  # type: ignore[misc]
+            until(lambda offset=offset: abs(stamp(leader) - time.time() - offset) < 60, "the clock change")  # type: ignore[misc]
             assert "10.9.8.1:80" in leader.backends()
         for each in three.followers():
             set_clock(each, HOUR)
         assert write(three.followers()[0], weight=999) == 200
-        three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 999, "it is there")
+        three.wait_on_all(lambda each: each.backends()[UNUSED]["weight"] == 999, "the write")
         assert three.leader() is leader
         assert leader.status()["term"] == term
         assert time.monotonic() - leased > 15.0 or "10.9.8.1:80" in leader.backends()
-        until(lambda: "10.9.8.1:80" not in leader.backends(), "the lease ends all the same", 40.0)
+        until(lambda: "10.9.8.1:80" not in leader.backends(), "the lease expires", 40.0)
         assert time.monotonic() - leased > 14.0
         asked = three.followers()[0]
-        until(lambda: stamp(asked) - time.time() > HOUR - 60, "it shows")
+        until(lambda: stamp(asked) - time.time() > HOUR - 60, "the clock change")
         path = f"/v1/upstreams/app/backends/{UNUSED}?for=2s"
         assert asked.admin(path, "PATCH", body={"weight": 1000}).status == 200
         assert asked.backends()[UNUSED]["until"] - time.time() > HOUR - 60
-        until(lambda: asked.backends()[UNUSED]["weight"] < 1000, "a while ends all the same")
+        until(lambda: asked.backends()[UNUSED]["weight"] < 1000, "the temporary weight expires")
     for each in three:
         set_clock(each, 0)
 

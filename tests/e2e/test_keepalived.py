@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from soak.netns import NETWORK, MemberNamespace, leave_the_network
+from soak.netns import NETWORK, MemberNamespace, isolate_thread_network
 
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, until
 from e2e.programs import program
@@ -37,7 +37,7 @@ MACHINES = "abc"  # The last is the client.
 def machines() -> Iterator[dict[str, MemberNamespace]]:
     """Connect the namespaces with a bridge, using the interface name from the config file."""
     with ThreadPoolExecutor(1) as switch, contextlib.ExitStack() as stack:
-        switch.submit(leave_the_network).result()
+        switch.submit(isolate_thread_network).result()
         places = {}
         for number, name in enumerate(MACHINES, 1):
             places[name] = switch.submit(MemberNamespace, number).result()

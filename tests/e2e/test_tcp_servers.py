@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from soak.netns import ip, leave_the_network
+from soak.netns import ip, isolate_thread_network
 
 from e2e.conftest import Make, MakeGroup
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, Daemon, free_ports, until
@@ -226,7 +226,7 @@ def test_health_checks_do_not_get_accord_locked_out_of_mariadb(daemon: Make) -> 
 
 def check_mariadb(daemon: Make) -> None:
     """MariaDB never blocks 127.0.0.1, so this runs in a namespace that has another address."""
-    leave_the_network()
+    isolate_thread_network()
     host, port = "10.77.0.1", 3306
     ip("address", "add", host, "dev", "lo")
     with server_directory("mysql") as (directory, user):

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from acme_servers import KEY_SECRET, ZONE, Pebble, ReplicatedZone
-from soak.netns import ip, leave_the_network
+from soak.netns import ip, isolate_thread_network
 
 from e2e.container_hosts import missing_requirement, start_engine
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, until
@@ -70,7 +70,7 @@ class RootShell:
 def switch() -> Iterator[ThreadPoolExecutor]:
     """A thread in the namespace of the network's bridge, in which the DNS servers and the CA also run."""
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(leave_the_network).result()
+        thread.submit(isolate_thread_network).result()
         for address in NAME_SERVERS:
             thread.submit(ip, "address", "add", f"{address}/24", "dev", "switch").result()
         yield thread

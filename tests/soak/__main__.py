@@ -22,13 +22,13 @@ from e2e.conftest import config_of
 from e2e.harness import WAIT_TIMEOUT_S, Daemon, child_pids, free_ports
 from e2e.test_bad_backends import Process
 from e2e.test_overload import memory
-from soak.clients import Client, Failure, asking, pass_time
+from soak.clients import Client, Failure, pass_time, running_clients
 from soak.faults import FAULTS, Fault, FaultTargets
 
-GROWN_MIB_MAX = 24.0  # Total for all processes, most of which are replaced during the run.
-GROWN_DESCRIPTORS_MAX = 16
-WARM_UP = 5.0
-BETWEEN = 1.0
+GROWTH_MIB_MAX = 24.0  # Total for all processes, most of which are replaced during the run.
+GROWTH_DESCRIPTORS_MAX = 16
+WARM_UP_SECONDS = 5.0
+PAUSE_SECONDS = 1.0
 UPSTREAM = """
 slow_start = "1s"
 timeouts = { connect = "1s", response_header = "2s", stall = "5s" }
@@ -44,7 +44,7 @@ class InjectedFault:
     fault: Fault
     began: float
     ended: float
-    trouble: str = ""  # Why the instance did not recover in time.
+    recovery_error: str = ""  # Why the instance did not recover in time.
 
     def overlaps(self, failure: Failure) -> bool:
         """Return whether a failed request overlapped this fault."""
@@ -52,39 +52,42 @@ class InjectedFault:
 
 
 @dataclass(frozen=True)
-class Size:
+class ResourceUsage:
     """The total resource usage of an instance's processes."""
 
     mib: float
     descriptors: int
 
 
-def size_of(one: Daemon) -> Size:
-    pids = [one.supervisor, *child_pids(one.supervisor)]
+def usage_of(daemon: Daemon) -> ResourceUsage:
+    pids = [daemon.supervisor, *child_pids(daemon.supervisor)]
     descriptors = sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
-    return Size(sum(memory(pid) for pid in pids) / 2**20, descriptors)
+    return ResourceUsage(sum(memory(pid) for pid in pids) / 2**20, descriptors)
 
 
-def last_size(one: Daemon, start: Size) -> Size:
+def final_usage(daemon: Daemon, start: ResourceUsage) -> ResourceUsage:
     """Return the usage once file descriptors are back at their initial count, or on timeout."""
-    end = size_of(one)
-    wait_timeout_s = time.monotonic() + 2 * WAIT_TIMEOUT_S
-    while end.descriptors > start.descriptors + GROWN_DESCRIPTORS_MAX:
-        if time.monotonic() > wait_timeout_s:
+    end = usage_of(daemon)
+    deadline = time.monotonic() + 2 * WAIT_TIMEOUT_S
+    while end.descriptors > start.descriptors + GROWTH_DESCRIPTORS_MAX:
+        if time.monotonic() > deadline:
             break
-        pass_time(BETWEEN)
-        end = size_of(one)
+        pass_time(PAUSE_SECONDS)
+        end = usage_of(daemon)
     return end
 
 
 def clients_of(port: int) -> list[Client]:
     """Return clients of each kind, which send 200 requests per second in total."""
     kinds = (("GET", False), ("GET", False), ("GET", True), ("POST", False))
-    return [Client(port, 0.04, method=method, fresh=fresh) for method, fresh in kinds * 2]
+    return [
+        Client(port, 0.04, method=method, new_connections=new_connections)
+        for method, new_connections in kinds * 2
+    ]
 
 
 @contextmanager
-def scene_in(directory: Path, rng: random.Random) -> Iterator[FaultTargets]:
+def running_targets(directory: Path, rng: random.Random) -> Iterator[FaultTargets]:
     """Run three backend processes and an instance in front of them."""
     with ExitStack() as stack:
         backends = [Process(name, port) for name, port in zip("abc", free_ports(3), strict=True)]
@@ -96,99 +99,101 @@ def scene_in(directory: Path, rng: random.Random) -> Iterator[FaultTargets]:
         stack.callback(close)
         config = config_of(backends, UPSTREAM, 'upstream = "app"')  # type: ignore[arg-type]  # They have addresses.
         log = f'[access_log]\noutput = "{directory}/access.log"\n'
-        one = Daemon(directory, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
-        stack.callback(one.end)
-        one.start()
-        scene = FaultTargets(one, backends, rng)
-        scene.settle()
-        yield scene
+        daemon = Daemon(directory, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
+        stack.callback(daemon.end)
+        daemon.start()
+        targets = FaultTargets(daemon, backends, rng)
+        targets.wait_for_recovery()
+        yield targets
 
 
-def strike(scene: FaultTargets, seconds: float) -> list[InjectedFault]:
+def inject_faults(targets: FaultTargets, seconds: float) -> list[InjectedFault]:
     """Inject faults until the time is up: first each one once, then at random."""
     end = time.monotonic() + seconds
-    strikes: list[InjectedFault] = []
+    injected: list[InjectedFault] = []
     waiting: list[Fault] = []
     while time.monotonic() < end:
         if not waiting:
-            waiting = scene.rng.sample(FAULTS, len(FAULTS))
+            waiting = targets.rng.sample(FAULTS, len(FAULTS))
         fault = waiting.pop()
         print(f"{time.strftime('%H:%M:%S')} {fault.name}", file=sys.stderr, flush=True)
-        strikes.append(InjectedFault(fault, time.monotonic(), float("inf")))
+        injected.append(InjectedFault(fault, time.monotonic(), float("inf")))
         try:
-            fault.strike(scene)
-            scene.settle()
+            fault.inject(targets)
+            targets.wait_for_recovery()
         except AssertionError as error:
-            strikes[-1].trouble = str(error)
+            injected[-1].recovery_error = str(error)
             break  # Later failures would be attributed to the wrong fault.
-        strikes[-1].ended = time.monotonic()
-        pass_time(BETWEEN)
-    return strikes
+        injected[-1].ended = time.monotonic()
+        pass_time(PAUSE_SECONDS)
+    return injected
 
 
 def evaluate(
-    strikes: Sequence[InjectedFault], failures: Sequence[Failure]
+    injected: Sequence[InjectedFault], failures: Sequence[Failure]
 ) -> tuple[Counter[str], list[Failure]]:
     """Return the number of failures that each fault explains, and the unexplained failures."""
-    excused: Counter[str] = Counter()
-    by_strike: Counter[int] = Counter()
-    left = []
+    explained: Counter[str] = Counter()
+    per_injection: Counter[int] = Counter()
+    unexplained = []
     for failure in failures:
-        for number, each in enumerate(strikes):
-            room = not each.fault.most or by_strike[number] < each.fault.most
-            if room and each.overlaps(failure) and each.fault.excuses(failure):
-                by_strike[number] += 1
-                excused[each.fault.name] += 1
+        for number, each in enumerate(injected):
+            is_below_limit = not each.fault.failures_max or per_injection[number] < each.fault.failures_max
+            if is_below_limit and each.overlaps(failure) and each.fault.explains(failure):
+                per_injection[number] += 1
+                explained[each.fault.name] += 1
                 break
         else:
-            left.append(failure)
-    return excused, left
+            unexplained.append(failure)
+    return explained, unexplained
 
 
-def table(strikes: Sequence[InjectedFault], excused: Counter[str]) -> Iterator[str]:
+def table(injected: Sequence[InjectedFault], explained: Counter[str]) -> Iterator[str]:
     """Yield a row for each fault."""
-    times = Counter(each.fault.name for each in strikes)
-    yield f"{'fault':24} {'times':>6} {'failed, by its doing':>21}"
+    times = Counter(each.fault.name for each in injected)
+    yield f"{'fault':24} {'times':>6} {'explained failures':>21}"
     for fault in FAULTS:
-        yield f"{fault.name:24} {times[fault.name]:6} {excused[fault.name]:21}"
+        yield f"{fault.name:24} {times[fault.name]:6} {explained[fault.name]:21}"
 
 
 def main() -> int:
     """Run the soak test and print the result. Return 1 if it failed."""
-    parser = argparse.ArgumentParser(prog="python -m soak", description="An instance under fire.")
+    parser = argparse.ArgumentParser(prog="python -m soak", description="Inject faults into an instance.")
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="lb-soak-") as directory,
-        scene_in(Path(directory), random.Random(given.seed)) as scene,
+        running_targets(Path(directory), random.Random(arguments.seed)) as targets,
     ):
-        one = scene.one
-        with asking(clients_of(one.port)) as clients:
-            pass_time(WARM_UP)
-            start = size_of(one)
-            strikes = strike(scene, given.seconds)
-            end = last_size(one, start)
-        bugs = one.log().count("Traceback")
-    failures = [each for client in clients for each in client.tally.failures]
-    excused, left = evaluate(strikes, failures)
-    for line in table(strikes, excused):
+        daemon = targets.daemon
+        with running_clients(clients_of(daemon.port)) as clients:
+            pass_time(WARM_UP_SECONDS)
+            start = usage_of(daemon)
+            injected = inject_faults(targets, arguments.seconds)
+            end = final_usage(daemon, start)
+        tracebacks = daemon.log().count("Traceback")
+    failures = [each for client in clients for each in client.results.failures]
+    explained, unexplained = evaluate(injected, failures)
+    for line in table(injected, explained):
         print(line)
-    print(f"requests: {sum(client.tally.done for client in clients)}")
-    print(f"failed: {len(failures)}, without an excuse: {len(left)}; tracebacks: {bugs}")
+    print(f"requests: {sum(client.results.done for client in clients)}")
+    print(f"failed: {len(failures)}, unexplained: {len(unexplained)}; tracebacks: {tracebacks}")
     print(f"memory: {start.mib:.0f} MiB at the start, {end.mib:.0f} at the end")
     print(f"descriptors: {start.descriptors} at the start, {end.descriptors} at the end")
-    for failure in left[:20]:
-        near = [each.fault.name for each in strikes if each.overlaps(failure)]
-        took = failure.ended - failure.began
-        print(f"  {failure.method} {failure.kind} after {took:.2f} s, during {near or 'nothing'}")
-    troubles = [each for each in strikes if each.trouble]
-    for each in troubles:
-        print(f"  {each.fault.name} was not over in time: {each.trouble}")
-    grown = end.mib - start.mib > GROWN_MIB_MAX or end.descriptors - start.descriptors > GROWN_DESCRIPTORS_MAX
-    lost = bool(left or bugs or grown or troubles)
-    print(f"seed {given.seed}: {'lost' if lost else 'survived'}")
-    return int(lost)
+    for failure in unexplained[:20]:
+        during = [each.fault.name for each in injected if each.overlaps(failure)] or "no fault"
+        duration = failure.ended - failure.began
+        print(f"  {failure.method} {failure.kind} after {duration:.2f} s, during {during}")
+    unrecovered = [each for each in injected if each.recovery_error]
+    for each in unrecovered:
+        print(f"  no recovery in time after {each.fault.name}: {each.recovery_error}")
+    grown = (
+        end.mib - start.mib > GROWTH_MIB_MAX or end.descriptors - start.descriptors > GROWTH_DESCRIPTORS_MAX
+    )
+    failed = bool(unexplained or tracebacks or grown or unrecovered)
+    print(f"seed {arguments.seed}: {'failed' if failed else 'passed'}")
+    return int(failed)
 
 
 if __name__ == "__main__":

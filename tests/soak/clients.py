@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 WAIT_TIMEOUT_S = 15.0  # Longer than the proxy's timeouts, so that the proxy responds first.
-FAILURES_KEPT = 10_000
+FAILURES_MAX = 10_000
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,7 @@ class Failure:
     began: float
     ended: float
     method: str
-    kind: str  # A status, `closed`, `refused`, or `late`.
+    kind: str  # A status, `closed`, `refused`, or `timeout`.
 
 
 @dataclass
@@ -28,59 +28,70 @@ class ClientResults:
     """The results of one client. Only one thread writes to it."""
 
     done: int = 0
-    took: list[float] = field(default_factory=list)
+    durations: list[float] = field(default_factory=list)
     failures: list[Failure] = field(default_factory=list)
 
 
 class Client(threading.Thread):
-    """Sends a request every `pace` seconds, on a keep-alive connection or a new one."""
+    """Sends a request every `interval` seconds, on a keep-alive connection or a new one."""
 
     def __init__(
-        self, port: int, pace: float, *, method: str = "GET", fresh: bool = False, times: bool = False
+        self,
+        port: int,
+        interval: float,
+        *,
+        method: str = "GET",
+        new_connections: bool = False,
+        record_durations: bool = False,
     ) -> None:
-        super().__init__(name=f"{method} {'fresh' if fresh else 'kept'}")
-        self.tally = ClientResults()
+        super().__init__(name=f"{method} {'new connections' if new_connections else 'keep-alive'}")
+        self.results = ClientResults()
         self._connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_S)
-        self._pace, self._method, self._fresh, self._times = pace, method, fresh, times
-        self._over = threading.Event()
+        self._interval, self._method, self._new_connections, self._record_durations = (
+            interval,
+            method,
+            new_connections,
+            record_durations,
+        )
+        self._stopped = threading.Event()
 
     def run(self) -> None:
         due = time.monotonic()
-        while not self._over.wait(max(0.0, due - time.monotonic())):
+        while not self._stopped.wait(max(0.0, due - time.monotonic())):
             # Do not catch up on a long backlog.
-            due = max(due + self._pace, time.monotonic() - 1.0)
+            due = max(due + self._interval, time.monotonic() - 1.0)
             began = time.monotonic()
-            kind = self._ask()
+            kind = self._send_request()
             ended = time.monotonic()
-            self.tally.done += 1
-            if self._times:
-                self.tally.took.append(ended - began)
-            if kind and len(self.tally.failures) < FAILURES_KEPT:
-                self.tally.failures.append(Failure(began, ended, self._method, kind))
+            self.results.done += 1
+            if self._record_durations:
+                self.results.durations.append(ended - began)
+            if kind and len(self.results.failures) < FAILURES_MAX:
+                self.results.failures.append(Failure(began, ended, self._method, kind))
         self._connection.close()
 
     def stop(self) -> None:
         """Stop sending requests."""
-        self._over.set()
+        self._stopped.set()
         self.join(2 * WAIT_TIMEOUT_S)
 
-    def _ask(self) -> str:
+    def _send_request(self) -> str:
         body = b"x" * 2000 if self._method == "POST" else None
         try:
             self._connection.request(self._method, "/", body)
-            answer = self._connection.getresponse()
-            answer.read()
+            response = self._connection.getresponse()
+            response.read()
         except ConnectionRefusedError:
             return "refused"
         except TimeoutError:
             self._connection.close()
-            return "late"
+            return "timeout"
         except (OSError, http.client.HTTPException):
             self._connection.close()
             return "closed"
-        if self._fresh:
+        if self._new_connections:
             self._connection.close()
-        return "" if answer.status == 200 else str(answer.status)
+        return "" if response.status == 200 else str(response.status)
 
 
 def pass_time(seconds: float) -> None:
@@ -89,7 +100,7 @@ def pass_time(seconds: float) -> None:
 
 
 @contextmanager
-def asking(clients: list[Client]) -> Iterator[list[Client]]:
+def running_clients(clients: list[Client]) -> Iterator[list[Client]]:
     """Run the clients for the duration of the block."""
     for client in clients:
         client.start()

@@ -30,7 +30,7 @@ from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_e
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
 from soak.clients import pass_time
-from soak.netns import NamespaceNetwork, leave_the_machine, run
+from soak.netns import NamespaceNetwork, isolate_process, run
 from soak.ttl_checks import (
     UPSTREAM,
     ExpiryRecorder,
@@ -42,16 +42,16 @@ from soak.ttl_checks import (
 )
 
 MEMBERS = ("abc", "abcde")
-REPLACED = 2  # Replacements per member.
-TENANTS, HOLDERS = 6, 4
+REPLACEMENTS = 2  # Replacements per member.
+LEASED_BACKENDS, HOLDERS = 6, 4
 # Maximum delay between a client's calls. The run is long and is not a benchmark.
 REST_SECONDS = 0.8
-STRIKE_SECONDS = (2.0, 8.0)
+FAULT_SECONDS = (2.0, 8.0)
 BETWEEN_SECONDS = (2.0, 6.0)
 REPLACING_SECONDS = 240.0
-ENDS_SECONDS = 120.0  # Time allowed at the end for unrenewed leases and locks to expire.
+EXPIRY_SECONDS = 120.0  # Time allowed at the end for unrenewed leases and locks to expire.
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
-WIRES = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader deaf")
+NETWORK_FAULTS = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader deaf")
 
 
 class Member(Instance):
@@ -125,55 +125,57 @@ DISKS: dict[str, FaultInjection] = {"slow disk": slow_disk, "leader's disk full"
 class Soak:
     """One cluster with its clients and faults."""
 
-    def __init__(self, group: Cluster, wires: NamespaceNetwork, seed: int) -> None:
+    def __init__(self, cluster: Cluster, namespaces: NamespaceNetwork, seed: int) -> None:
         self.fired: Counter[str] = Counter()
         self.slowest = 0.0  # Longest member replacement, in seconds.
-        self._scene = FaultTargets(group, wires, random.Random(seed), self.fired)
-        self._group = group
-        self.client_pool = ClientPool(group, seed, rest=REST_SECONDS)
-        self.leader_poller = LeaderPoller(group)
-        admin_endpoints = [(each.name, each.admin_endpoint) for each in group]
-        self.expiry_recorder = ExpiryRecorder(9, admin_endpoints, group.leader().status()["revision"] + 1)
-        self.tenants = [LeasedBackend(number, admin_endpoints, seed) for number in range(1, TENANTS + 1)]
+        self._targets = FaultTargets(cluster, namespaces, random.Random(seed), self.fired)
+        self._cluster = cluster
+        self.client_pool = ClientPool(cluster, seed, rest=REST_SECONDS)
+        self.leader_poller = LeaderPoller(cluster)
+        admin_endpoints = [(each.name, each.admin_endpoint) for each in cluster]
+        self.expiry_recorder = ExpiryRecorder(9, admin_endpoints, cluster.leader().status()["revision"] + 1)
+        self.leased_backends = [
+            LeasedBackend(number, admin_endpoints, seed) for number in range(1, LEASED_BACKENDS + 1)
+        ]
         self.holders = [Holder(number, admin_endpoints, seed) for number in range(1, HOLDERS + 1)]
 
     @property
-    def parties(self) -> list[FailoverClient]:
-        return [*self.tenants, *self.holders]
+    def ttl_clients(self) -> list[FailoverClient]:
+        return [*self.leased_backends, *self.holders]
 
     def run(self, seconds: float) -> list[str]:
         """Inject faults for `seconds` and return the violations."""
         self.client_pool.start()
-        for thread in (self.leader_poller, self.expiry_recorder, *self.parties):
+        for thread in (self.leader_poller, self.expiry_recorder, *self.ttl_clients):
             thread.start()
         try:
-            self._strike(seconds)
-            restart_the_ended(self._group)
-            self._group.wait_formed()
-            wrong = self._end_promises()
-            wrong += self.client_pool.finish()
+            self._inject_faults(seconds)
+            restart_the_ended(self._cluster)
+            self._cluster.wait_formed()
+            violations = self._check_expiry()
+            violations += self.client_pool.finish()
         finally:
             self.leader_poller.finish()
             self.expiry_recorder.finish()
             self.client_pool.stop()
-            for party in self.parties:
-                party.over.set()
-        wrong += self.leader_poller.wrong
-        for each in self._group:
+            for client in self.ttl_clients:
+                client.over.set()
+        violations += self.leader_poller.wrong
+        for each in self._cluster:
             log = each.log()
-            wrong += [f"{each.name} says: {line}" for line in alarms(log)]
-            wrong += tracebacks(log)
-        return wrong
+            violations += [f"{each.name} logged: {line}" for line in alarms(log)]
+            violations += tracebacks(log)
+        return violations
 
-    def _strike(self, seconds: float) -> None:
-        fault_targets, names = self._scene, list(self._group.instances)
-        network = FaultSchedule({name: NETWORK[name] for name in WIRES}, fault_targets.rng)
+    def _inject_faults(self, seconds: float) -> None:
+        fault_targets, names = self._targets, list(self._cluster.instances)
+        network = FaultSchedule({name: NETWORK[name] for name in NETWORK_FAULTS}, fault_targets.rng)
         others = FaultSchedule({**PROCESSES, **DISKS}, fault_targets.rng)
         began = time.monotonic()
-        replacements = REPLACED * len(names)
+        replacements = REPLACEMENTS * len(names)
         done = 0
         while (passed := time.monotonic() - began) < seconds or done < replacements:
-            restart_the_ended(self._group)
+            restart_the_ended(self._cluster)
             if passed >= (done + 1) * seconds / (replacements + 1):
                 self._replace(names[done % len(names)])
                 done += 1
@@ -181,68 +183,68 @@ class Soak:
             with contextlib.ExitStack() as stack:
                 stack.callback(fault_targets.proxy.heal)
                 for fault_schedule in fault_targets.rng.choice([(network,), (others,), (network, others)]):
-                    name, strike = fault_schedule.draw()
-                    stack.enter_context(strike(fault_targets))
+                    name, inject = fault_schedule.draw()
+                    stack.enter_context(inject(fault_targets))
                     self.fired[name] += 1
-                pass_time(fault_targets.rng.uniform(*STRIKE_SECONDS))
+                pass_time(fault_targets.rng.uniform(*FAULT_SECONDS))
             pass_time(fault_targets.rng.uniform(*BETWEEN_SECONDS))
 
     def _replace(self, name: str) -> None:
         """Replace a member with a new machine while all other members are up."""
-        self._group.wait_formed()
-        began, member = time.monotonic(), self._group[name]
-        before = known(member, name)
+        self._cluster.wait_formed()
+        began, member = time.monotonic(), self._cluster[name]
+        before = member_record(member, name)
         member.end()
         member.wipe()
         member.launch()
 
         def votes() -> bool:
-            now = [known(each, name) for each in self._group]
+            now = [member_record(each, name) for each in self._cluster]
             return all(each["role"] == "voter" and each["id"] != before["id"] for each in now)
 
-        until(votes, lambda: f"{name} is replaced\n{self._group.log()}", REPLACING_SECONDS)
+        until(votes, lambda: f"{name} is replaced\n{self._cluster.log()}", REPLACING_SECONDS)
         self.slowest = max(self.slowest, time.monotonic() - began)
         self.fired["member replaced"] += 1
 
-    def _end_promises(self) -> list[str]:
+    def _check_expiry(self) -> list[str]:
         """Stop half of the backends and all holders. Their leases and locks must expire."""
-        dying = self.tenants[::2]
-        for party in (*dying, *self.holders):
-            party.over.set()
-        for party in (*dying, *self.holders):
-            party.join(ENDS_SECONDS)
-        dead = {each.leases[-1].key.partition("/")[2] for each in dying if each.leases}
-        first = next(iter(self._group))
+        stopped = self.leased_backends[::2]
+        for client in (*stopped, *self.holders):
+            client.over.set()
+        for client in (*stopped, *self.holders):
+            client.join(EXPIRY_SECONDS)
+        dead = {each.leases[-1].key.partition("/")[2] for each in stopped if each.leases}
+        first = next(iter(self._cluster))
 
         def ended() -> bool:
             held = first.admin("/v1/locks?consistent=true").json()["locks"]
             return not held and not dead & first.backends(UPSTREAM).keys()
 
-        wrong = []
+        violations = []
         try:
-            until(ended, "leases that are not renewed expire", ENDS_SECONDS)
+            until(ended, "leases that are not renewed expire", EXPIRY_SECONDS)
         except AssertionError as error:
-            wrong.append(str(error))
-        for party in self.parties:
-            party.over.set()
-            party.join(ENDS_SECONDS)
-        leases = [lease for each in self.tenants for lease in each.leases]
-        wrong += check_leases(leases, self.expiry_recorder.ends)
-        return wrong + list(check_locks(held for each in self.holders for held in each.held))
+            violations.append(str(error))
+        for client in self.ttl_clients:
+            client.over.set()
+            client.join(EXPIRY_SECONDS)
+        leases = [lease for each in self.leased_backends for lease in each.leases]
+        violations += check_leases(leases, self.expiry_recorder.ends)
+        return violations + list(check_locks(held for each in self.holders for held in each.held))
 
     def report(self) -> Iterator[str]:
         """Yield a line for each figure."""
-        counts = sum((each.counts for each in self.parties), Counter[str]())
-        counts["leases ended"] = len(set(self.expiry_recorder.ends))
+        counts = sum((each.counts for each in self.ttl_clients), Counter[str]())
+        counts["leases expired"] = len(set(self.expiry_recorder.ends))
         counts["leader changes"] = max(0, len(self.leader_poller.leaders) - 1)
-        yield f"  {'calls answered':36} {self.client_pool.notes.completed:8,}"
+        yield f"  {'calls completed':36} {self.client_pool.notes.completed:8,}"
         for table in (counts, self.fired):
             for what, count in sorted(table.items()):
                 yield f"  {what:36} {count:8,}"
         yield f"  {'slowest replacement, s':36} {self.slowest:8.1f}"
 
 
-def known(instance: Instance, name: str) -> dict[str, Any]:
+def member_record(instance: Instance, name: str) -> dict[str, Any]:
     """Return an instance's record of a member, or a placeholder if it has none."""
     members = instance.cluster_view()["members"]
     return next((each for each in members if each["name"] == name), {"role": "", "id": 0})
@@ -265,37 +267,39 @@ def soak(names: str, seed: int, seconds: float) -> bool:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
         stack.callback(run, "umount", "--lazy", *[str(directory / name / "state") for name in names])
-        wires = NamespaceNetwork()
-        stack.callback(wires.close)
+        namespaces = NamespaceNetwork()
+        stack.callback(namespaces.close)
         config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n'
         more = f"voters = {len(names)}"
-        group = Cluster(directory, config, names, network=wires, make=Member, more=more)
-        stack.callback(group.end)
-        group.start()
+        cluster = Cluster(directory, config, names, network=namespaces, make=Member, more=more)
+        stack.callback(cluster.end)
+        cluster.start()
         began = time.monotonic()
-        one = Soak(group, wires, seed)
-        wrong = one.run(seconds)
-        took = time.monotonic() - began
-        print(f"{len(names)} members, {took:,.0f} s, seed {seed}: {len(wrong)} wrong")
-        for line in (*one.report(), *wrong[:20]):
+        cluster_soak = Soak(cluster, namespaces, seed)
+        violations = cluster_soak.run(seconds)
+        duration = time.monotonic() - began
+        print(f"{len(names)} members, {duration:,.0f} s, seed {seed}: {len(violations)} violations")
+        for line in (*cluster_soak.report(), *violations[:20]):
             print(line, flush=True)
-    return not wrong
+    return not violations
 
 
 def main() -> int:
     """Run the soak test and print the result. Return 1 if a check failed."""
-    parser = argparse.ArgumentParser(prog="python -m soak.cluster", description="A group under fire.")
+    parser = argparse.ArgumentParser(
+        prog="python -m soak.cluster", description="Inject faults into a cluster."
+    )
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--members", type=int, choices=[len(names) for names in MEMBERS])
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     if os.geteuid():
-        print("soak: only root can make networks and mounts: left out", file=sys.stderr)
+        print("The cluster soak test is skipped, because its networks and mounts need root.", file=sys.stderr)
         return 0
-    leave_the_machine()
-    groups = [names for names in MEMBERS if given.members in (None, len(names))]
-    kept = [soak(names, given.seed, given.seconds / len(groups)) for names in groups]
-    return 0 if all(kept) else 1
+    isolate_process()
+    clusters = [names for names in MEMBERS if arguments.members in (None, len(names))]
+    passed = [soak(names, arguments.seed, arguments.seconds / len(clusters)) for names in clusters]
+    return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":

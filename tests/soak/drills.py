@@ -30,23 +30,23 @@ from soak.clients import pass_time
 
 SNAPSHOT_ENTRIES = 50
 REST_SECONDS = 0.2  # Between two calls of a client.
-BACK_SECONDS = 120.0  # Time allowed for a member to become a voter again.
+REJOIN_SECONDS = 120.0  # Time allowed for a member to become a voter again.
 LOG = "raft"
 
 
 class Drills:
     """One cluster, old copies of its data, and the drills performed on it."""
 
-    def __init__(self, group: Cluster, directory: Path, seed: int) -> None:
+    def __init__(self, cluster: Cluster, directory: Path, seed: int) -> None:
         self.done: Counter[str] = Counter()
-        self.noticed: Counter[str] = Counter()
+        self.detected: Counter[str] = Counter()
         self.slowest = 0.0
-        self._group = group
+        self._cluster = cluster
         self._directory = directory
         self._rng = random.Random(seed)
         self._all: dict[str, Callable[[Instance], None]] = {
-            "an older log under a newer last good registry": self._older_log,
-            "the image of a machine, without its log": self._older_image,
+            "an old log with a newer saved registry": self._older_log,
+            "an old machine image without its log": self._older_image,
             "an empty disk": self._empty_disk,
             "removed and rejoined as a new member": self._replaced,
             "leader killed": self._killed,
@@ -54,23 +54,23 @@ class Drills:
 
     def run(self, seconds: float) -> None:
         """Run all drills in random order, repeating for `seconds` and at least once."""
-        until_ = time.monotonic() + seconds
-        while time.monotonic() < until_ or len(self.done) < len(self._all):
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline or len(self.done) < len(self._all):
             for name in self._rng.sample(list(self._all), len(self._all)):
-                leader = self._group.leader()
-                others = [each for each in self._group if each is not leader]
+                leader = self._cluster.leader()
+                others = [each for each in self._cluster if each is not leader]
                 victim = leader if name == "leader killed" else self._rng.choice(others)
                 began = time.monotonic()
                 self._all[name](victim)
-                self._group.wait_on_all(self._all_vote, "all vote again")
+                self._cluster.wait_on_all(self._all_vote, "all members are voters")
                 self.slowest = max(self.slowest, time.monotonic() - began)
                 self.done[name] += 1
                 pass_time(self._rng.uniform(0.5, 2.0))
-                if time.monotonic() > until_ and len(self.done) == len(self._all):
+                if time.monotonic() > deadline and len(self.done) == len(self._all):
                     return
 
     def _all_vote(self, instance: Instance) -> bool:
-        return len(instance.voters()) == len(self._group.members)
+        return len(instance.voters()) == len(self._cluster.members)
 
     # --- Drills ---------------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ class Drills:
         victim.stop()
         shutil.copytree(victim.data_dir, image)
         victim.launch()
-        self._group.wait_on_all(self._all_vote, "it is back")
+        self._cluster.wait_on_all(self._all_vote, "the restarted member is a voter")
         pass_time(self._rng.uniform(2.0, 4.0))
         victim.stop()
         return image
@@ -93,10 +93,10 @@ class Drills:
         victim.launch()
         until(
             lambda: re.search("has lost entries|is older than", victim.cluster_view()["detail"]),
-            lambda: f"{victim.name} notices\n{victim.log()}",
-            BACK_SECONDS,
+            lambda: f"{victim.name} detects its old log\n{victim.log()}",
+            REJOIN_SECONDS,
         )
-        self.noticed["a log that went back"] += 1
+        self.detected["lost log entries detected"] += 1
         victim.stop()
         self._rejoin(victim)
 
@@ -112,8 +112,8 @@ class Drills:
         self._start_empty(victim)
 
     def _replaced(self, victim: Instance) -> None:
-        answer = self._group.leader().admin(f"/v1/cluster/members/{victim.name}", "DELETE")
-        assert answer.status == 200, answer.text
+        response = self._cluster.leader().admin(f"/v1/cluster/members/{victim.name}", "DELETE")
+        assert response.status == 200, response.text
         victim.end()
         victim.wipe()
         self._start_empty(victim)
@@ -129,7 +129,7 @@ class Drills:
         self._start_empty(victim)
 
     def _start_empty(self, victim: Instance) -> None:
-        others = [each for each in self._group if each is not victim]
+        others = [each for each in self._cluster if each is not victim]
         before = {each["id"] for each in others[0].cluster_view()["members"]}
         victim.launch()
 
@@ -140,42 +140,42 @@ class Drills:
                 for each in members
             )
 
-        until(is_back, lambda: f"{victim.name} votes again\n{self._group.log()}", BACK_SECONDS)
+        until(is_back, lambda: f"{victim.name} votes again\n{self._cluster.log()}", REJOIN_SECONDS)
 
 
 def drill(seed: int, seconds: float) -> bool:
     """Run one cluster, print the result, and return whether all checks passed."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-drills-")))
-        group = Cluster(directory, CONFIG)
-        stack.callback(group.end)
+        cluster = Cluster(directory, CONFIG)
+        stack.callback(cluster.end)
         here = Path(__file__).parent / "many_snapshots"
-        for each in group:
+        for each in cluster:
             each.environ = {
                 "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
                 "LB_SNAPSHOT_ENTRIES": str(SNAPSHOT_ENTRIES),
             }
-        group.start()
-        drills = Drills(group, directory, seed)
-        client_pool, leader_poller = ClientPool(group, seed, rest=REST_SECONDS), LeaderPoller(group)
+        cluster.start()
+        drills = Drills(cluster, directory, seed)
+        client_pool, leader_poller = ClientPool(cluster, seed, rest=REST_SECONDS), LeaderPoller(cluster)
         client_pool.start()
         leader_poller.start()
         try:
             drills.run(seconds)
-            group.wait_formed()
-            wrong = client_pool.finish()
+            cluster.wait_formed()
+            violations = client_pool.finish()
         finally:
             leader_poller.finish()
             client_pool.stop()
-        wrong += leader_poller.wrong
-        wrong += [f"{each.name} says: {line}" for each in group for line in alarms(each.log())]
-        print(f"drills, seed {seed}: {client_pool.notes.completed:,} calls, {len(wrong)} wrong")
-        for table in (drills.done, drills.noticed):
+        violations += leader_poller.wrong
+        violations += [f"{each.name} logged: {line}" for each in cluster for line in alarms(each.log())]
+        print(f"drills, seed {seed}: {client_pool.notes.completed:,} calls, {len(violations)} violations")
+        for table in (drills.done, drills.detected):
             for what, count in table.items():
                 print(f"  {what:48} {count:5,}")
-        print(f"  {'slowest until all voted again, s':48} {drills.slowest:5.0f}")
-        print("\n".join(wrong[:20]), flush=True)
-    return not wrong
+        print(f"  {'slowest recovery, s':48} {drills.slowest:5.0f}")
+        print("\n".join(violations[:20]), flush=True)
+    return not violations
 
 
 def main() -> int:
@@ -185,8 +185,8 @@ def main() -> int:
     )
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)
-    given = parser.parse_args()
-    return 0 if drill(given.seed, given.seconds) else 1
+    arguments = parser.parse_args()
+    return 0 if drill(arguments.seed, arguments.seconds) else 1
 
 
 if __name__ == "__main__":

@@ -16,45 +16,45 @@ from e2e.test_bad_backends import Process, is_out
 from soak.clients import Failure, pass_time
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
-IDLE, ABANDONED, SPARE = 500, 200, 100
-LOOKS_WITHIN = 1.5
-SETTLES_WITHIN = 60.0
+IDLE_CONNECTIONS, RESET_CONNECTIONS, SPARE_DESCRIPTORS = 500, 200, 100
+LIMIT_CHECK_SECONDS = 1.5
+RECOVERY_SECONDS_MAX = 60.0
 
 
 @dataclass
 class FaultTargets:
     """The instance and backends that faults are injected into."""
 
-    one: Daemon
+    daemon: Daemon
     backends: list[Process]
     rng: random.Random
 
-    def settle(self) -> None:
+    def wait_for_recovery(self) -> None:
         """Wait for recovery: all processes are running and all backends are in use."""
-        until(self.is_healthy, lambda: f"the instance is healthy\n{self.one.log()}", SETTLES_WITHIN)
+        until(self.is_healthy, lambda: f"the instance is healthy\n{self.daemon.log()}", RECOVERY_SECONDS_MAX)
 
     def is_healthy(self) -> bool:
         """Return whether the instance has fully recovered."""
-        one = self.one
+        daemon = self.daemon
         return (
-            one.admin("/readyz").status == 200
-            and len(one.children("worker")) == one.workers_count
-            and len(one.children("controller")) == 1
+            daemon.admin("/readyz").status == 200
+            and len(daemon.children("worker")) == daemon.workers_count
+            and len(daemon.children("controller")) == 1
             and all(map(self.in_use, self.backends))
         )
 
     def in_use(self, backend: Process) -> bool:
         """Whether a backend is healthy and not ejected."""
         address = backend.address
-        shown = self.one.admin(f"/v1/upstreams/app/backends/{address}").json()
-        return shown["health"] == "healthy" and not is_out(self.one, address)
+        state = self.daemon.admin(f"/v1/upstreams/app/backends/{address}").json()
+        return state["health"] == "healthy" and not is_out(self.daemon, address)
 
     def connect(self, number: int) -> socket.socket:
         """Connect from one of several addresses."""
         sock = socket.socket()
         sock.settimeout(10)
         sock.bind((f"127.0.0.{2 + number % 4}", 0))
-        sock.connect(("127.0.0.1", self.one.port))
+        sock.connect(("127.0.0.1", self.daemon.port))
         return sock
 
 
@@ -63,166 +63,166 @@ class Fault:
     """A kind of fault: how to inject it, and which request failures it may cause."""
 
     name: str
-    strike: Callable[[FaultTargets], None]
-    excuses: Callable[[Failure], bool] = lambda failure: False
-    most: int = 0  # Maximum failures allowed per injection; 0 is unlimited.
+    inject: Callable[[FaultTargets], None]
+    explains: Callable[[Failure], bool] = lambda failure: False
+    failures_max: int = 0  # Maximum failures allowed per injection; 0 is unlimited.
 
 
-def kill_backend(scene: FaultTargets) -> None:
+def kill_backend(targets: FaultTargets) -> None:
     """Kill a backend with SIGKILL and start a replacement."""
-    at = scene.rng.randrange(len(scene.backends))
-    gone = scene.backends[at]
-    gone.close()
-    until(lambda: not scene.in_use(gone), "it is out")
-    scene.backends[at] = Process(gone.name, int(gone.address.rpartition(":")[2]))
+    index = targets.rng.randrange(len(targets.backends))
+    killed = targets.backends[index]
+    killed.close()
+    until(lambda: not targets.in_use(killed), "the backend is out of rotation")
+    targets.backends[index] = Process(killed.name, int(killed.address.rpartition(":")[2]))
 
 
-def stop_backend(scene: FaultTargets) -> None:
+def stop_backend(targets: FaultTargets) -> None:
     """Pause a backend, then resume it."""
-    still = scene.rng.choice(scene.backends)
-    still.send(signal.SIGSTOP)
+    paused = targets.rng.choice(targets.backends)
+    paused.send(signal.SIGSTOP)
     try:
-        until(lambda: not scene.in_use(still), "it is out")
+        until(lambda: not targets.in_use(paused), "the backend is out of rotation")
     finally:
-        still.send(signal.SIGCONT)
+        paused.send(signal.SIGCONT)
 
 
-def kill_worker(scene: FaultTargets) -> None:
+def kill_worker(targets: FaultTargets) -> None:
     """Kill a worker with SIGKILL."""
-    pid = scene.rng.choice(scene.one.workers())
+    pid = targets.rng.choice(targets.daemon.workers())
     os.kill(pid, signal.SIGKILL)
-    until(lambda: pid not in scene.one.workers(), "another worker")
+    until(lambda: pid not in targets.daemon.workers(), "another worker")
 
 
-def hang_worker(scene: FaultTargets) -> None:
+def hang_worker(targets: FaultTargets) -> None:
     """Pause a worker until it is replaced."""
-    pid = scene.rng.choice(scene.one.workers())
+    pid = targets.rng.choice(targets.daemon.workers())
     os.kill(pid, signal.SIGSTOP)
-    until(lambda: pid not in scene.one.workers(), "another worker")
+    until(lambda: pid not in targets.daemon.workers(), "another worker")
 
 
-def kill_controller(scene: FaultTargets) -> None:
+def kill_controller(targets: FaultTargets) -> None:
     """Kill the controller with SIGKILL."""
-    pid = scene.one.controller()
+    pid = targets.daemon.controller()
     os.kill(pid, signal.SIGKILL)
-    until(lambda: scene.one.children("controller") not in ([], [pid]), "another controller")
+    until(lambda: targets.daemon.children("controller") not in ([], [pid]), "another controller")
 
 
-def reload(scene: FaultTargets) -> None:
+def reload(targets: FaultTargets) -> None:
     """Reload several times, adding and removing routes."""
-    before = scene.one.config
+    before = targets.daemon.config
     for number in range(5):
         route = f'[route.r{number}]\npath = "/r{number}"\nrespond = {{ status = 204 }}\n'
-        scene.one.write(before + route)
-        assert scene.one.admin("/v1/config/reload", "POST").status == 200
-    scene.one.write(before)
-    assert scene.one.admin("/v1/config/reload", "POST").status == 200
+        targets.daemon.write(before + route)
+        assert targets.daemon.admin("/v1/config/reload", "POST").status == 200
+    targets.daemon.write(before)
+    assert targets.daemon.admin("/v1/config/reload", "POST").status == 200
 
 
-def reload_badly(scene: FaultTargets) -> None:
+def reload_invalid_config(targets: FaultTargets) -> None:
     """Request a reload of an invalid config."""
-    before = scene.one.config
-    scene.one.write(before + "[route.x]\nwieght = 1\n")
-    assert scene.one.admin("/v1/config/reload", "POST").status == 422
-    scene.one.write(before)
+    before = targets.daemon.config
+    targets.daemon.write(before + "[route.x]\nwieght = 1\n")
+    assert targets.daemon.admin("/v1/config/reload", "POST").status == 422
+    targets.daemon.write(before)
 
 
-def drain(scene: FaultTargets) -> None:
+def drain(targets: FaultTargets) -> None:
     """Drain a backend through the API, then restore it."""
-    path = f"/v1/upstreams/app/backends/{scene.rng.choice(scene.backends).address}"
-    assert scene.one.admin(path, "PATCH", body={"state": "draining"}).status == 200
+    path = f"/v1/upstreams/app/backends/{targets.rng.choice(targets.backends).address}"
+    assert targets.daemon.admin(path, "PATCH", body={"state": "draining"}).status == 200
     pass_time(0.5)
-    assert scene.one.admin(path, "PATCH", body={"state": "active"}).status == 200
+    assert targets.daemon.admin(path, "PATCH", body={"state": "active"}).status == 200
 
 
-def upgrade(scene: FaultTargets) -> None:
+def upgrade(targets: FaultTargets) -> None:
     """Upgrade in place to the same version."""
-    before = scene.one.supervisor
-    scene.one.send(signal.SIGUSR2)
+    before = targets.daemon.supervisor
+    targets.daemon.send(signal.SIGUSR2)
     until(
-        lambda: scene.one.admin("/v1/status").json()["pid"] != before,
-        lambda: f"another supervisor\n{scene.one.log()}",
-        SETTLES_WITHIN,
+        lambda: targets.daemon.admin("/v1/status").json()["pid"] != before,
+        lambda: f"another supervisor\n{targets.daemon.log()}",
+        RECOVERY_SECONDS_MAX,
     )
-    scene.one.wait_upgraded()
+    targets.daemon.wait_upgraded()
 
 
-def idle_crowd(scene: FaultTargets) -> None:
+def open_idle_connections(targets: FaultTargets) -> None:
     """Open many idle client connections."""
     with ExitStack() as stack:
-        crowd = [stack.enter_context(scene.connect(number)) for number in range(IDLE)]
+        connections = [stack.enter_context(targets.connect(number)) for number in range(IDLE_CONNECTIONS)]
         pass_time(1.0)
-        assert len(crowd) == IDLE
+        assert len(connections) == IDLE_CONNECTIONS
 
 
-def abandon(scene: FaultTargets) -> None:
+def reset_connections(targets: FaultTargets) -> None:
     """Reset connections at various stages: in the headers, while waiting, and in an upload."""
     starts = (b"", b"GET / HT", GET, b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nxx")
-    for number in range(ABANDONED):
-        with scene.connect(number) as sock:
+    for number in range(RESET_CONNECTIONS):
+        with targets.connect(number) as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
             sock.sendall(starts[number % len(starts)])
 
 
-def no_descriptors(scene: FaultTargets) -> None:
+def exhaust_descriptors(targets: FaultTargets) -> None:
     """Lower a worker's file descriptor limit and connect more clients than it allows."""
-    pid = scene.rng.choice(scene.one.workers())
+    pid = targets.rng.choice(targets.daemon.workers())
     before = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-    few = len(os.listdir(f"/proc/{pid}/fd")) + SPARE
-    resource.prlimit(pid, resource.RLIMIT_NOFILE, (few, before[1]))
-    pass_time(LOOKS_WITHIN)  # A worker checks its limit once per second.
+    limit = len(os.listdir(f"/proc/{pid}/fd")) + SPARE_DESCRIPTORS
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, before[1]))
+    pass_time(LIMIT_CHECK_SECONDS)  # A worker checks its limit once per second.
     try:
         with ExitStack() as stack:
-            for number in range(3 * SPARE):
-                stack.enter_context(scene.connect(number))
-            pass_time(LOOKS_WITHIN)
+            for number in range(3 * SPARE_DESCRIPTORS):
+                stack.enter_context(targets.connect(number))
+            pass_time(LIMIT_CHECK_SECONDS)
     finally:
         resource.prlimit(pid, resource.RLIMIT_NOFILE, before)
 
 
-def starve(scene: FaultTargets) -> None:
+def pause_repeatedly(targets: FaultTargets) -> None:
     """Pause the whole instance briefly, several times."""
     for _ in range(10):
-        scene.one.send_all(signal.SIGSTOP)
+        targets.daemon.send_all(signal.SIGSTOP)
         pass_time(0.2)
-        scene.one.send_all(signal.SIGCONT)
+        targets.daemon.send_all(signal.SIGCONT)
         pass_time(0.1)
 
 
-def rotate(scene: FaultTargets) -> None:
+def reopen_logs(targets: FaultTargets) -> None:
     """Make the instance reopen its log files."""
     for _ in range(5):
-        scene.one.send(signal.SIGUSR1)
+        targets.daemon.send(signal.SIGUSR1)
 
 
-def cut_post(failure: Failure) -> bool:
+def is_failed_post(failure: Failure) -> bool:
     """Match a 502 for a POST, which cannot be retried once it has been sent."""
     return failure.method == "POST" and failure.kind == "502"
 
 
-def cut(failure: Failure) -> bool:
+def is_interrupted(failure: Failure) -> bool:
     """Match a request that a killed process was handling."""
-    return failure.kind in ("closed", "late")
+    return failure.kind in ("closed", "timeout")
 
 
-def full(failure: Failure) -> bool:
+def is_rejected(failure: Failure) -> bool:
     """Match a 503 caused by a lack of file descriptors."""
     return failure.kind == "503"
 
 
 FAULTS = (
-    Fault("a backend killed", kill_backend, cut_post),
-    Fault("a backend stopped", stop_backend, lambda each: each.kind in ("504", "502")),
-    Fault("a worker killed", kill_worker, cut, most=16),
-    Fault("a worker stopped", hang_worker, cut, most=16),
+    Fault("a backend killed", kill_backend, is_failed_post),
+    Fault("a backend paused", stop_backend, lambda each: each.kind in ("504", "502")),
+    Fault("a worker killed", kill_worker, is_interrupted, failures_max=16),
+    Fault("a worker paused", hang_worker, is_interrupted, failures_max=16),
     Fault("the controller killed", kill_controller),
     Fault("reloads", reload),
-    Fault("a bad reload", reload_badly),
+    Fault("an invalid config", reload_invalid_config),
     Fault("a drain", drain),
     Fault("an upgrade", upgrade),
-    Fault("an idle crowd", idle_crowd),
-    Fault("clients that reset", abandon),
-    Fault("no descriptors", no_descriptors, full),
-    Fault("no CPU by turns", starve),
-    Fault("logs reopened", rotate),
+    Fault("idle connections", open_idle_connections),
+    Fault("connection resets", reset_connections),
+    Fault("no free descriptors", exhaust_descriptors, is_rejected),
+    Fault("the instance paused", pause_repeatedly),
+    Fault("logs reopened", reopen_logs),
 )

@@ -22,7 +22,7 @@ NOWHERE = "02:00:00:00:00:99"
 T = TypeVar("T")
 
 
-def leave_the_machine() -> None:
+def isolate_process() -> None:
     """Move this process into new network and mount namespaces. It must have only one thread."""
     assert threading.active_count() == 1
     _unshare(NEW_NETWORK | NEW_MOUNTS)
@@ -30,7 +30,7 @@ def leave_the_machine() -> None:
     _make_switch()
 
 
-def leave_the_network() -> None:
+def isolate_thread_network() -> None:
     """Move only this thread into a new network namespace."""
     _unshare(NEW_NETWORK)
     _make_switch()
@@ -45,7 +45,7 @@ def _make_switch() -> None:
 def _unshare(what: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(what):
-        raise OSError(ctypes.get_errno(), "a namespace is root's to make")
+        raise OSError(ctypes.get_errno(), "creating a namespace requires root")
 
 
 def run(*words: str) -> None:
@@ -64,8 +64,9 @@ class MemberNamespace:
         self.address = f"{NETWORK}.{number}"
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=self.address)
         home = self.within(self._enter)
-        ip("link", "add", f"port{number}", "type", "veth", "peer", "eth0", "netns", str(home))
-        ip("link", "set", f"port{number}", "master", "switch", "up")
+        port = f"port{number}"
+        ip("link", "add", port, "type", "veth", "peer", "eth0", "netns", str(home))
+        ip("link", "set", port, "master", "switch", "up")
         self.within(lambda: ip("address", "add", f"{self.address}/24", "dev", "eth0"))
         self.within(lambda: ip("link", "set", "eth0", "up"))
 
@@ -79,7 +80,9 @@ class MemberNamespace:
         return self._thread.submit(work).result()
 
     def close(self) -> None:
-        """Release the namespace, which disappears when its last process exits."""
+        """Disconnect the namespace, which disappears when its last process exits."""
+        # Lingering sockets keep the namespace alive, and the next cluster reuses its address and port.
+        self.within(lambda: ip("link", "delete", "eth0"))
         self._thread.shutdown()
 
 

@@ -7,7 +7,7 @@ because it cannot be retried. Meanwhile two instances are restarted alternately 
 balancer that polls `/readyz`, or one instance is repeatedly upgraded in place. The exit status is 1
 if any request is lost.
 
-    PYTHONPATH=tests python -m soak.restarts [--how stop] [--clients 10000] [--times 30] [--pace 15]
+    PYTHONPATH=tests python -m soak.restarts [--how stop] [--clients 10000] [--times 30]
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from e2e.harness import WAIT_TIMEOUT_S, Daemon, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
-LOOK_SECONDS = 0.5  # Interval between readiness checks.
+POLL_SECONDS = 0.5  # Interval between readiness checks.
 SPARE_DESCRIPTORS = 1_000
-GRACE, DRAIN = 5.0, 10.0
-FEW = 5  # Number of error kinds to report.
+SHUTDOWN_DELAY, DRAIN = 5.0, 10.0
+ERROR_KINDS_MAX = 5  # Number of error kinds to report.
 
 
 @contextlib.contextmanager
@@ -52,35 +52,35 @@ def backend(name: str) -> Iterator[str]:
 class Clients(threading.Thread):
     """All clients, in one event loop. `ports` lists the instances that take new connections."""
 
-    def __init__(self, count: int, pace: float, ports: list[int]) -> None:
+    def __init__(self, count: int, interval: float, ports: list[int]) -> None:
         super().__init__(name="clients")
         self.ports = ports
-        self.answered = self.made = self.kept = 0
+        self.succeeded = self.opened = self.open_connections = 0
         self.lost: Counter[str] = Counter()
-        self._count, self._pace = count, pace
-        self._over = False
+        self._count, self._interval = count, interval
+        self._stopped = False
 
     def run(self) -> None:
-        asyncio.run(self._ask_all())
+        asyncio.run(self._run_clients())
 
     def stop(self) -> None:
-        self._over = True
-        self.join(WAIT_TIMEOUT_S + 2 * self._pace)
+        self._stopped = True
+        self.join(WAIT_TIMEOUT_S + 2 * self._interval)
 
-    async def _ask_all(self) -> None:
-        await asyncio.gather(*(self._ask(number) for number in range(self._count)))
+    async def _run_clients(self) -> None:
+        await asyncio.gather(*(self._run_client(number) for number in range(self._count)))
 
-    async def _ask(self, number: int) -> None:
+    async def _run_client(self, number: int) -> None:
         """Run one client, starting at its own offset."""
         loop = asyncio.get_running_loop()
-        due = loop.time() + self._pace * number / self._count
+        due = loop.time() + self._interval * number / self._count
         sock: socket.socket | None = None
-        while not self._over:
+        while not self._stopped:
             await asyncio.sleep(max(0.0, due - loop.time()))
-            due = max(due, loop.time() - self._pace) + self._pace
+            due = max(due, loop.time() - self._interval) + self._interval
             try:
                 # Check new connections too: we may be late.
-                while sock is None or _has_ended(sock):
+                while sock is None or _is_closed(sock):
                     if sock is not None:
                         self._close(sock)
                     sock = None
@@ -107,37 +107,37 @@ class Clients(threading.Thread):
             except ConnectionRefusedError:
                 if time.monotonic() > deadline:
                     raise
-                await asyncio.sleep(LOOK_SECONDS / 2)
+                await asyncio.sleep(POLL_SECONDS / 2)
                 continue
             sock.setblocking(False)
-            self.made += 1
-            self.kept += 1
+            self.opened += 1
+            self.open_connections += 1
             return sock
 
     def _close(self, sock: socket.socket) -> None:
         sock.close()
-        self.kept -= 1
+        self.open_connections -= 1
 
     async def _post(self, sock: socket.socket) -> socket.socket | None:
         """Send one POST and return the connection if it can be reused."""
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await loop.sock_sendall(sock, POST)
-            answer = b""
-            while not answer.endswith((b"\r\n\r\na\n", b"\r\n\r\nb\n")):
+            response = b""
+            while not response.endswith((b"\r\n\r\na\n", b"\r\n\r\nb\n")):
                 piece = await loop.sock_recv(sock, 4096)
                 if not piece:
-                    said = answer.partition(b"\r\n")[0].decode() or "nothing"
-                    raise ConnectionError(f"it ended, and had said {said}")
-                answer += piece
-        self.answered += 1
-        if b"\r\nConnection: close" not in answer:
+                    status_line = response.partition(b"\r\n")[0].decode() or "nothing"
+                    raise ConnectionError(f"the connection closed after {status_line}")
+                response += piece
+        self.succeeded += 1
+        if b"\r\nConnection: close" not in response:
             return sock
         self._close(sock)
         return None
 
 
-def _has_ended(sock: socket.socket) -> bool:
+def _is_closed(sock: socket.socket) -> bool:
     """Return whether an idle connection is readable, which means that it has been closed."""
     try:
         sock.recv(1, socket.MSG_PEEK)
@@ -149,108 +149,109 @@ def _has_ended(sock: socket.socket) -> bool:
 
 
 @contextlib.contextmanager
-def watched(instances: list[Daemon], clients: Clients) -> Iterator[None]:
+def routed_by_readiness(instances: list[Daemon], clients: Clients) -> Iterator[None]:
     """Direct new connections to a ready instance, as a load balancer in front would."""
-    over = threading.Event()
+    stopped = threading.Event()
 
-    def look() -> None:
-        while not over.wait(LOOK_SECONDS):
-            ready = [one.port for one in instances if _is_ready(one)]
+    def poll() -> None:
+        while not stopped.wait(POLL_SECONDS):
+            ready = [daemon.port for daemon in instances if _is_ready(daemon)]
             if ready and clients.ports[0] not in ready:
                 clients.ports[:] = ready[:1]
 
-    watcher = threading.Thread(target=look)
+    watcher = threading.Thread(target=poll)
     watcher.start()
     try:
         yield
     finally:
-        over.set()
+        stopped.set()
         watcher.join()
 
 
-def _is_ready(one: Daemon) -> bool:
+def _is_ready(daemon: Daemon) -> bool:
     try:
-        return one.admin("/readyz", timeout=LOOK_SECONDS).status == 200
+        return daemon.admin("/readyz", timeout=POLL_SECONDS).status == 200
     except OSError:
         return False
 
 
-def stop_by_turns(instances: list[Daemon], clients: Clients, times: int, pace: float) -> None:
+def restart_alternately(instances: list[Daemon], clients: Clients, times: int, interval: float) -> None:
     """Restart the two instances alternately."""
-    with watched(instances, clients):
+    with routed_by_readiness(instances, clients):
         for number in range(times):
-            one = next(each for each in instances if each.port == clients.ports[0])
+            daemon = next(each for each in instances if each.port == clients.ports[0])
             began = time.monotonic()
-            one.send(signal.SIGTERM)
-            one.wait(GRACE + DRAIN + WAIT_TIMEOUT_S)
-            took = time.monotonic() - began
-            one.start()
+            daemon.send(signal.SIGTERM)
+            daemon.wait(SHUTDOWN_DELAY + DRAIN + WAIT_TIMEOUT_S)
+            duration = time.monotonic() - began
+            daemon.start()
             # All clients must have moved to the other instance before it is stopped.
-            pass_time(max(0.0, began + pace - time.monotonic()))
-            tell(f"stop {number + 1}: {took:.1f} s", clients)
+            pass_time(max(0.0, began + interval - time.monotonic()))
+            report(f"stop {number + 1}: {duration:.1f} s", clients)
 
 
-def upgrade(one: Daemon, clients: Clients, times: int, pace: float) -> None:
+def upgrade(daemon: Daemon, clients: Clients, times: int, interval: float) -> None:
     """Upgrade in place repeatedly, each time as soon as the previous workers have exited."""
     for number in range(times):
         began = time.monotonic()
-        until(lambda: one.admin("/v1/upgrade", "POST").status < 300, "an upgrade", 2 * WAIT_TIMEOUT_S)
+        until(lambda: daemon.admin("/v1/upgrade", "POST").status < 300, "an upgrade", 2 * WAIT_TIMEOUT_S)
         waited = time.monotonic() - began
-        one.wait_upgraded()
-        pass_time(max(0.0, began + pace - time.monotonic()))
-        tell(f"upgrade {number + 1}: after {waited:.1f} s", clients)
+        daemon.wait_upgraded()
+        pass_time(max(0.0, began + interval - time.monotonic()))
+        report(f"upgrade {number + 1}: after {waited:.1f} s", clients)
 
 
-def tell(what: str, clients: Clients) -> None:
+def report(what: str, clients: Clients) -> None:
+    errors = dict(clients.lost.most_common(ERROR_KINDS_MAX))
     print(
-        f"{what}; {clients.kept} connections, {clients.made} made, {clients.answered} answered,"
-        f" {clients.lost.total()} lost {dict(clients.lost.most_common(FEW))}",
+        f"{what}; {clients.open_connections} connections, {clients.opened} opened,"
+        f" {clients.succeeded} succeeded, {clients.lost.total()} lost {errors}",
         flush=True,
     )
 
 
 def main() -> int:
     """Run the scenario and count the lost requests."""
-    parser = argparse.ArgumentParser(description="What restarts cost clients that keep connections")
+    parser = argparse.ArgumentParser(description="Count the requests that are lost during restarts.")
     parser.add_argument("--how", choices=["stop", "upgrade"], default="stop")
     parser.add_argument("--clients", type=int, default=10_000)
     parser.add_argument("--times", type=int, default=30)
-    parser.add_argument("--pace", type=float, default=15.0, help="seconds between a client's POSTs")
-    given = parser.parse_args()
+    parser.add_argument("--interval", type=float, default=15.0, help="seconds between a client's POSTs")
+    arguments = parser.parse_args()
     # Also clean up child processes on SIGTERM.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most < given.clients + SPARE_DESCRIPTORS:
-        parser.error(f"{most} descriptors are allowed here: fewer --clients, or ulimit -n")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard_limit < arguments.clients + SPARE_DESCRIPTORS:
+        parser.error(f"{hard_limit} file descriptors are too few; lower --clients or raise `ulimit -n`")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-restarts-")))
         addresses = [stack.enter_context(backend(name)) for name in "ab"]
         config = (
             '[access_log]\noutput = "off"\n[listener.web]\naddress = "127.0.0.1:{port}"\n'
-            f"limits = {{ connections = {2 * given.clients} }}\n"
+            f"limits = {{ connections = {2 * arguments.clients} }}\n"
             f"[upstream.app]\nbackends = {addresses}\n"
         )
-        times = f'shutdown_delay = "{GRACE:g}s"\ndrain_timeout = "{DRAIN:g}s"'
+        times = f'shutdown_delay = "{SHUTDOWN_DELAY:g}s"\ndrain_timeout = "{DRAIN:g}s"'
         instances = [
             Daemon(directory / name, config, name=name, workers=1, node=times)
-            for name in ("ab" if given.how == "stop" else "a")
+            for name in ("ab" if arguments.how == "stop" else "a")
         ]
-        for one in instances:
-            stack.callback(one.end)
-            one.start()
-        clients = Clients(given.clients, given.pace, [instances[0].port])
+        for daemon in instances:
+            stack.callback(daemon.end)
+            daemon.start()
+        clients = Clients(arguments.clients, arguments.interval, [instances[0].port])
         clients.start()
         stack.callback(clients.stop)
-        until(lambda: clients.kept >= given.clients, "all connections", 10 * WAIT_TIMEOUT_S)
-        tell("all are there", clients)
-        if given.how == "stop":
-            stop_by_turns(instances, clients, given.times, given.pace)
+        until(lambda: clients.open_connections >= arguments.clients, "all connections", 10 * WAIT_TIMEOUT_S)
+        report("all clients are connected", clients)
+        if arguments.how == "stop":
+            restart_alternately(instances, clients, arguments.times, arguments.interval)
         else:
-            upgrade(instances[0], clients, given.times, given.pace)
+            upgrade(instances[0], clients, arguments.times, arguments.interval)
         clients.stop()
-    print(f"{clients.lost.total()} of {clients.answered + clients.lost.total()} POSTs lost")
-    return 1 if clients.lost or not clients.answered else 0
+    print(f"{clients.lost.total()} of {clients.succeeded + clients.lost.total()} POSTs lost")
+    return 1 if clients.lost or not clients.succeeded else 0
 
 
 if __name__ == "__main__":

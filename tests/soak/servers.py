@@ -31,17 +31,17 @@ from soak.clients import pass_time
 
 APPS = Path(__file__).parent / "apps"
 CLIENTS = 6  # Per server and proxy.
-WAYS = ("directly", "accord", "nginx", "nginx kept")
+PATHS = ("directly", "accord", "nginx", "nginx pool")
 UNREAD = b"x" * 200_000  # Larger than a server's first read.
 KINDS = ("GET", "HEAD", "POST", "POST in chunks", "POST unread")
 
 
 @dataclass(frozen=True)
 class Server:
-    """An application server that closes idle connections after about `rest` seconds."""
+    """An application server that closes idle connections after about `idle_timeout` seconds."""
 
     name: str
-    rest: tuple[float, float]
+    idle_timeout: tuple[float, float]
     command: Callable[[int, Path], Sequence[str | Path]]
 
 
@@ -155,12 +155,12 @@ def accord(ports: Sequence[int], listeners: Sequence[int]) -> str:
     )
 
 
-def moments(server: Server, seconds: float, rng: random.Random) -> list[tuple[float, str]]:
+def make_schedule(server: Server, seconds: float, rng: random.Random) -> list[tuple[float, str]]:
     """Return the time and kind of each request: short bursts separated by pauses."""
     found, at = [], 0.0
     while at < seconds:
         found.append((at, rng.choice(KINDS)))
-        at += rng.choice((0.0, 0.02, rng.uniform(*server.rest), rng.uniform(*server.rest)))
+        at += rng.choice((0.0, 0.02, rng.uniform(*server.idle_timeout), rng.uniform(*server.idle_timeout)))
     return found
 
 
@@ -170,7 +170,7 @@ class Client(threading.Thread):
 
     name_: str
     port: int
-    moments: Sequence[tuple[float, str]]
+    schedule: Sequence[tuple[float, str]]
     lost: Counter[str] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
@@ -183,19 +183,19 @@ class Client(threading.Thread):
         """Send all scheduled requests."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=WAIT_TIMEOUT_S)
         began = time.monotonic()
-        for number, (at, kind) in enumerate(self.moments):
+        for number, (at, kind) in enumerate(self.schedule):
             pass_time(max(0.0, began + at - time.monotonic()))
             try:
-                trouble = ask_kind(connection, kind, f"{self.name}-{number}")
+                problem = send_request(connection, kind, f"{self.name}-{number}")
             except (OSError, http.client.HTTPException) as error:
-                trouble = type(error).__name__
-            if trouble:
-                self.lost[f"{kind}: {trouble}"] += 1
+                problem = type(error).__name__
+            if problem:
+                self.lost[f"{kind}: {problem}"] += 1
                 connection.close()
         connection.close()
 
 
-def ask_kind(connection: http.client.HTTPConnection, kind: str, name: str) -> str:
+def send_request(connection: http.client.HTTPConnection, kind: str, name: str) -> str:
     """Send one request and describe any problem with its response."""
     method, _, how = kind.partition(" ")
     body: bytes | Iterator[bytes] = UNREAD if how == "unread" else b"x" * 2000
@@ -203,46 +203,46 @@ def ask_kind(connection: http.client.HTTPConnection, kind: str, name: str) -> st
         body = iter([b"x" * 1000] * 2)
     path = f"/{'unread' if how == 'unread' else 'read'}/{name}"
     connection.request(method, path, body if method == "POST" else None)
-    answer = connection.getresponse()
-    text = answer.read().decode("latin-1")
-    if answer.status != 200:
-        return str(answer.status)
+    response = connection.getresponse()
+    text = response.read().decode("latin-1")
+    if response.status != 200:
+        return str(response.status)
     length = 2000 if method == "POST" and how != "unread" else 0
-    wanted = "" if method == "HEAD" else f"{name} {length}"
-    return "" if text == wanted else "another answer"
+    expected = "" if method == "HEAD" else f"{name} {length}"
+    return "" if text == expected else "wrong body"
 
 
 def main() -> int:
     """Test all servers through all proxies concurrently and print the losses."""
-    parser = argparse.ArgumentParser(description="Accord and nginx before servers people run.")
+    parser = argparse.ArgumentParser(description="Compare Accord and nginx in front of real servers.")
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=7)
-    parser.add_argument("--only", default="", help="servers whose names begin so")
-    given = parser.parse_args()
-    servers = [each for each in SERVERS if each.name.startswith(given.only)]
-    rng = random.Random(given.seed)
-    ports = [free_ports(len(servers)) for _ in WAYS]
+    parser.add_argument("--only", default="", help="a prefix of the server names")
+    arguments = parser.parse_args()
+    servers = [each for each in SERVERS if each.name.startswith(arguments.only)]
+    rng = random.Random(arguments.seed)
+    ports = [free_ports(len(servers)) for _ in PATHS]
     lost: dict[tuple[str, str], Counter[str]] = {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-servers-")))
         for server, port in zip(servers, ports[0], strict=True):
             command = server.command(port, directory)
             stack.enter_context(running(command, port, directory / f"{server.name}.log"))
-        one = Daemon(directory / "accord", accord(ports[0], ports[1]))
-        stack.callback(one.end)
-        one.start()
+        daemon = Daemon(directory / "accord", accord(ports[0], ports[1]))
+        stack.callback(daemon.end)
+        daemon.start()
         config = nginx(directory, ports[0], ports[2], ports[3])
         command = [program("nginx"), "-c", config]
         stack.enter_context(running(command, ports[2][0], directory / "nginx.log"))
 
         clients = {}
-        asked = Counter[str]()
+        sent = Counter[str]()
         for number, server in enumerate(servers):
-            when = moments(server, given.seconds, rng)
-            asked[server.name] = CLIENTS * len(when)
-            for way, listening in zip(WAYS, ports, strict=True):
-                clients[server.name, way] = [
-                    Client(f"{way[0]}{number}{each}", listening[number], when) for each in range(CLIENTS)
+            when = make_schedule(server, arguments.seconds, rng)
+            sent[server.name] = CLIENTS * len(when)
+            for via, listening in zip(PATHS, ports, strict=True):
+                clients[server.name, via] = [
+                    Client(f"{via[0]}{number}{each}", listening[number], when) for each in range(CLIENTS)
                 ]
         for each in (client for group in clients.values() for client in group):
             each.start()
@@ -250,16 +250,16 @@ def main() -> int:
             for each in group:
                 each.join()
             lost[key] = sum((each.lost for each in group), Counter())
-        log = one.log()
-    print(f"{'server':18}{'requests':>9}" + "".join(f"{way:>12}" for way in WAYS))
+        log = daemon.log()
+    print(f"{'server':18}{'requests':>9}" + "".join(f"{via:>12}" for via in PATHS))
     worse = "Traceback" in log
     for server in servers:
-        counts = [lost[server.name, way].total() for way in WAYS]
+        counts = [lost[server.name, via].total() for via in PATHS]
         worse |= counts[1] > min(counts[2:])
-        print(f"{server.name:18}{asked[server.name]:9}" + "".join(f"{each:12}" for each in counts))
-    for (name, way), kinds in lost.items():
+        print(f"{server.name:18}{sent[server.name]:9}" + "".join(f"{each:12}" for each in counts))
+    for (name, via), kinds in lost.items():
         for kind, count in kinds.most_common():
-            print(f"  {name}, {way}: {count} x {kind}")
+            print(f"  {name}, {via}: {count} x {kind}")
     print("Accord loses more than nginx" if worse else "Accord loses no more than nginx")
     return int(worse)
 
