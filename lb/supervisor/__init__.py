@@ -6,7 +6,7 @@ snapshot and the metrics memory. It starts the controller and the workers, resta
 when they exit, and handles signals. It knows nothing about configuration, backends or HTTP, so
 faults in those areas cannot crash it.
 
-This module connects the components; `instance` holds their shared state.
+This module connects the components; `state` holds their shared state.
 """
 
 from __future__ import annotations
@@ -215,7 +215,7 @@ class Supervisor:
 
     def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
-        if self._takeover is not None and self._instance.phase is Phase.TAKING_OVER:
+        if self._takeover is not None and not self._takeover.has_succeeded:
             self._takeover.defer_stop(drain)
         else:
             self._shutdown.stop(drain)

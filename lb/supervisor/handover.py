@@ -18,7 +18,9 @@ change meaning; any other change must increment `PROTOCOL`.
     old -> new   yours     the new supervisor owns the instance; the old workers are draining
                  drained   the old workers have exited
                  reload, reopen, stop, quit    signals that the old supervisor still received
-    new -> old   failed    reason
+    new -> old   stopping  drain; the new controller has accepted a stop request, which the old
+                           supervisor carries out if the upgrade fails
+                 failed    reason
     old -> new   abort     finish in-flight requests and exit
     new -> old   released  the new controller has released the data_dir
 

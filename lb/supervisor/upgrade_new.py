@@ -67,6 +67,7 @@ class Takeover:
         self._stage = TakeoverStage.RECEIVING
         self._stop_signalled = self._stop_forwarded = float("-inf")
         self._deferred_stop: Callable[[], None] | None = None
+        self.has_succeeded = False  # Whether this process has become the owner of the instance.
         instance.phase = Phase.TAKING_OVER
         instance.sockets.foreign_owned = True
         instance.controller_standby = True
@@ -181,6 +182,7 @@ class Takeover:
 
     def _on_ownership_granted(self, _: Message, __: list[int]) -> None:
         if self._instance.phase is Phase.TAKING_OVER:
+            self.has_succeeded = True
             self._instance.phase = Phase.SERVING
             self._instance.sockets.foreign_owned = False
             self._instance.predecessor_until = self._instance.loop.time() + self._instance.drain
@@ -223,8 +225,10 @@ class Takeover:
         Shut down as soon as this process owns the instance. `drain` overrides the timeout, in seconds.
 
         The new controller serves the admin API shortly before the old supervisor hands over the instance.
+        The old supervisor is told at once, so that the request survives a rollback or our crash.
         """
         self._deferred_stop = lambda: self._shutdown.stop(drain)
+        self._channel.send("stopping", drain=drain)
 
     def _on_abort(self, _: Message, __: list[int]) -> None:
         if self._instance.phase is Phase.TAKING_OVER:
@@ -235,10 +239,6 @@ class Takeover:
 
     def _roll_back(self) -> None:
         log.warning("upgrade aborted: the new version finishes its in-flight requests and then exits")
-        if self._deferred_stop is not None:
-            log.error(
-                "the aborted upgrade lost a stop request, so the instance keeps running; run `lb stop` again"
-            )
         self._shutdown.drain_for_handover(len(self._current))  # Only we hold the sockets of any extra slots.
         self._control.hand_over(self._on_controller_standby, ROLLBACK_TIMEOUT_S)
 

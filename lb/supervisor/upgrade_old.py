@@ -16,7 +16,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from enum import Enum
 from math import ceil
@@ -79,6 +79,7 @@ class Upgrader:
         # once both have exited.
         self._exited_successor: Child | None = None
         self._worker_count = 0
+        self._deferred_stop: Callable[[], None] | None = None  # Runs if the upgrade is rolled back.
         # The channel to the old supervisor, which may adopt our successor.
         self.predecessor: Channel | None = None
 
@@ -197,6 +198,8 @@ class Upgrader:
                 self._complete_upgrade(child)
             case "failed", _ if self._step is not UpgradeStep.DONE:
                 self._fail(message["reason"])
+            case "stopping", _:
+                self._stop_if_upgrade_fails(message["drain"])
             case "released", _:  # This does nothing if it never had control.
                 self._resume_controller()
             case "leaving", UpgradeStep.DONE:
@@ -312,6 +315,12 @@ class Upgrader:
         timeout = ABORT_TIMEOUT_S if handed_over else self._instance.drain + ABORT_DRAIN_MARGIN_S
         self._timer = self._instance.loop.call_later(timeout, self._kill_after_timeout, child)
 
+    def _stop_if_upgrade_fails(self, drain: float | None) -> None:
+        """Handle a stop request to the new supervisor, which carries it out only if the upgrade succeeds."""
+        self._deferred_stop = lambda: self._shutdown.stop(drain)
+        if self._step is UpgradeStep.NONE:  # The rollback has already finished.
+            self._deferred_stop()
+
     def _kill_after_timeout(self, child: Child) -> None:
         """Kill a new supervisor that has not aborted in time. Its workers drain on their own."""
         if self._instance.new_supervisor is child:
@@ -324,6 +333,8 @@ class Upgrader:
             self._cancel_timeout()
             if self._instance.phase is not Phase.EXITING:
                 self._control.activate()
+            if self._deferred_stop is not None:
+                self._deferred_stop()
 
     def _on_child_exit(self, child: Child) -> None:
         instance = self._instance

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import closing
 from socket import send_fds
@@ -88,8 +89,21 @@ def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
         supervisor = SimpleNamespace(_takeover=takeover, _instance=instance, _shutdown=shutdown)
         Supervisor.on_stop_request(cast(Any, supervisor), 1.0)
         assert stops == []
+        assert [json.loads(old.recv(1000))["kind"] for _ in range(2)] == ["hello", "stopping"]
         old.send(b'{"kind":"yours"}')
         instance.loop.readable()
         instance.predecessor_until = None
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.
     assert stops == [(Phase.SERVING, 1.0)]
+
+
+def test_stop_request_during_a_rollback_reaches_the_old_supervisor() -> None:
+    instance = SimpleNamespace(loop=Loop(), sockets=SimpleNamespace(), predecessor_until=None)
+    old, new = make_channel_sockets()
+    with closing(old):
+        takeover = Takeover(new.detach(), *cast(Any, (instance, None, None, None, None)))
+        instance.phase = Phase.DRAINING
+        Supervisor.on_stop_request(cast(Any, SimpleNamespace(_takeover=takeover, _instance=instance)), 1.0)
+        assert json.loads(old.recv(1000))["kind"] == "hello"
+        assert json.loads(old.recv(1000)) == {"kind": "stopping", "drain": 1.0}
+    instance.loop.readable()  # The channel sees that its peer closed, and closes too.

@@ -14,6 +14,7 @@ import pytest
 
 from lb.ipc.channel import Message
 from lb.supervisor.children import Child, Process
+from lb.supervisor.state import Phase
 from lb.supervisor.upgrade_old import Upgrader, UpgradeStep
 
 # A drained process that hands over its already exited successor, and exits once that is seen.
@@ -130,3 +131,24 @@ def test_newest_exit_status_is_known_before_its_predecessor_exits(words: list[st
             return cast(int, await ended)
 
     assert asyncio.run(work()) == 7
+
+
+@pytest.mark.parametrize(
+    "events",
+    ["stopping failed released", "failed stopping released", "failed released stopping", "stopping exit"],
+)
+async def test_stop_request_to_the_new_controller_survives_a_failed_upgrade(events: str) -> None:
+    calls = list[object]()
+    child: Any = SimpleNamespace(channel=SimpleNamespace(send=len), describe_exit=lambda: "was killed")
+    loop = asyncio.get_running_loop()
+    instance = SimpleNamespace(new_supervisor=child, loop=loop, controller=None, phase=Phase.SERVING)
+    control = SimpleNamespace(activate=lambda: calls.append("resume the controller"))
+    shutdown = SimpleNamespace(stop=calls.append, advance=lambda: None)
+    upgrader = Upgrader(*cast(Any, (instance, control, shutdown, SimpleNamespace(notify_status=len))))
+    upgrader._step = UpgradeStep.WAITING
+    for event in events.split():
+        if event == "exit":
+            upgrader._on_child_exit(child)
+        else:
+            upgrader._on_message(child, {"kind": event, "drain": 1.5, "reason": "a test"}, [])
+    assert calls == ["resume the controller", 1.5]
