@@ -6,7 +6,8 @@ write, an editor's rename, or a ConfigMap's symlink swap. Once the files stop ch
 process validates them. Rewriting a file with the same contents is not a change.
 
 `include` patterns are not expanded here. The names in each file's directory are polled too, so a
-new included file is detected only if its directory already holds a loaded file.
+new included file is detected only if its directory already holds a loaded file. Once the parser
+has read such a file, it is polled like the others, even if the config has not been reloaded.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class FileWatcher:
         self._interval = interval
         self._files: tuple[str, ...] = ()
         self._secrets: tuple[str, ...] = ()  # Paths of secret files.
+        self._unloaded: tuple[str, ...] = ()  # Files that only the config on disk uses.
         self._digest = self._undone = ""
         self._last_read: tuple[tuple[str, ...], str, FileStamps | None] = ((), "", None)
         self._parsed_stamp: FileStamps | None = None  # The stamp at the last parse.
@@ -86,7 +88,7 @@ class FileWatcher:
         self._files, self._digest = loaded.files, loaded.digest
         # The directories of secret files are not polled, since unrelated files may change there.
         self._secrets = secret_file_paths(loaded.config)
-        self._undone, self.rollout = undone, None
+        self._undone, self.rollout, self._unloaded = undone, None, ()
         # Do not stat here: the files may have changed since they were read. Unless `read` recorded
         # their stamp, the next poll parses them once and finds the same digest.
         *read, stamp = self._last_read
@@ -115,7 +117,7 @@ class FileWatcher:
         A half-written file can be valid. The wait ends after `STABLE_WAIT_MAX_S` regardless.
         """
         start = time.monotonic()
-        files = (*self._files, *self._secrets)
+        files = (*self._files, *self._secrets, *self._unloaded)
         seen = await asyncio.to_thread(_latest_ctime, files)
         # File timestamps use the wall clock. For one in the future, wait a full interval.
         pause = self._interval - min(max(self._wall_clock() - seen, 0.0), self._interval)
@@ -131,15 +133,18 @@ class FileWatcher:
             self._retry_polls -= 1
             if not self._retry_polls:
                 self._parsed_stamp = None
-        stamp = await asyncio.to_thread(_config_file_stamps, files, self._secrets)
+        stamp = await asyncio.to_thread(_config_file_stamps, files, (*self._secrets, *self._unloaded))
         stable, self._polled_stamp = stamp == self._polled_stamp, stamp
         if not stable or stamp == self._parsed_stamp:
             return
         before, digest = self.on_disk, self._digest
-        found, disk_digest = await self._compare_on_disk(digest)
+        found, disk_digest, used = await self._compare_on_disk(digest)
         if digest != self._digest or files != self._files:
             return  # A reload happened in the meantime, so the result is obsolete.
         self._parsed_stamp = stamp
+        if used is not None:
+            # Any additional file alters the next stamp, so a change during this parse is detected too.
+            self._unloaded = tuple(sorted(used.difference(files, self._secrets)))
         self.on_disk = found
         # The error may be a missing certificate, whose file is not polled here, so retry later.
         self._retry_polls = 0 if found in (SAME, CHANGED) else RETRY_POLLS
@@ -154,15 +159,28 @@ class FileWatcher:
         except AccordError:  # The reload has already logged the error.
             self._retry_polls = RETRY_POLLS
 
-    async def _compare_on_disk(self, digest: str) -> tuple[str, str | None]:
-        """Return the new value of `on_disk`, and the digest of the files if they are valid."""
+    async def _compare_on_disk(self, digest: str) -> tuple[str, str | None, set[str] | None]:
+        """
+        Parse the files, and compare them with the active config's `digest`.
+
+        Returns:
+            The new value of `on_disk`, the digest of the files if they are valid, and the paths that
+            the parser is known to have read. The paths are None if the parser failed.
+        """
         try:
             loaded = await self._parse()
+        except ConfigErrors as errors:
+            invalid = await asyncio.to_thread(_files_with_errors, errors)
+            return f"invalid: {errors.summary}"[:ERROR_LENGTH_MAX], None, invalid
         except AccordError as error:
-            word = "invalid" if isinstance(error, ConfigErrors) else "unknown"
-            return f"{word}: {error.summary}"[:ERROR_LENGTH_MAX], None
+            return f"unknown: {error.summary}"[:ERROR_LENGTH_MAX], None, None
         self.rollout = loaded.rollout
-        return SAME if digests_match(loaded.digest, digest) else CHANGED, loaded.digest
+        state = SAME if digests_match(loaded.digest, digest) else CHANGED
+        return state, loaded.digest, {*loaded.files, *secret_file_paths(loaded.config)}
+
+
+def _files_with_errors(errors: ConfigErrors) -> set[str]:
+    return {os.path.abspath(each.file) for each in errors.problems if os.path.isfile(each.file)}
 
 
 def _latest_ctime(files: tuple[str, ...]) -> float:
@@ -174,10 +192,11 @@ def _latest_ctime(files: tuple[str, ...]) -> float:
     return newest
 
 
-def _config_file_stamps(files: tuple[str, ...], secrets: tuple[str, ...]) -> FileStamps:
+def _config_file_stamps(files: tuple[str, ...], others: tuple[str, ...]) -> FileStamps:
+    """Return the stamps of `files` and `others`, and of the directory listings of `files`."""
     directories = sorted({os.path.dirname(path) for path in files})
     listings = map(_hash_names_in, directories, file_stamps(directories))
-    return (*file_stamps((*files, *secrets)), *listings)
+    return (*file_stamps((*files, *others)), *listings)
 
 
 @lru_cache(maxsize=FILES_MAX)

@@ -301,4 +301,30 @@ async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> Non
         again = asyncio.get_running_loop().time()
         await watched_file.watcher.wait_until_stable()
         took.append(asyncio.get_running_loop().time() - again)
-    assert min(took) < 0.5, "it rests already"
+    assert min(took) < 0.5, "the file is already stable"
+
+
+@pytest.mark.parametrize("by_rename", [True, False])
+@pytest.mark.parametrize(("first", "second"), [("changed", "invalid"), ("invalid", "changed")])
+async def test_change_to_an_included_file_that_is_not_loaded_yet_is_detected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, second: str, by_rename: bool
+) -> None:
+    texts = {"changed": '[listener.other]\naddress = ":81"\n', "invalid": "["}
+    path, included = tmp_path / "lb.toml", tmp_path / "new.conf"
+    path.write_text('include = "*.conf"\n[listener.web]\naddress = ":80"\n')
+    watched_file = WatchedFile(path)
+    monkeypatch.chdir(tmp_path)  # Errors then name the files by relative paths.
+    watched_file.read = lambda: load(path.name, {})  # type: ignore[method-assign]
+    watched_file.follow()
+    included.write_text(texts[first])
+    for _ in range(2):
+        assert (await watched_file.rest()).startswith(first)
+    validations = watched_file.validations
+    await watched_file.rest()
+    assert watched_file.validations == validations
+
+    written = tmp_path / "draft" if by_rename else included
+    written.write_text(texts[second])
+    if by_rename:
+        written.replace(included)
+    assert (await watched_file.rest()).startswith(second)
