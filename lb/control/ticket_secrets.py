@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from lb.ipc.config_snapshot import TICKETS, decode_ticket_secrets
-from lb.model import TicketSecrets
+from lb.model import TICKET_LIFETIME_S, TicketSecrets
 
-# OpenSSL's ticket lifetime. A secret is accepted for two periods, so it outlives all of its tickets.
-ROTATE_S: Final = 7200.0
+# A secret is accepted for two periods, so it outlives all of its tickets.
+ROTATE_S: Final = TICKET_LIFETIME_S
 SECRET_BYTES: Final = 32
 
 

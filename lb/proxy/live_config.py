@@ -426,7 +426,10 @@ class LiveConfig:
 
     def on_tick(self, now: float) -> None:
         """Process drain deadlines, ejections and unused metric series. `now` is monotonic time."""
-        self.blocks.on_tick(self._worker.wall_offset + now)
+        wall = self._worker.wall_offset + now
+        self.blocks.on_tick(wall)
+        for tls in self.tls.values():
+            tls.on_tick(wall)
         if self.plugins.on_tick(now):
             self._reset_route_cache()
         self._static_roots.on_tick()

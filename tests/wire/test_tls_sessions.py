@@ -6,18 +6,25 @@ import errno
 import gc
 import math
 import ssl
+import time
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
 import pytest
+import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
-from lb.model import CertificateRef, ListenerTls, TicketSecrets
+from lb.model import TICKET_LIFETIME_S, CertificateRef, ListenerTls, TicketSecrets
 from lb.net.tls import load_cert_and_key
+from lb.proxy import worker_state
 from lb.proxy.sockets import session_tickets, tls_contexts
 from wire.harness import LISTENER, Proxy, until
 from wire.tls_harness import (
+    CA,
     CLIENT,
     GET,
     PEM_FILES,
@@ -31,7 +38,9 @@ from wire.tls_harness import (
     trusting_context,
 )
 
-FIRST, SECOND, THIRD = (TicketSecrets(*pair, 0.0) for pair in (("a", ""), ("b", "a"), ("c", "b")))
+FIRST, SECOND, THIRD = (
+    TicketSecrets(*pair, time.monotonic()) for pair in (("a", ""), ("b", "a"), ("c", "b"))
+)
 
 
 @pytest.fixture(params=[ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=["1.2", "1.3"])
@@ -51,6 +60,11 @@ def visit(
         return bool(sock.session_reused), sock.session
 
 
+def share_revocations(one: Proxy, two: Proxy) -> None:
+    """Make the second proxy use the first one's shared table, like two workers of one instance."""
+    two.server.config.tls[LISTENER.name]._revocations = one._tables.table("tls")
+
+
 def install_tls(proxy: Proxy, tls: ListenerTls) -> None:
     proxy.install(replace(proxy._plans, listeners=(replace(proxy.listener, tls=tls),)))
 
@@ -58,6 +72,7 @@ def install_tls(proxy: Proxy, tls: ListenerTls) -> None:
 @pytest.mark.parametrize("policy", [TLS, REQUIRE], ids=["open", "mtls"])
 def test_session_resumes_on_another_worker(policy: ListenerTls, client: ssl.SSLContext) -> None:
     with serving(policy) as (one, _), serving(policy) as (two, origin):
+        share_revocations(one, two)
         _, session = visit(one, FIRST, client)
         assert visit(two, FIRST, client, session)[0]
         assert (b"X-Client-Cert-Subject" in origin.requests[0]) == (policy is REQUIRE)
@@ -123,7 +138,7 @@ def test_expired_client_certificate_is_refused_once_for_all_workers(
     client: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with serving(REQUIRE) as (one, _), serving(REQUIRE) as (two, _):
-        two.server.config.tls[LISTENER.name]._revocations = one._tables.table("tls")
+        share_revocations(one, two)
         _, session = visit(one, FIRST, client)
         assert visit(two, FIRST, client, session)[0]
 
@@ -137,6 +152,64 @@ def test_expired_client_certificate_is_refused_once_for_all_workers(
         resumed, fresh = visit(two, FIRST, client, session)
         assert not resumed
         assert visit(one, FIRST, client, fresh)[0]
+
+
+def intermediate_ca(lifetime: timedelta) -> trustme.CA:
+    """Return a CA below the test CA that expires after `lifetime`."""
+    child = CA.create_child_ca()
+    template = x509.load_pem_x509_certificate(child.cert_pem.bytes())
+    key = serialization.load_pem_private_key(CA.private_key_pem.bytes(), None)
+    now = datetime.now(UTC)
+    child._certificate = x509.CertificateBuilder(
+        template.issuer,
+        template.subject,
+        template.public_key(),
+        template.serial_number,
+        now - lifetime,
+        now + lifetime,
+        list(template.extensions),
+    ).sign(key, hashes.SHA256())  # type: ignore[arg-type]
+    return child
+
+
+def test_sessions_end_on_all_workers_when_an_intermediate_ca_expires(
+    client: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    intermediate_ca(timedelta(days=1)).issue_cert("client.example").configure_cert(client)
+    with serving(REQUIRE) as (one, _), serving(REQUIRE) as (two, _):
+        share_revocations(one, two)
+        _, session = visit(one, FIRST, client)
+        assert visit(two, FIRST, client, session)[0]
+
+        monkeypatch.setattr(worker_state, "clock_gettime", lambda _: time.time() + 2 * 86_400)
+        until(lambda: not visit(two, FIRST, client, session)[0], "a full handshake")
+
+
+def test_sessions_with_client_certificates_end_when_a_worker_is_replaced(client: ssl.SSLContext) -> None:
+    """The new worker does not know when their chains expire."""
+    with serving(REQUIRE) as (old, _), serving(REQUIRE) as (new, _):
+        assert not visit(new, FIRST, client, visit(old, FIRST, client)[1])[0]
+
+
+def test_workers_rotate_their_own_keys_while_the_controller_is_down(
+    client: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_age_of_secret(periods: float) -> None:
+        monkeypatch.setattr(tls_contexts, "monotonic", lambda: FIRST.created + periods * TICKET_LIFETIME_S)
+
+    with serving() as (one, _), serving() as (two, _):
+        set_age_of_secret(1.9)
+        _, shared = visit(one, FIRST, client)
+        assert visit(two, FIRST, client, shared)[0]
+
+        set_age_of_secret(2.1)
+        resumed, own = visit(one, FIRST, client, shared)
+        assert not resumed
+        assert visit(one, FIRST, client, own)[0]
+        assert not visit(two, FIRST, client, own)[0]
+
+        set_age_of_secret(3.1)
+        assert not visit(one, FIRST, client, own)[0]
 
 
 @pytest.fixture(params=["unknown version", "other library", "no library", "no symbol"])

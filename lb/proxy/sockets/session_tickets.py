@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-from lb.model import TicketSecrets
+from lb.model import TICKET_LIFETIME_S, TicketSecrets
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +37,11 @@ def derive_ticket_key(secret: str, scope: str) -> bytes:
     """Derive a ticket key in OpenSSL's format. The keys of different scopes are unrelated."""
     blocks = (hmac.digest(secret.encode(), f"{number} {scope}".encode(), "sha512") for number in (1, 2))
     return b"".join(blocks)[:KEY_BYTES]
+
+
+def missed_rotations(secrets: TicketSecrets | None, now: float) -> int:
+    """Return how many rotations are more than one period late at the monotonic time `now`."""
+    return 0 if secrets is None else max(0, int((now - secrets.created) / TICKET_LIFETIME_S) - 1)
 
 
 class TicketKeys:

@@ -334,6 +334,12 @@ class TlsTransport(asyncio.Transport):
         return self._tls.getpeercert() or {}
 
     @property
+    def issuer_certificates(self) -> list[Mapping[str, Any]]:
+        """The CA certificates that verified the peer's certificate. A resumed session has none."""
+        tls: Any = self._tls  # The public method needs Python 3.13, and does not decode the certificates.
+        return [each.get_info() for each in (tls._sslobj.get_verified_chain() or [])[1:]]
+
+    @property
     def peer_certificate_der(self) -> bytes:
         """The peer's certificate in DER format, or b"" if there is none."""
         return self._tls.getpeercert(binary_form=True) or b""

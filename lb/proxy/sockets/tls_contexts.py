@@ -17,6 +17,7 @@ import ssl
 import sys
 from collections.abc import Iterable, Mapping
 from functools import partial
+from math import inf
 from time import monotonic, time  # noqa: TID251  # certificate validity is in wall-clock time
 from typing import Any, Final, NamedTuple
 
@@ -28,7 +29,7 @@ from lb.plugin import Table
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.sockets.certificate_index import CertificateGroup, CertificateIndex, wildcard_for
-from lb.proxy.sockets.session_tickets import TicketKeys
+from lb.proxy.sockets.session_tickets import TicketKeys, missed_rotations
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
 from lb.proxy.worker_state import WorkerState
 from lb.support.log_throttle import LogThrottle
@@ -131,6 +132,8 @@ class ServerTls:
         self._base_inputs: object = None  # What `_base` was built from.
         self._tickets: TicketKeys
         self._requests_client_cert = False  # whether client certificates are requested
+        # The Unix time at which the first CA certificate behind this worker's tickets expires.
+        self._first_issuer_expiry = inf
         self.handshake_s = 0.0
         name = "lb_tls_handshakes_total"
         self._counts: CounterSlotsByLabel[tuple[str, str]] = CounterSlotsByLabel(
@@ -149,8 +152,26 @@ class ServerTls:
         self._contexts.index, self._contexts.pem_data = index, pem_data
         unused = previous.remove_unless_in(index if previous is self._contexts else CertificateIndex())
         self._worker.loop.call_soon(self._release_gradually, unused)
+        if policy.client_auth != "none" and not self._requests_client_cert:
+            # The worker that this one replaces can no longer revoke its tickets when a CA expires.
+            self._revoke_sessions()
         self._requests_client_cert = policy.client_auth != "none"
         self._policy = policy
+
+    def on_tick(self, wall: float) -> None:
+        """
+        Revoke the sessions once a CA certificate that verified a client has expired at Unix time `wall`.
+
+        A ticket holds only the client's own certificate, so its chain cannot be checked on resumption.
+        """
+        if self._first_issuer_expiry < wall:
+            self._revoke_sessions()
+
+    def _revoke_sessions(self) -> None:
+        """Make every worker require a full handshake, in which the client's chain is verified again."""
+        key = self._listener.encode()
+        self._revocations.put(key, max(self._revocations.get(key) + 1, monotonic() + _NEVER_EVICTED))
+        self._first_issuer_expiry = inf
 
     def _release_gradually(self, contexts: list[ssl.SSLContext]) -> None:
         del contexts[-RELEASE_BATCH:]
@@ -161,14 +182,17 @@ class ServerTls:
         """Return the base context. Replace it first if its settings or ticket keys have changed."""
         contexts, secrets = self._contexts, self._worker.ticket_secrets
         revoked = self._revocations.get(self._listener.encode()) if self._requests_client_cert else 0.0
-        if self._base_inputs != (contexts, secrets, revoked):
+        # If the controller is down for hours, use a random key, and replace it in every period.
+        missed = missed_rotations(secrets, monotonic())
+        inputs = contexts, secrets, revoked, missed
+        if self._base_inputs != inputs:
             base, settings = contexts.build(()), contexts.settings
             base.sni_callback = partial(self._select_certificate, contexts)
             # A resumed handshake skips the client certificate check, so a ticket must be valid only
             # where the check is the same.
             scope = (self._listener, settings.minimum, settings.client_auth, settings.client_ca, revoked)
-            self._base, self._tickets = base, TicketKeys(base, secrets, repr(scope))
-            self._base_inputs = contexts, secrets, revoked
+            self._base, self._tickets = base, TicketKeys(base, None if missed else secrets, repr(scope))
+            self._base_inputs = inputs
         return self._base
 
     def wrap(self, client: AppProtocol) -> TlsTransport:
@@ -198,7 +222,7 @@ class ServerTls:
     def _record_client_certificate(self, transport: TlsTransport) -> str:
         """Record the client's certificate, if any. Return why it must be rejected, or ""."""
         try:
-            fields = transport.certificate
+            fields, issuers = transport.certificate, transport.issuer_certificates
         except ValueError:
             return "a name in the client certificate is not valid text"
         if not fields:
@@ -206,10 +230,11 @@ class ServerTls:
         # OpenSSL does not verify the certificate again when it resumes a session, and it issues a new
         # ticket each time, so a client could otherwise use an expired certificate indefinitely.
         if transport.resumed and ssl.cert_time_to_seconds(fields["notAfter"]) < time():
-            # Make every worker require a full handshake, in which the client can present a new one.
-            key = self._listener.encode()
-            self._revocations.put(key, max(self._revocations.get(key) + 1, monotonic() + _NEVER_EVICTED))
+            self._revoke_sessions()  # The client can then present a new certificate.
             return "the client certificate of the resumed TLS session has expired"
+        for issuer in issuers:
+            expiry = ssl.cert_time_to_seconds(issuer["notAfter"])
+            self._first_issuer_expiry = min(self._first_issuer_expiry, expiry)
         transport.client_certificate = ClientCertificate(
             transport.peer_certificate_der,
             format_subject_dn(fields.get("subject", ())),
