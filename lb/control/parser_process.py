@@ -106,7 +106,8 @@ def main() -> int:
 
 
 def _set_process_name() -> None:
-    with open("/proc/self/comm", "w") as name:
+    # The name only helps to read `ps`, so a read-only /proc must not prevent a reload.
+    with suppress(OSError), open("/proc/self/comm", "w") as name:
         name.write("lb-parser")
 
 

@@ -8,6 +8,7 @@ SRV records. If no DNS server is configured, it falls back to `getaddrinfo`.
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
 import logging
 import math
@@ -59,6 +60,8 @@ NO_EDNS: Final = -1
 DATAGRAM_BYTES: Final = 1232  # UDP payload size that avoids fragmentation.
 SHORT_ANSWER_MAX: Final = 8  # This many records fit in a datagram, whatever their names.
 DNS_PORT: Final = 53
+# After these errors, a file must be read again even if it has not changed.
+TEMPORARY_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO})
 IPV6_TEST_ADDRESS: Final = ("2001:4860:4860::8888", 53)  # Only tests for a route; nothing is sent.
 
 Slots = defaultdict[str, asyncio.Semaphore]  # By record type.
@@ -342,23 +345,32 @@ class DnsClient:
         stamp = file_stamps([] if self._servers else [RESOLV_CONF])
         if stamp == self._conf_stamp:
             return self._resolver
+        try:
+            self._resolver = self._build_resolver()
+        except (OSError, ImportError) as error:  # The stamp is unchanged, so the next lookup tries again.
+            raise LookupFailedError(0, f"cannot set up the DNS client: {error}") from None
         self._conf_stamp = stamp
         self._queries = {}  # Discard the responses of the previous servers.
+        return self._resolver
+
+    def _build_resolver(self) -> dns.asyncresolver.Resolver | None:
+        """Import dnspython and create a resolver. Raise OSError or ImportError if that should be retried."""
+        resolver_class = dns.asyncresolver.Resolver
         try:
-            resolver = dns.asyncresolver.Resolver(RESOLV_CONF, configure=not self._servers)
+            resolver = resolver_class(RESOLV_CONF, configure=not self._servers)
         except (dns.exception.DNSException, ValueError) as error:
+            if isinstance(cause := error.__context__, OSError) and cause.errno in TEMPORARY_ERRNOS:
+                raise cause from None  # dnspython reports an unreadable file as one without servers.
             # Fall back to the system resolver, which skips lines that it cannot parse.
             if not isinstance(error, dns.resolver.NoResolverConfiguration):
                 log.warning("%s: %s", RESOLV_CONF, str(error) or type(error).__name__)
-            self._resolver = None
             return None
         if self._servers:
             resolver.nameservers = [_parse_nameserver(each) for each in self._servers]
         resolver.timeout, resolver.lifetime = SERVER_TIMEOUT_S, QUERY_TIMEOUT_S
         # Otherwise Consul returns 3 random records.
         resolver.use_edns(EDNS, payload=DATAGRAM_BYTES)
-        self._resolver = resolver if resolver.nameservers else None
-        return self._resolver
+        return resolver if resolver.nameservers else None
 
     def _load_hosts_file(self) -> dict[str, list[str]]:
         stamp = file_stamps([self._hosts])
@@ -369,7 +381,9 @@ class DnsClient:
                     for ip, names in _parse_hosts(lines):
                         for name in names:
                             listed.setdefault(name, []).append(ip)
-            except OSError:
+            except OSError as error:
+                if error.errno in TEMPORARY_ERRNOS:
+                    raise LookupFailedError(0, f"cannot read {self._hosts}: {error.strerror}") from None
                 listed = {}
             listed.setdefault("localhost", ["127.0.0.1"])
             self._hosts_cache = (stamp, listed)

@@ -7,6 +7,7 @@ import mmap
 import os
 import random
 import re
+import sys
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
@@ -632,3 +633,10 @@ def test_reader_copies_the_records_between_two_fences(memory: int, monkeypatch: 
     assert (snapshot.total("lb_requests_total"), meters.view[slot]) == (1, 2)
     snapshot.close()
     meters.close()
+
+
+def test_scrape_omits_only_the_process_metrics_if_their_library_cannot_be_imported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    assert [each.name for each in build_and_process_metrics("1.2.3")] == ["lb_build_info"]
