@@ -126,7 +126,7 @@ class LeaderTasks:
         return pause
 
     def _is_alone_and_quiet(self) -> bool:
-        """Whether only a registry change, which wakes the tasks, can create urgent work."""
+        """Whether the checks can slow down, because any new work starts with a registry change."""
         replica = self._replica
         return (
             self._loop.time() - self._changed_at >= QUIET_INTERVAL_S

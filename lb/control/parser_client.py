@@ -143,9 +143,9 @@ class ParserClient:
         )
         try:
             await asyncio.shield(connecting)
-        # If cancelled, uvloop closes the descriptor, and the file object would later close a reused
-        # one.
         finally:
+            # If the task were cancelled, uvloop would close the descriptor, and the file object would
+            # later close a reused one.
             self._pipe, _ = await connecting
 
     async def _read_response(self) -> bytes:

@@ -161,7 +161,7 @@ def find_hung_children(children: Sequence[Child], sender: Child, now: float) -> 
     """
     Record a heartbeat from `sender`, and return the children that count as hung.
 
-    `now` is event loop time. If the speaker itself is late, the whole machine was paused and no
+    `now` is event loop time. If the sender itself is late, the whole machine was paused and no
     child is to blame. All timers are then reset, because one child may send two heartbeats before
     the others send one.
     """

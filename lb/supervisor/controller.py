@@ -294,7 +294,7 @@ class ControllerManager:
         self._supervisor.on_upgrade_request(message["id"])
 
     def _on_ready(self, _: Child, message: Message, __: list[int]) -> None:
-        self._disk_failed &= message["in_doubt"]  # Otherwise the failed log was duly removed.
+        self._disk_failed &= message["in_doubt"]  # Otherwise the failed log has been removed.
         self._supervisor.on_controller_ready()
 
     def _on_settings(self, _: Child, message: Message, __: list[int]) -> None:
