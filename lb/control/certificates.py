@@ -200,8 +200,7 @@ class CertificateStore:
         try:
             while True:
                 await sleep_aligned(POLL_S)
-                if self._entries:
-                    await self.poll_due_files()
+                await self.poll_due_files()
         finally:
             self._watching = False
             self._watcher.close()
@@ -209,6 +208,7 @@ class CertificateStore:
     async def poll_due_files(self) -> None:
         """Check all files if one may have changed, and otherwise only those whose turn it is."""
         if len(self._entries) <= POLLED_MAX or self._polls_until_watch:
+            self._watcher.close()  # A previous config may have needed the watches.
             self._polls_until_watch = max(0, self._polls_until_watch - 1)
             await self.poll_files()
         elif self._watcher.take_changes() or not self._watching or not self._is_steady():

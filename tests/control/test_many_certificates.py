@@ -100,6 +100,13 @@ async def test_change_that_inotify_misses_is_found_in_turn(sites: Sites) -> None
     assert await sites.poll_changes_anything(SITES // POLLED_MAX)
 
 
+async def test_watches_are_released_when_a_reload_removes_the_certificates(sites: Sites) -> None:
+    assert sites.store._watcher._fd is not None
+    sites.store.activate(Config())
+    await sites.store.poll_due_files()
+    assert sites.store._watcher._fd is None
+
+
 async def test_all_files_are_polled_without_inotify(
     sites: Sites, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
