@@ -274,5 +274,7 @@ apt_install = { \
       printf '\#!/bin/sh\nexit 101\n' >$$policy; chmod 755 $$policy; }; \
     $(APT) $(1) >/dev/null 2>&1 || { apt-get update -qq && $(APT) -qq $(1) >/dev/null; }; \
   else \
-    echo "Missing: $(1). Install and try again: sudo apt-get install $(1)" >&2; exit 1; \
+    echo "Some system packages are missing, and make installs them only as root on Debian or Ubuntu." >&2; \
+    echo "Install them with this command, or its equivalent on your system, and then run make again:" >&2; \
+    echo "  sudo apt-get update && sudo apt-get install $(1)" >&2; exit 1; \
   fi; }

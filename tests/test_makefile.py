@@ -81,6 +81,17 @@ def test_venv_whose_python_is_missing_is_recreated(environment: Path) -> None:
     assert f"-m venv {environment}" in would_do(environment)
 
 
+def test_user_without_root_is_told_how_to_install_a_missing_package(tmp_path: Path) -> None:
+    """A new system has no package lists, so `apt-get install` alone would fail."""
+    for name, script in {"id": "echo 1000", "python": 'case "$2" in *ensurepip*) exit 1;; esac'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+
+    output = shell(f"! PATH={tmp_path}:$PATH make run PYTHON=python VENV={tmp_path}/venv")
+
+    assert "  sudo apt-get update && sudo apt-get install python3-venv\n" in output
+
+
 def shell(command: str, directory: Path = ROOT) -> str:
     """Run a command that must succeed, and return its output."""
     result = subprocess.run(
