@@ -208,7 +208,7 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
         print_table(HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]])
     for each in data["backends"]:
         if each.get("changed") and (each["state"] != "active" or each.get("until")):
-            echo_err(f"{each['name'] or each['address']} is {format_admin_state(each)}")
+            echo_err(f"{each['name'] or each['address']}: {format_admin_state(each)}")
     for removed in data["leaving"]:
         echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
 

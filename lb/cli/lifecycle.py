@@ -279,7 +279,8 @@ def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None
     warnings = [each["text"] for each in data["alarms"]]
     warnings += map(_format_split, data["splits"])
     failing = [each for each in data["certificates"] if each["trouble"]]
-    failing.sort(key=lambda each: each["expires"] or inf)  # Issued certificates first.
+    # Issued certificates come first, then failed orders, and then pending orders.
+    failing.sort(key=lambda each: (each["expires"] or inf, not each["error"]))
     cert_errors = [f"certificate {each['trouble']}" for each in failing]
     for line in (*warnings, *cert_errors[:CERTS_LISTED_MAX]):
         echo(f"  {line}")

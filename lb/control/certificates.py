@@ -428,7 +428,7 @@ class CertificateStore:
                 "error": error,
                 "trouble": f"{error}: {_describe_cert_still_in_use(entry)}"
                 if error
-                else self._expiry_warning(key, entry),
+                else _pending_warning(key, entry) or self._expiry_warning(key, entry),
             }
             for key, users in self._users.items()
             if (entry := self._entries.get(key)) is not None
@@ -495,6 +495,13 @@ def _cert_files_with_users(config: Config) -> dict[Key, list[str]]:
         if upstream.tls.ca:
             wanted[upstream.tls.ca,].append(f"upstream.{name}")
     return dict(sorted(wanted.items()))
+
+
+def _pending_warning(key: Key, entry: _CertEntry) -> str | None:
+    """Describe a missing certificate without an error, which is one whose first ACME order is pending."""
+    if entry.value is not None:
+        return None
+    return f"{key[0]} has not been obtained from the CA yet, so clients cannot use its host name"
 
 
 def _describe_cert_still_in_use(entry: _CertEntry) -> str:

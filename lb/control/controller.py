@@ -606,7 +606,8 @@ class Controller:
             return "removed from the cluster"
         behind = [each.slot for each in self._worker_statuses() if not each.up or each.snapshot == 0]
         if behind or not self._worker_statuses():
-            return f"waiting for workers to start serving: {', '.join(map(str, behind)) or 'none'}"
+            workers = ", ".join(f"worker {slot}" for slot in behind) or "the workers"
+            return f"waiting for {workers} to start serving"
         if name := self._resolver.first_never_resolved_name():
             server = "Kubernetes API server" if name.startswith(KUBERNETES) else "DNS server"
             return f"the {server} has returned no address for {name}"

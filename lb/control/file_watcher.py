@@ -40,7 +40,7 @@ RETRY_POLLS = 30  # Polls until a failed parse or reload is retried with unchang
 SAME = "same"
 CHANGED = "changed"
 
-# Log messages for any state other than `SAME`.
+# Log messages for any state other than `SAME` and `CHANGED`.
 DIFFERS_MESSAGE = "the config on disk differs from the running config: %s"
 UNKNOWN_MESSAGE = "cannot compare the config on disk with the running config: %s"
 
@@ -149,7 +149,7 @@ class FileWatcher:
         # The error may be a missing certificate, whose file is not polled here, so retry later.
         self._retry_polls = 0 if found in (SAME, CHANGED) else RETRY_POLLS
         if found not in (SAME, before):
-            log.warning(UNKNOWN_MESSAGE if found.startswith("unknown") else DIFFERS_MESSAGE, found)
+            _log_difference(found)
         if found == SAME or found.startswith("unknown"):
             return
         if disk_digest is not None and digests_match(disk_digest, self._undone):
@@ -181,6 +181,14 @@ class FileWatcher:
 
 def _files_with_errors(errors: ConfigErrors) -> set[str]:
     return {os.path.abspath(each.file) for each in errors.problems if os.path.isfile(each.file)}
+
+
+def _log_difference(on_disk: str) -> None:
+    """Log a new value of `FileWatcher.on_disk` other than `SAME`."""
+    if on_disk == CHANGED:
+        log.warning("the config on disk has changed, and differs from the running config until a reload")
+    else:
+        log.warning(UNKNOWN_MESSAGE if on_disk.startswith("unknown") else DIFFERS_MESSAGE, on_disk)
 
 
 def _latest_ctime(files: tuple[str, ...]) -> float:

@@ -351,8 +351,10 @@ def test_failed_upgrade_reports_the_reason(admin_api: AdminHarness) -> None:
 
 def test_many_certificate_failures_do_not_hide_other_problems(admin_api: AdminHarness) -> None:
     plain = admin_api.ask("GET", "/v1/status").plain
-    dead = [{"trouble": f"{number}.example: refused", "expires": None} for number in range(300)]
-    plain["certificates"] = [*dead, {"trouble": "shop.pem expires in 2 days", "expires": 7.0}]
+    pending = {"trouble": "new.pem has not been obtained", "expires": None, "error": None}
+    failed = [{"trouble": f"{n}.example: refused", "expires": None, "error": "refused"} for n in range(299)]
+    expiring = {"trouble": "shop.pem expires in 2 days", "expires": 7.0, "error": None}
+    plain["certificates"] = [pending, *failed, expiring]
     with fake_admin() as fake:
         fake.says("GET /v1/status", plain)
         fake.says("GET /v1/upstreams", {"upstreams": []})
@@ -360,6 +362,7 @@ def test_many_certificate_failures_do_not_hide_other_problems(admin_api: AdminHa
 
     told = [line for line in lines if line.startswith("  ") and "certificate" in line]
     assert told[0] == "  certificate shop.pem expires in 2 days"
+    assert told[1] == "  certificate 0.example: refused"
     assert told[-1] == "  and 291 more certificates; see `lb status -o json`"
     assert len(told) == 11
 

@@ -32,6 +32,7 @@ def test_status_shows_override_expiry_and_forgotten_overrides(
         shown = run(admin_api, "status")
         assert f"{ONE}  draining for " in shown
         assert " (api via a: new disk), until " in shown
+        assert f"{ONE}: draining for " in run(admin_api, "backend", "list", "app")
 
         said: dict[str, Any] = {"upstream": "app", "key": TWO, "force": True}
         said |= {"by": Actor(token="ops"), "at": wall_time() - 2 * 86_400}

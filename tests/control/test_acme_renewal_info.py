@@ -203,6 +203,20 @@ class Standalone:
         return pair is not None and not self.manager._is_due_early(NAME, pair)
 
 
+async def test_first_order_is_reported_while_pending_and_logged_when_complete(
+    ca: ModernCa, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", renewal.log.name)
+    one = Standalone(ca, tmp_path, monkeypatch)
+    await one.load()
+    [pending] = one.store.status()
+    assert f"{NAME}.pem has not been obtained from the CA yet" in str(pending["trouble"])
+    assert pending["error"] is None
+
+    await one.run_until(lambda: f"{NAME}: obtained a certificate from" in caplog.text)
+    assert one.store.status()[0]["trouble"] is None
+
+
 async def test_idle_pause_grows_with_the_hostnames_but_ends_at_a_change(
     ca: ModernCa, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,10 +116,13 @@ async def test_config_read_but_not_applied_counts_as_changed(watched_file: Watch
     assert await watched_file.rest() == "changed"
 
 
-async def test_changed_file_is_reported_once(watched_file: WatchedFile) -> None:
+async def test_changed_file_is_reported_once(
+    watched_file: WatchedFile, caplog: pytest.LogCaptureFixture
+) -> None:
     watched_file.path.write_text("two!")
     assert await watched_file.rest() == "changed"
     assert await watched_file.rest() == "changed"
+    assert caplog.text.count("differs from the running config until a reload") == 1
     assert watched_file.told == ["changed"]
 
 

@@ -78,7 +78,7 @@ class ForceResult(BackendRef):
 
 
 class Certificate(TypedDict):
-    """A certificate file. `trouble` describes a load error or an approaching expiry."""
+    """A certificate file. `trouble` describes a load error, a pending order or an approaching expiry."""
 
     used_by: list[str]
     cert: str

@@ -484,7 +484,9 @@ class AcmeManager:
             if acme.profile:
                 pem += PROFILE_COMMENT + f"{acme.profile}\n".encode()
             pem += (await _run_order_process(request))["pem"].encode()
-            if not await self._install_certificate(name, pem) and self._is_configured(name, acme.directory):
+            if await self._install_certificate(name, pem):
+                log.info("%s: obtained a certificate from %s", name, acme.directory)
+            elif self._is_configured(name, acme.directory):
                 raise OperatorError(
                     "the issued certificate is not valid yet, or is about to expire; check the system clock"
                 )
