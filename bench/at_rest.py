@@ -14,13 +14,20 @@ import argparse
 import contextlib
 import re
 import shlex
-import sys
 import tempfile
 import time
 from pathlib import Path
 
 from compare import cpu_seconds, family, running
-from proxy_configs import BenchError, Proxy, backend_config, certificate, checkout_lb, free_port, program
+from proxy_configs import (
+    Proxy,
+    backend_config,
+    certificate,
+    checkout_lb,
+    free_port,
+    program,
+    run_script,
+)
 
 CONFIG = """
 [node]
@@ -100,7 +107,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except BenchError as error:
-        sys.exit(f"error: {error}")
+    run_script(main)

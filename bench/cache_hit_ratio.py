@@ -16,7 +16,6 @@ import contextlib
 import random
 import re
 import socket
-import sys
 import tempfile
 from collections.abc import Iterable
 from itertools import cycle
@@ -24,7 +23,16 @@ from pathlib import Path
 
 from cache_hits import FOR_ALL, KEPT_BY_ACCORD, change
 from compare import cpu_seconds, family, running
-from proxy_configs import BenchError, Proxy, accord, backend_config, checkout_lb, free_port, program
+from proxy_configs import (
+    BenchError,
+    Proxy,
+    accord,
+    backend_config,
+    checkout_lb,
+    free_port,
+    program,
+    run_script,
+)
 
 URLS = 5_000
 UNIFORM_URLS = 400
@@ -114,7 +122,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except BenchError as error:
-        sys.exit(f"error: {error}")
+    run_script(main)

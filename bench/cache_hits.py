@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import sys
 import tempfile
 from pathlib import Path
 
@@ -26,7 +25,16 @@ from compare import (
     relative_to_nginx,
     running,
 )
-from proxy_configs import BenchError, Proxy, accord, backend_config, checkout_lb, free_port, nginx, program
+from proxy_configs import (
+    Proxy,
+    accord,
+    backend_config,
+    checkout_lb,
+    free_port,
+    nginx,
+    program,
+    run_script,
+)
 
 FOR_ALL = 'add_header Cache-Control "public, max-age=3600"; return 200'
 KEPT_BY_NGINX = "proxy_cache kept; proxy_cache_valid 200 1h;"
@@ -86,7 +94,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except BenchError as error:
-        sys.exit(f"error: {error}")
+    run_script(main)

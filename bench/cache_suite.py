@@ -23,7 +23,7 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from proxy_configs import BenchError, free_port, program
+from proxy_configs import BenchError, free_port, program, run_script
 
 SUITE = "https://github.com/http-tests/cache-tests"
 COMMIT = "b55b8bda3dbb8c927c04e85bd8d496a8caa3e4ba"
@@ -154,7 +154,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except BenchError as error:
-        sys.exit(f"error: {error}")
+    run_script(main)

@@ -33,7 +33,7 @@ from pathlib import Path
 import uvloop
 from cluster_fixtures import Accord, AccordOnEtcd, Etcd, ThreeMemberCluster, running
 from large_writes import memory
-from proxy_configs import BenchError, busy_cores
+from proxy_configs import BenchError, busy_cores, run_script
 from raw_client import Connection, field_of, request
 from table import Table, percentile
 
@@ -532,12 +532,8 @@ def main() -> int:
     if unknown := set(options.only.split(",")) - set(MEASURES):
         parser.error(f"no such measure: {', '.join(sorted(unknown))}")
     directory = Path(tempfile.mkdtemp(prefix="bench-cluster-"))
-    try:
-        text = uvloop.run(measure(options, directory)).text()
-    except BenchError as error:
-        print(f"group: {error}", file=sys.stderr)
-        return 1  # Keep the logs for inspection.
-    shutil.rmtree(directory)
+    text = uvloop.run(measure(options, directory)).text()
+    shutil.rmtree(directory)  # After an error, the logs remain for inspection.
     print(text)
     if options.out:
         options.out.parent.mkdir(parents=True, exist_ok=True)
@@ -546,4 +542,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_script(main)

@@ -53,6 +53,7 @@ from proxy_configs import (
     haproxy,
     nginx,
     program,
+    run_script,
 )
 from sample_app import HEADER_BLOCKS
 
@@ -519,17 +520,13 @@ def main() -> int:
     if not os.sched_getaffinity(0) >= {PROXY_CORE, LOAD_CORE}:
         print("compare: cores 0 and 1 are needed, one to measure on and one for the load")
         return 2
-    try:
-        with contextlib.ExitStack() as stack:
-            if arguments.keep:
-                arguments.keep.mkdir(parents=True, exist_ok=True)
-                directory = arguments.keep.resolve()
-            else:
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="compare-")))
-            results = run(arguments, directory, stack)
-    except BenchError as error:
-        print(f"compare: {error}", file=sys.stderr)
-        return 1
+    with contextlib.ExitStack() as stack:
+        if arguments.keep:
+            arguments.keep.mkdir(parents=True, exist_ok=True)
+            directory = arguments.keep.resolve()
+        else:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="compare-")))
+        results = run(arguments, directory, stack)
     table = report(results, arguments)
     print(f"\n{table}")
     if arguments.out:
@@ -606,4 +603,4 @@ def run(arguments: argparse.Namespace, directory: Path, stack: contextlib.ExitSt
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_script(main)

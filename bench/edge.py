@@ -30,7 +30,7 @@ from edge_traffic.certificates import CERTIFICATE_ROWS, measure_certificates
 from edge_traffic.connections import MEMORY_WORKLOADS, measure_memory, measure_resumption
 from edge_traffic.cpu import WORKLOADS, measure_cpu
 from edge_traffic.testbed import LOAD_CORE, PEERS, Samples, Testbed
-from proxy_configs import BenchError, checkout_lb
+from proxy_configs import checkout_lb, run_script
 
 CERTIFICATE_ROUNDS_MAX = 3  # Each round starts every proxy again.
 
@@ -147,16 +147,12 @@ def main() -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     os.sched_setaffinity(0, [LOAD_CORE])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # The exit stops the servers.
-    try:
-        with tempfile.TemporaryDirectory(prefix="edge-") as directory, contextlib.ExitStack() as stack:
-            print(table_header(arguments, list(builds)), flush=True)
-            for name, samples in measure(Testbed(Path(directory), builds, stack), arguments):
-                print(format_row(name, samples, list(builds)), flush=True)
-    except (BenchError, OSError) as error:
-        print(f"edge: {error}", file=sys.stderr)
-        return 1
+    with tempfile.TemporaryDirectory(prefix="edge-") as directory, contextlib.ExitStack() as stack:
+        print(table_header(arguments, list(builds)), flush=True)
+        for name, samples in measure(Testbed(Path(directory), builds, stack), arguments):
+            print(format_row(name, samples, list(builds)), flush=True)
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_script(main)

@@ -15,7 +15,6 @@ import argparse
 import contextlib
 import gzip
 import random
-import sys
 import tempfile
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
@@ -34,7 +33,7 @@ from compare import (
     relative_to_nginx,
     running,
 )
-from proxy_configs import BenchError, Proxy, accord, checkout_lb, free_port, nginx
+from proxy_configs import Proxy, accord, checkout_lb, free_port, nginx, run_script
 
 VISITS = {
     "first": "1 KiB",
@@ -152,7 +151,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except BenchError as error:
-        sys.exit(f"error: {error}")
+    run_script(main)

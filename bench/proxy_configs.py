@@ -14,15 +14,24 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NoReturn
 
 BURNERS = 4  # For each core.
 
 
 class BenchError(Exception):
     """A problem that the user running the benchmark can fix."""
+
+
+def run_script(main: Callable[[], int | None]) -> NoReturn:
+    """Exit with the status that `main` returns, or with the message of a `BenchError` and status 1."""
+    try:
+        sys.exit(main())
+    except BenchError as error:
+        sys.exit(f"error: {error}")
 
 
 @dataclass

@@ -27,7 +27,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster_fixtures import cpu_of, family
-from proxy_configs import BenchError, checkout_lb, free_port
+from proxy_configs import BenchError, checkout_lb, free_port, run_script
 from raw_client import Connection, request
 
 START_SECONDS_MAX = 300.0
@@ -192,17 +192,13 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     print(HEAD)
     print("|---" * HEAD.count(" |") + "|")
-    try:
-        with tempfile.TemporaryDirectory(prefix="lb-scale-") as directory:
-            for kind in [words.only] if words.only else KINDS:
-                for size in map(int, words.sizes.split(",")):
-                    row = measure(kind, size, Path(directory), words.lb, words.workers)
-                    print(asyncio.run(row), flush=True)
-    except BenchError as error:
-        print(error, file=sys.stderr)
-        return 1
+    with tempfile.TemporaryDirectory(prefix="lb-scale-") as directory:
+        for kind in [words.only] if words.only else KINDS:
+            for size in map(int, words.sizes.split(",")):
+                row = measure(kind, size, Path(directory), words.lb, words.workers)
+                print(asyncio.run(row), flush=True)
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_script(main)

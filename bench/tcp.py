@@ -23,7 +23,15 @@ from typing import NamedTuple
 
 from edge_traffic.configs import Ports
 from edge_traffic.testbed import LOAD_CORE, PROXY_CORE, Server
-from proxy_configs import BenchError, certificate, free_port, nginx_head, nginx_temp_paths, program
+from proxy_configs import (
+    BenchError,
+    certificate,
+    free_port,
+    nginx_head,
+    nginx_temp_paths,
+    program,
+    run_script,
+)
 
 
 class Row(NamedTuple):
@@ -173,22 +181,18 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=2, help="the duration of one proxy's turn")
     arguments = parser.parse_args()
     lb = [str(arguments.lb.absolute())] if arguments.lb else [sys.executable, "-m", "lb.cli"]
-    try:
-        with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-            proxies = start_all(Path(directory), lb, stack)
-            print("| TCP proxying, CPU time | HAProxy, µs | Accord, µs | x HAProxy | Target |")
-            print("|---|--:|--:|--:|--:|")
-            for row in map(ROWS.__getitem__, arguments.rows):
-                rounds = [
-                    [measure(proxy, row, arguments.seconds) for proxy in proxies]
-                    for _ in range(1 + arguments.rounds)
-                ]
-                print(format_row(row, rounds[1:]), flush=True)  # The first round is a warm-up.
-    except BenchError as error:
-        print(error, file=sys.stderr)
-        return 1
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        proxies = start_all(Path(directory), lb, stack)
+        print("| TCP proxying, CPU time | HAProxy, µs | Accord, µs | x HAProxy | Target |")
+        print("|---|--:|--:|--:|--:|")
+        for row in map(ROWS.__getitem__, arguments.rows):
+            rounds = [
+                [measure(proxy, row, arguments.seconds) for proxy in proxies]
+                for _ in range(1 + arguments.rounds)
+            ]
+            print(format_row(row, rounds[1:]), flush=True)  # The first round is a warm-up.
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_script(main)

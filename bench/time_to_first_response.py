@@ -25,7 +25,7 @@ import time
 from pathlib import Path
 
 from compare import ROOT, comma_list, fetch, running, tail
-from proxy_configs import BenchError, Proxy, backend_config, free_port, program
+from proxy_configs import BenchError, Proxy, backend_config, free_port, program, run_script
 
 WAYS = ("caddy", "uvx", "folder")
 RELEASE = ROOT / "out/release"
@@ -112,7 +112,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except BenchError as error:
-        sys.exit(f"error: {error}")
+    run_script(main)
