@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -256,12 +256,13 @@ def upgrade_and_stop(call: GeneratedClient) -> None:
     call.instance.wait_upgraded()
     until(lambda: call("get_cluster").leader, "a leader")
     # The generated client reads a whole response, so the event stream must end: the stop ends it.
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
+        stack.callback(call.instance.end)  # After a failure, the pool would wait for the stream forever.
         watcher = GeneratedClient(call.instance)
         events = pool.submit(watcher, "get_events")
         until(lambda: watcher.responded, "the event stream")
         assert call("post_stop", body={"drain": "1s"}).stopping
-        assert "event: closed" in events.result()
+        assert "event: closed" in events.result(WAIT_TIMEOUT_S)
     call.succeeded |= watcher.succeeded
 
 
