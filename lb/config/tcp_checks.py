@@ -23,7 +23,6 @@ _HTTP_LISTENER_KEYS: Final = (
     "limits.header_size", "limits.headers", "limits.request_line", "limits.concurrent_streams",
     "limits.body_rate", "timeouts.stall", "timeouts.idle",
 )  # fmt: skip
-# `drain.soft` has no effect either, but a short `drain.force` is valid only if it is lowered too.
 _HTTP_UPSTREAM_KEYS: Final = (
     "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",
     "retries.statuses", "retries.non_idempotent", "timeouts.response_header", "timeouts.stall",
@@ -69,7 +68,7 @@ def tcp_warnings(config: Config) -> Iterator[str]:
     for name in sorted(config.upstreams_by_use()[0]) if not config.admin.tokens else ():
         if _find_local_backend(config.upstream[name], [config.admin.address]) is not None:
             yield (
-                f"upstream.{name} relays TCP connections to the admin API, which takes their clients for"
+                f"upstream.{name} relays TCP connections to the admin API, which treats their clients as"
                 " local users and requires no token from them; add admin.tokens"
             )
 
@@ -147,6 +146,13 @@ def _check_upstream(
     if for_tcp and not for_http:
         for key in overridden_keys(upstream, defaults, *_HTTP_UPSTREAM_KEYS):
             yield no_effect_finding(key, "on an upstream that only TCP connections use")
+        # A short `force` requires a short `soft`. Equal values describe what happens to TCP connections.
+        if upstream.drain.soft != upstream.drain.force and overridden_keys(upstream, defaults, "drain.soft"):
+            yield no_effect_finding(
+                "drain.soft",
+                "on an upstream that only TCP connections use, because they continue until drain.force",
+                "remove it, or set it to the same value as drain.force",
+            )
     if upstream.health is None or not upstream.health.close:
         return
     if for_tcp and upstream.panic_threshold:

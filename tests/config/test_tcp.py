@@ -41,6 +41,7 @@ def _certificate(workdir: ConfigDir) -> None:
         f'{CLOSE}\nupstream.db.panic_threshold = "0%"',
         'upstream.db.drain = { soft = "5s", force = "5s" }\nupstream.db.timeouts.tunnel = "24h"',
         'upstream_defaults = { via = false, keepalive.idle = "1s" }',
+        'upstream_defaults.drain.soft = "1s"\nupstream.app.drain.soft = "2s"',
     ],
 )
 def test_valid_configs_have_no_warnings(workdir: ConfigDir, extra: str) -> None:
@@ -86,6 +87,8 @@ def test_valid_configs_have_no_warnings(workdir: ConfigDir, extra: str) -> None:
         ('listener.secure.client_auth = "require"\nlistener.secure.client_ca = "a.pem"', "would bypass"),
         ('upstream.db.balance = "hash"\nupstream.db.hash_key = "path"', "hash_key has no effect on TCP"),
         ('upstream.db.protocol = "h2"', "protocol has no effect on an upstream that only TCP"),
+        ('upstream.db.drain.soft = "1m"', "drain.soft has no effect on an upstream that only TCP"),
+        ('upstream.db.drain = { soft = "0s", force = "5s" }', "drain.soft has no effect"),
         (CLOSE, "health.close conflicts with panic mode"),
         (CLOSE.replace(".db", ".app"), "health.close has no effect on an upstream that only HTTP"),
     ],
