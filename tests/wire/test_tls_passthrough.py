@@ -18,7 +18,9 @@ from playwright.sync_api import sync_playwright
 from http2.harness import Client
 from lb.model import ListenerLimits, ListenerTimeouts, Outlier, Route, Upstream
 from lb.net import postgres
+from lb.proxy.clients.drain import ConnectionDrainer
 from lb.proxy.sockets import deadlines
+from lb.proxy.sockets.read_after_reset import has_unread_data
 from lb.proxy.tcp.client import TcpConnection
 from wire.harness import LISTENER, Connection, Origin, Proxy, response, response_script, until
 from wire.tcp_harness import TCP, echo, ending, greeting, logged, read_to_end, receive, tcp_proxy
@@ -43,6 +45,7 @@ HTTPS = replace(LISTENER, tls=TLS)
 NO_DEFAULT = replace(TCP, upstream=None)
 HELLO = openssl_hello(VAULT)
 CANCEL = b"\0\0\0\x10\x04\xd2\x16\x2e" + bytes(8)
+PROXY_HEADER = b"PROXY TCP4 192.0.2.1 192.0.2.2 1000 443\r\n"
 HTML = b"Content-Type: text/html"
 
 
@@ -241,6 +244,44 @@ def test_postgres_ssl_request_is_answered_and_replayed(reply: bytes) -> None:
 
             assert read_to_end(client)[0] == (HELLO if reply == b"S" else b"")
         assert logged(proxy)[0]["status"] == (200 if reply == b"S" else 502)
+
+
+def test_postgres_gss_request_is_answered_only_once() -> None:
+    """Otherwise a client that does not read could fill the write buffer with answers."""
+    with by_name() as proxy, proxy.connect() as client:
+        client.sendall(postgres.GSS_REQUEST)
+        assert receive(client, 1) == postgres.DECLINED
+
+        client.sendall(postgres.GSS_REQUEST)
+
+        assert receive(client, 1) == b"d"
+
+
+@pytest.mark.parametrize(
+    ("proxy_protocol", "read", "unread"),
+    [(False, b"", HELLO), (False, HELLO[:20], b""), (True, b"", PROXY_HEADER + HELLO), (False, b"", b"")],
+    ids=["unread", "partial", "unread PROXY header", "silent"],
+)
+def test_drain_closes_a_new_connection_only_if_it_has_sent_nothing(
+    proxy_protocol: bool, read: bytes, unread: bytes
+) -> None:
+    listener = replace(TCP, proxy_protocol=proxy_protocol, trusted_proxies=("127.0.0.1",))
+    with by_name(listener=listener) as proxy, proxy.connect() as client:
+        [connection] = until(lambda: proxy.call(lambda: tuple(proxy.server.clients)), "the connection")
+        assert isinstance(connection, TcpConnection)
+        client.sendall(read)
+        until(lambda: connection.transport is not None and bool(connection._hello) == bool(read), "a read")
+
+        def send_and_drain() -> None:  # This blocks the event loop, so the data stays unread.
+            client.sendall(unread)
+            until(lambda: not unread or has_unread_data(connection.transport), "the data to arrive")
+            ConnectionDrainer(0.0, 1.0, 1.0).close_due_connections([connection], 1.0)
+
+        proxy.call(send_and_drain)
+
+        if read:
+            client.sendall(HELLO[len(read) :])
+        assert client.recv(1) == (b"v" if read or unread else b"")
 
 
 @pytest.mark.parametrize("reply", [b"\x15\x03\x03\x00\x02\x02\x46", b""], ids=["alert", "close"])

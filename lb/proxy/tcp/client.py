@@ -35,6 +35,7 @@ from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.overload import LoadShedder
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
+from lb.proxy.sockets.read_after_reset import has_unread_data
 from lb.proxy.tcp.relay import Relay, StreamKind
 from lb.proxy.tcp.routes import TcpRoutes
 from lb.telemetry.request_record import TcpRecord
@@ -44,7 +45,7 @@ class TcpPhase(Enum):
     """The state of a `TcpConnection`."""
 
     ACCEPTED = 1  # This includes waiting for a PROXY header.
-    HELLO = 2  # The first bytes, which select the route, are awaited.
+    HELLO = 2  # Waiting for the first bytes, which select the route.
     HANDSHAKE = 3  # The listener is terminating TLS.
     RELAYING = 4
     CLOSED = 5
@@ -84,9 +85,9 @@ class TcpConnection:
     """The asyncio protocol of a connection until it is routed, and then the server's handle on it."""
 
     __slots__ = (
-        "_buffer", "_hello", "_kind", "_name", "_peer", "_phase", "_relay", "_server", "address",
-        "connection_limits", "deadline", "draining", "listener", "network", "proxy_addresses", "rejection",
-        "started", "transport", "worker",
+        "_buffer", "_gss_declined", "_hello", "_kind", "_name", "_peer", "_phase", "_relay", "_server",
+        "address", "connection_limits", "deadline", "draining", "listener", "network", "proxy_addresses",
+        "rejection", "started", "transport", "worker",
     )  # fmt: skip
 
     connection_limits: ConnectionCounters
@@ -107,6 +108,7 @@ class TcpConnection:
         self._peer = ""
         self._buffer = b""  # The first bytes, until they are known to start a ClientHello.
         self._hello: ClientHelloReader | None = None
+        self._gss_declined = False  # PostgreSQL's GSSENCRequest is answered only once.
         self._name = ""  # The server name (SNI).
         self._kind = StreamKind.OPAQUE
         self._relay: Relay | None = None
@@ -127,8 +129,8 @@ class TcpConnection:
 
     @property
     def idle(self) -> bool:
-        """Whether the ClientHello is awaited, so that closing the connection interrupts nothing."""
-        return self._phase is _HELLO
+        """Whether the connection is still waiting for its PROXY header or ClientHello."""
+        return self._phase is _HELLO or self._phase is _ACCEPTED
 
     def proxy_header(self, version: str) -> bytes:
         """Return the PROXY header that reports the client to a backend, or b"" if `version` is ""."""
@@ -177,7 +179,7 @@ class TcpConnection:
             self._set_closed()  # A peer that sent nothing only probed whether the port is open.
 
     def pause_writing(self) -> None:
-        """Do nothing, because this protocol writes only single bytes, for a limited time."""
+        """Do nothing, because this protocol writes at most two bytes."""
 
     def resume_writing(self) -> None:
         """Do nothing, because writing is never paused."""
@@ -210,8 +212,11 @@ class TcpConnection:
         self.draining = True
 
     def close_when_idle(self) -> None:
-        """Close a connection that has not sent its ClientHello."""
-        if self.idle:
+        """Close an idle connection, unless part of its ClientHello has arrived, even if it is unread."""
+        transport = self.transport
+        if not self.idle or transport is None or transport.is_closing():
+            return
+        if self._hello is None and not self._buffer and not has_unread_data(transport):
             self.kill("shutdown")
 
     def kill(self, outcome: str) -> None:
@@ -241,7 +246,7 @@ class TcpConnection:
     # Finding the server name.
 
     def _read_first_bytes(self, data: bytes) -> None:
-        """Tell TLS from other protocols. PostgreSQL asks for permission before it starts TLS."""
+        """Distinguish TLS from other protocols. PostgreSQL asks for permission before it starts TLS."""
         self._buffer = b""
         if data[0] == HANDSHAKE_RECORD:
             self._hello, self._kind = ClientHelloReader(), StreamKind.TLS
@@ -251,7 +256,8 @@ class TcpConnection:
         elif data == postgres.SSL_REQUEST:
             self._hello, self._kind = ClientHelloReader(), StreamKind.POSTGRES_TLS
             self.transport.write(postgres.ACCEPTED)
-        elif data == postgres.GSS_REQUEST:  # The client then asks for TLS, which reveals the name.
+        elif data == postgres.GSS_REQUEST and not self._gss_declined:
+            self._gss_declined = True  # The client now asks for TLS, which reveals the name.
             self.transport.write(postgres.DECLINED)
         elif postgres.may_be_incomplete_request(data):
             self._buffer = data

@@ -77,7 +77,7 @@ class RelaySocket:
     def connection_made(self, transport: asyncio.Transport) -> None:
         self.transport = transport
         if self.owner is None:
-            transport.abort()  # The attempt was given up while this call was pending.
+            transport.abort()  # The attempt was abandoned while this call was pending.
         else:
             self.owner.on_connected(self)
 
@@ -108,7 +108,7 @@ class RelaySocket:
         if self.owner is None or self.transport is None:  # The connect task reports a failed handshake.
             return
         if not self.eof and not self.is_tls:  # The TLS transport does this itself.
-            # A write may have failed before the peer's last words, such as an error message, were read.
+            # A write may have failed before the peer's final data, such as an error message, was read.
             for data in read_remaining(self.transport):
                 if data:
                     self.data_received(data)
