@@ -191,6 +191,71 @@ async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
     assert not one._in_backoff("a.example")
 
 
+class Member:
+    """A member that has no certificate for a.example. `sections` are added to its config."""
+
+    def __init__(self, **sections: Any) -> None:
+        self.configure(**sections)
+        certificates: Any = SimpleNamespace(
+            account=object(), has_file_error=lambda _: True, served_cert=lambda _: None
+        )
+        self.manager = AcmeManager(
+            cast(Any, self), certificates, lambda: self.config, lambda: True, lambda: NOW
+        )
+        self.manager.shorten_backoffs()
+        self.peers: list[Member] = []
+
+    def configure(self, **sections: Any) -> None:
+        listener = {"address": ":1", "tls": ordered(Path("/acme"))}
+        self.config = Config.model_validate({"listener": {"web": listener}, **sections})
+
+    def record_refusal(self) -> None:
+        self.manager._record_failure("a.example", self.config.acme.directory, CaRefusedError("no"))
+
+    async def call_all_members(self, method: str, params: Any, timeout_s: float) -> dict[int, Any]:
+        return dict(
+            enumerate([await each.manager.share_certificate_with_peer(None, params) for each in self.peers])
+        )
+
+    async def defers_order(self) -> bool:
+        return await self.manager._copy_from_peers_or_defer("a.example", cast(Any, None))
+
+
+HOOK = {"provider": "command", "command": "/hook"}
+USES_DNS = {"acme_dns": HOOK | {"names": ["a.example"]}}
+
+
+@pytest.mark.parametrize(
+    ("refused", "other", "backs_off"),
+    [
+        ({}, {}, True),
+        (USES_DNS, USES_DNS, True),
+        ({"acme_dns": HOOK}, USES_DNS, False),
+        (USES_DNS, {}, False),
+        ({"acme": {"profile": "short"}}, {}, False),
+    ],
+)
+async def test_refusal_delays_only_members_that_would_place_the_same_order(
+    refused: dict[str, Any], other: dict[str, Any], backs_off: bool
+) -> None:
+    first, second = Member(**refused), Member(**other)
+    second.peers = [first]
+
+    first.record_refusal()
+
+    assert await second.defers_order() is backs_off
+
+
+async def test_reload_ends_the_backoff_if_it_changes_the_challenge_type() -> None:
+    member = Member(acme_dns=HOOK)
+    member.record_refusal()
+
+    for names, backs_off in ((["b.example"], True), (["a.example"], False)):
+        member.configure(acme_dns=HOOK | {"names": names})
+        member.manager.shorten_backoffs()
+        assert await member.defers_order() is backs_off
+
+
 def test_non_acme_response_gives_a_readable_error() -> None:
     """As during CA maintenance."""
     answer = Response()

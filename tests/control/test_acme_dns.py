@@ -34,6 +34,8 @@ own.apps A 192.0.2.1
 *.aliases CNAME own.apps
 _acme-challenge.delegated CNAME hop
 hop CNAME delegated.{CHALLENGE_ZONE}.
+_acme-challenge.option CNAME -v
+_acme-challenge.pipe CNAME a|b
 _acme-challenge.loop CNAME _acme-challenge.loop
 """
 CHALLENGE = f"_acme-challenge.{ZONE}"
@@ -244,6 +246,16 @@ def test_command_failures_are_reported(
     monkeypatch.setattr(dns_providers, "COMMAND_TIMEOUT_S", 0.1)
     settings = write_program(tmp_path / "slow", "#!/bin/sh\nexec sleep 60")
     assert "did not finish within 0.1 s" in failure(zone, **settings)
+
+
+@pytest.mark.parametrize("host", ["option", "pipe"])
+def test_command_never_receives_a_cname_target_with_special_characters(
+    zone: ReplicatedZone, tmp_path: Path, host: str
+) -> None:
+    settings = write_program(tmp_path / "hook", f"touch {tmp_path}/ran; exit 1")
+
+    assert "is not a valid record name" in failure(zone, f"{host}.{ZONE}", **settings)
+    assert not (tmp_path / "ran").exists()
 
 
 class FakeCloudflare(HTTPServer):

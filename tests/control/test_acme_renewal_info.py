@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import trustme
+from acme import errors
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -127,6 +128,25 @@ def test_window_and_retry_after_are_read_and_invalid_advice_is_an_error(ca: Mode
         (200, {}, b"not JSON"),
     ):
         assert list(run_order(request)["renewal_info"][NAME]) == ["error"]
+
+
+def test_timeout_keeps_the_advice_that_has_arrived(ca: ModernCa, monkeypatch: pytest.MonkeyPatch) -> None:
+    get = RetryingAcmeHttpClient.get
+
+    def time_out_for_others(self: RetryingAcmeHttpClient, url: str) -> Any:
+        if "/ari/" in url and not url.endswith(IDENTIFIER):
+            raise errors.TimeoutError  # As from the order process's alarm.
+        return get(self, url)
+
+    monkeypatch.setattr(RetryingAcmeHttpClient, "get", time_out_for_others)
+    good, stuck = make_certificate().decode(), make_certificate(serial=1).decode()
+    request = question_for(ca.server) | {"certificates": {"first": good, "stuck": stuck, "last": good}}
+
+    found = run_order(request)["renewal_info"]
+
+    assert "window" in found["first"]
+    assert list(found["stuck"]) == ["error"]
+    assert "last" not in found, "it stays due, so the next batch starts with it"
 
 
 def test_renewal_times_are_spread_over_the_window() -> None:

@@ -8,6 +8,7 @@ therefore read back from every authoritative server. Only the order process impo
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -37,6 +38,7 @@ POLL_S: Final = 1.0
 # A label that no zone defines, so that any record found for it comes from a wildcard.
 PROBE_LABEL: Final = "_accord-wildcard-probe"
 ADDRESS_TYPES: Final = ("A", "AAAA")
+_SAFE_LABEL: Final = re.compile(rb"\w[\w-]*")
 
 Servers = Mapping[str, str]  # The name of each name server, by its address ("IP" or "IP:PORT").
 
@@ -120,6 +122,12 @@ def _follow_delegation(resolver: dns.resolver.Resolver, start: Name) -> Name:
         ):
             return name
         name = aliases[0].target
+        # The owner of the zone chooses this name, and it becomes an argument of the operator's command.
+        if not all(_SAFE_LABEL.fullmatch(label) for label in name.labels[:-1]):
+            raise DnsChallengeError(
+                f"{start} is an alias of {name}, which is not a valid record name; use only letters, digits,"
+                " underscores and hyphens in the CNAME's target, and do not start a label with a hyphen"
+            )
     raise DnsChallengeError(f"{start} leads through more than {CNAMES_MAX} CNAME records; check for a loop")
 
 

@@ -123,7 +123,7 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
             if transient or response.ok:
                 raise CaUnavailableError(format_error(error)) from None
             raise
-        except (AttributeError, TypeError):  # The body is JSON, but no problem document.
+        except (AttributeError, TypeError):  # The body is JSON, but not a problem document.
             kind = CaUnavailableError if transient else errors.Error
             raise kind(format_error(errors.ClientError(response))) from None
         is_page = response.headers.get("Content-Type", "").startswith("text/html")
@@ -268,6 +268,7 @@ def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
 
     Under `renewal_info`, return for each hostname the `window` (two Unix times) and the seconds
     until the next query as `interval_s`, or an `error`. All are omitted if the CA has no advice.
+    If the process runs out of time, the hostnames that it has not queried are left out.
     """
     ca, net = _connect(request)
     found: dict[str, dict[str, Any]] = {}
@@ -287,7 +288,8 @@ def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
                 next_query = client.ClientV2.retry_after(response, ARI_INVALID_RETRY_AFTER_S)
                 found[name]["interval_s"] = (next_query - datetime.now()).total_seconds()
         except errors.TimeoutError:
-            raise
+            found[name] = {"error": "the CA did not respond in time"}
+            break
         except (errors.Error, RequestException) as error:
             found[name]["error"] = format_error(error)
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError):
@@ -327,11 +329,11 @@ def _register_account(ca: client.ClientV2, signer: JWKEC, request: dict[str, Any
         binding = messages.ExternalAccountBinding.from_data(
             signer.public_key(), request["eab_id"], request["eab_key"], ca.directory
         )
-    ours = messages.NewRegistration.from_data(
+    registration = messages.NewRegistration.from_data(
         email=request["email"], external_account_binding=binding, terms_of_service_agreed=True
     )
     try:
-        ca.new_account(ours)
+        ca.new_account(registration)
     except errors.ConflictError as known:
         found = messages.RegistrationResource(uri=known.location, body=messages.Registration())
         ca.net.account = found

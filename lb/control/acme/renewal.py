@@ -17,7 +17,7 @@ import logging
 import os
 import sys
 from asyncio.subprocess import PIPE
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -48,6 +48,8 @@ log = logging.getLogger(__name__)
 
 PART: Final = "control/acme/renewal"
 SOURCE: Final = "acme"  # The `source` of registry writes made by this module.
+HTTP_01: Final = "http-01"
+DNS_01: Final = "dns-01"
 POLL_S: Final = 1.0
 NAMES_PER_POLL: Final = 256  # With more hostnames, an idle instance checks them less often.
 RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
@@ -96,7 +98,7 @@ class OrderFailure:
     at: float
     reason: str
     refused: bool  # True if the CA refused the order; False for a local disk or network error.
-    transient: int = 0  # Transient errors in a row since then. `count` does not count them.
+    transient: int = 0  # Consecutive transient errors since then, which `count` excludes.
 
     def backoff_s(self, pair: CertKeyPair | None = None) -> float:
         """Return the seconds until the next attempt; `pair` is the certificate to be renewed."""
@@ -158,6 +160,11 @@ def is_newer_certificate(response: JsonDict, ours: CertKeyPair | None, now: floa
     return bool((response["starts"], ends) > (ours.not_before, ours.not_after))
 
 
+def challenge_type(name: str, dns: AcmeDns | None, acme_names: Collection[str]) -> str:
+    """Return `DNS_01` or `HTTP_01` for a hostname. `acme_names` are all names that listeners request."""
+    return DNS_01 if dns is not None and dns.validates(name, acme_names) else HTTP_01
+
+
 def is_locked_for_order(lock: Lock | None, now: float) -> bool:
     """Return whether a member holds the lock for a current order, rather than an API client."""
     return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_HELD_MAX_S
@@ -200,6 +207,7 @@ class AcmeManager:
         self._renewal_info: dict[str, RenewalInfo] = {}
         self._renewed_at: dict[str, float] = {}  # When each certificate was last replaced (loop clock).
         self._order_settings: tuple[str | None, AcmeDns | None] | None = None
+        self._names_at_reload: Collection[str] = ()  # The ACME hostnames of the last config.
 
     def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""
@@ -215,12 +223,17 @@ class AcmeManager:
         """Shorten long backoffs, because a reload may have fixed the cause."""
         previous, config = self._order_settings, self._config()
         self._order_settings = config.acme.profile, config.acme_dns
-        if previous is not None and previous != self._order_settings:
+        previous_names, self._names_at_reload = self._names_at_reload, self._cert_paths()
+        if previous is not None:
             # The CA has not counted local errors, such as a wrong DNS key, so retry them now. A
-            # refusal may have been for the previous profile.
+            # refusal may have been for the previous profile or challenge type.
             has_new_profile = previous[0] != config.acme.profile
             for name in [
-                name for name, each in self._failures.items() if has_new_profile or not each.refused
+                name
+                for name, each in self._failures.items()
+                if has_new_profile
+                or challenge_type(name, previous[1], previous_names) != self._challenge_type(name)
+                or (not each.refused and previous != self._order_settings)
             ]:
                 self._record_outcome(name, None)
                 self._next_check.pop(name, None)
@@ -240,6 +253,8 @@ class AcmeManager:
             "ends": pair.not_after if pair else 0.0,
             "pair": account.encrypt(pair.pem, name) if pair else "",
             "failure": failure.to_tuple() if failure and failure.refused else None,
+            "challenge": self._challenge_type(name),
+            "profile": self._config().acme.profile,
         }
 
     async def run(self) -> None:
@@ -338,7 +353,7 @@ class AcmeManager:
             return
         lock = acme_lock_name(name)
         by = Actor(member=self._cluster.name, source=SOURCE)
-        take = AcquireLock(
+        acquire = AcquireLock(
             lock=lock,
             owner=self._cluster.name,
             ttl=LOCK_TTL_S,
@@ -347,7 +362,7 @@ class AcmeManager:
             idempotency_key=uuid4().hex,
         )
         try:
-            reply = await self._cluster.propose(take)
+            reply = await self._cluster.propose(acquire)
         except PROPOSAL_ERRORS as error:
             await self._order_without_lock_if_urgent(name, account, error.message)
             return
@@ -433,13 +448,10 @@ class AcmeManager:
                 elif await self._install_certificate(name, pem):
                     log.info("%s: copied the certificate from member %s", name, member)
                     return True
-            if theirs := response.get("failure"):
-                known, failure = self._last_failure(name), OrderFailure(*theirs)
-                if known is None or failure.at > known.at:
-                    self._record_outcome(name, failure)
+            self._adopt_refusal(name, response)
         if self._in_backoff(name):
             return True
-        if self._dns_settings(name):
+        if self._challenge_type(name) == DNS_01:
             return False
         # The CA may send an HTTP-01 challenge to any member, and some have not been reloaded yet.
         unable = sorted(member for member, response in responses.items() if not response)
@@ -451,11 +463,30 @@ class AcmeManager:
             )
         return bool(unable) and not self._has_waited_too_long(name)
 
+    def _adopt_refusal(self, name: str, response: JsonDict) -> None:
+        """Apply a member's backoff, unless its order differed from the one that this instance would place."""
+        if not response.get("failure"):
+            return
+        acme, known, failure = (
+            self._config().acme,
+            self._last_failure(name),
+            OrderFailure(*response["failure"]),
+        )
+        # Older versions use only HTTP-01 and no profile, and report neither.
+        refused_order = failure.ca, response.get("challenge", HTTP_01), response.get("profile")
+        own_order = acme.directory, self._challenge_type(name), acme.profile
+        if refused_order == own_order and (known is None or failure.at > known.at):
+            self._record_outcome(name, failure)
+
+    def _challenge_type(self, name: str) -> str:
+        """Return the challenge type that the active config selects for the hostname."""
+        return challenge_type(name, self._config().acme_dns, self._cert_paths())
+
     def _dns_settings(self, name: str) -> JsonDict | None:
         """Return the `[acme_dns]` settings, with the token, if the hostname uses DNS-01."""
         config = self._config()
         dns = config.acme_dns
-        if dns is None or not dns.validates(name, self._cert_paths()):
+        if dns is None or self._challenge_type(name) != DNS_01:
             return None
         return dict(dns) | {"resolver": dns.resolver or config.node.resolver}
 
@@ -566,8 +597,8 @@ class AcmeManager:
     def _last_failure(self, name: str) -> OrderFailure | None:
         """Return the hostname's last failure at the configured CA, if any."""
         failure = self._failures.get(name)
-        asked = self._config().acme.directory
-        return failure if failure is not None and failure.ca == asked else None
+        directory = self._config().acme.directory
+        return failure if failure is not None and failure.ca == directory else None
 
 
 def _ca_url_comment_line(ca: str) -> bytes:
