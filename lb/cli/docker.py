@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from email.utils import parsedate_to_datetime
 from ipaddress import ip_address
 from typing import Any
 
@@ -47,8 +48,8 @@ DOCKER_TIMEOUT_S = 20.0
 REPLAY_S = 600  # Events of this age are read again, to find the containers that are already stopping.
 DOCKER_CONNECTIONS_MAX = 16
 EVENT_BYTES_MAX = 32 << 20  # An event contains all labels of its container, whose size Docker does not limit.
-# The last three mean that the server's response is not that of a Docker API.
-DOCKER_ERRORS = (aiohttp.ClientError, OSError, HttpProcessingError, ValueError, LookupError)
+INVALID_JSON_ERRORS = (ValueError, LookupError, TypeError, AttributeError)  # From unexpected responses.
+DOCKER_ERRORS = (aiohttp.ClientError, OSError, HttpProcessingError, *INVALID_JSON_ERRORS)
 REFUSAL_STATUSES = (400, 403, 404, 409)  # These concern one backend, so another instance would agree.
 
 
@@ -270,14 +271,15 @@ class DockerWatcher:
             for delay in delays:
                 await asyncio.sleep(delay)
                 await self._read_details(session, container_id)
-        except (TimeoutError, aiohttp.ClientResponseError) as error:
-            # One stuck container must not interrupt the events of the others.
+        except (TimeoutError, aiohttp.ClientResponseError, *INVALID_JSON_ERRORS) as error:
+            # One stuck or invalid container must not interrupt the events of the others.
             echo_err(f"cannot inspect container {container_id}, so its last known state is used: {error}")
         del self._inspections[container_id]
 
     async def _read_details(self, session: aiohttp.ClientSession, container_id: str) -> None:
-        details = await self._get(session, f"/containers/{container_id}/json", may_be_gone=True)
-        self.containers.apply_details(container_id, details)
+        async with session.get(f"/containers/{container_id}/json") as response:
+            details = None if response.status == 404 else await _read_json(response)
+        self.containers.apply_details(container_id, details, _response_time(response))
         self.changed.set()
 
     def _new_session(self) -> aiohttp.ClientSession:
@@ -290,12 +292,9 @@ class DockerWatcher:
         tcp = aiohttp.TCPConnector(limit=DOCKER_CONNECTIONS_MAX)
         return aiohttp.ClientSession(f"http://{address}", connector=tcp, timeout=timeout)
 
-    async def _get(self, session: aiohttp.ClientSession, path: str, *, may_be_gone: bool = False) -> Any:
+    async def _get(self, session: aiohttp.ClientSession, path: str) -> Any:
         async with session.get(path) as response:
-            if may_be_gone and response.status == 404:
-                return None
-            response.raise_for_status()
-            return await response.json(content_type=None)
+            return await _read_json(response)
 
     def _unreachable_error(self, error: BaseException) -> OperatorError:
         is_closed = isinstance(error, aiohttp.ClientPayloadError | aiohttp.ServerDisconnectedError)
@@ -327,7 +326,7 @@ class Registrar:
 
     async def run(self) -> None:
         """Keep the registry up to date until cancelled."""
-        # Until Docker has responded, a stale backend cannot be told from a valid one.
+        # Until Docker has responded, a stale backend is indistinguishable from a valid one.
         await self._watcher.listed.wait()
         while True:
             try:
@@ -394,6 +393,7 @@ class Registrar:
             "ttl": f"{TTL_S}s",
             "labels": {AGENT_LABEL: self._watcher.agent, "container": backend.container},
         }
+        has_old_address = key in self._registered
         self._registered[key] = ""  # If no response arrives, the backend may still have to be removed.
         try:
             await self._request("PUT", _backend_path(key), body)
@@ -401,6 +401,8 @@ class Registrar:
             if error.status not in REFUSAL_STATUSES:
                 raise
             self._refusals[key] = f"cannot register container {backend.container}: {_describe(error)}"
+            if has_old_address:  # Another container may have that address by now.
+                await self._remove(key)
         else:
             self._refusals.pop(key, None)
             echo_err(f"added {key[1]} to {key[0]}: container {backend.container} at {backend.address}")
@@ -437,6 +439,19 @@ class Registrar:
                     echo_err(f"switched to the instance at {client.address}: {failures[0].message}")
                 return response.data
         raise failures[0]
+
+
+async def _read_json(response: aiohttp.ClientResponse) -> Any:
+    response.raise_for_status()
+    return await response.json(content_type=None)
+
+
+def _response_time(response: aiohttp.ClientResponse) -> float:
+    """Return the Date header as Unix time, or 0. Unlike the local clock, it is comparable to event times."""
+    try:
+        return parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
+    except ValueError:
+        return 0.0
 
 
 def _backend_path(key: BackendKey) -> str:

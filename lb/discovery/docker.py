@@ -13,6 +13,7 @@ import signal
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from math import inf
 
 from lb.errors import OperatorError
 from lb.registry.validate import NAME_LENGTH_MAX, WEIGHT_MAX
@@ -25,6 +26,8 @@ AGENT_NAME_LENGTH_MAX = NAME_LENGTH_MAX - SHORT_ID_LENGTH - 1  # A backend's nam
 PORT_MAX = 65_535
 # Events after which a container's details may differ.
 STATE_ACTIONS = frozenset({"start", "restart", "kill", "die", "stop", "pause", "unpause", "health_status"})
+DEFAULT_STOP_TIMEOUT_S = 10  # Docker's default for the time between the stop signal and SIGKILL.
+STOP_MARGIN_S = 60  # Added to the stop timeout, because `docker stop --timeout` can extend it.
 EXITED = -1  # Takes the place of a signal's number for a `die` event.
 
 BackendKey = tuple[str, str]  # The upstream and the backend's name.
@@ -53,6 +56,8 @@ class Container:
     Attributes:
         backend: The backend that it provides, or why it provides none.
         started_at: The Unix time of its latest start.
+        inspected_at: The Unix time at which Docker reported these details, or 0 if it is unknown.
+        stop_timeout_s: The time that `docker stop` waits before it sends SIGKILL, which may be infinite.
         health: "starting", "healthy" or "unhealthy", or "" if it has no HEALTHCHECK.
         status: "running", or a state such as "paused" in which it cannot serve requests.
     """
@@ -60,7 +65,9 @@ class Container:
     name: str
     backend: ContainerBackend | LabelError
     started_at: float
+    inspected_at: float
     stop_signal: int
+    stop_timeout_s: float
     health: str
     status: str
 
@@ -129,9 +136,13 @@ class ContainerTracker:
                 self._containers.setdefault(summary["Id"], None)
         return list({**self._containers, **self._signalled_at})
 
-    def apply_details(self, container_id: str, details: JsonDict | None) -> None:
-        """Record a container's details, or None if it does not exist any more."""
-        container = details and parse_container(details, self._advertise)
+    def apply_details(self, container_id: str, details: JsonDict | None, inspected_at: float = 0.0) -> None:
+        """
+        Record a container's details, or None if it does not exist any more.
+
+        `inspected_at` is the Unix time of the response on Docker's clock, or 0 if it is unknown.
+        """
+        container = details and parse_container(details, self._advertise, inspected_at)
         if container:
             self._containers[container_id] = container
             self._signalled_at.get(container_id, {}).pop(EXITED, None)  # It has been restarted.
@@ -180,8 +191,12 @@ class ContainerTracker:
     def _unavailable_state(self, container_id: str, container: Container) -> str:
         """Return why a container cannot serve requests, such as "paused", or "" if it can."""
         sent = self._signalled_at.get(container_id, {})
-        stops = (container.stop_signal, signal.SIGKILL, EXITED)
-        if any(sent.get(number, 0) > container.started_at for number in stops):
+        if any(sent.get(number, 0) > container.started_at for number in (signal.SIGKILL, EXITED)):
+            return "stopping"
+        # A container that was seen running long after its stop signal has ignored it. Elapsed time
+        # alone is not evidence, because the container may have exited while Docker was unreachable.
+        ignored_before = container.inspected_at - container.stop_timeout_s - STOP_MARGIN_S
+        if sent.get(container.stop_signal, 0) > max(container.started_at, ignored_before):
             return "stopping"
         if container.status != "running":
             return container.status
@@ -193,7 +208,7 @@ def default_agent_name(host_name: str) -> str:
     return re.sub(r"[^A-Za-z0-9_.-]", "-", host_name)[:AGENT_NAME_LENGTH_MAX]
 
 
-def parse_container(details: JsonDict, advertise: str) -> Container | None:
+def parse_container(details: JsonDict, advertise: str, inspected_at: float = 0.0) -> Container | None:
     """Parse a container's details. Return None if it has exited, or is a `docker compose run` job."""
     state, config = details["State"], details["Config"]
     labels = config.get("Labels") or {}
@@ -208,11 +223,14 @@ def parse_container(details: JsonDict, advertise: str) -> Container | None:
         backend = _parse_labels(name, labels, details, advertise)
     except LabelError as error:
         backend = error.with_traceback(None)  # The traceback would retain the container's environment.
+    stop_timeout_s = DEFAULT_STOP_TIMEOUT_S if config.get("StopTimeout") is None else config["StopTimeout"]
     return Container(
         name,
         backend,
         datetime.fromisoformat(state["StartedAt"]).timestamp(),
+        inspected_at,
         _signal_number(str(config.get("StopSignal") or "SIGTERM")),
+        inf if stop_timeout_s < 0 else stop_timeout_s,
         (state.get("Health") or {}).get("Status") or "",
         state["Status"],
     )

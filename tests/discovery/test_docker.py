@@ -135,6 +135,35 @@ def test_only_the_stop_signal_and_sigkill_remove_a_container(
     assert bool(addresses(tracker)) is not stops
 
 
+@pytest.mark.parametrize(
+    ("sent", "stop_timeout", "elapsed_s", "is_registered"),
+    [
+        ("15", None, 69, False),
+        ("15", None, 71, True),
+        ("15", 0, 61, True),
+        ("15", 600, 659, False),
+        ("15", 600, 661, True),
+        ("15", -1, 86_400, False),
+        ("9", None, 86_400, False),
+    ],
+)
+def test_a_stop_signal_expires_if_the_container_is_seen_running_well_after_its_stop_timeout(
+    sent: str, stop_timeout: int | None, elapsed_s: float, is_registered: bool
+) -> None:
+    step = load_steps("docker")["reload"]
+    [(container_id, details)] = step["details"].items()
+    [kill] = [event for event in step["events"] if event["Action"] == "kill"]
+    details["Config"] |= {"StopSignal": "15", "StopTimeout": stop_timeout}
+    kill["Actor"]["Attributes"]["signal"] = sent
+    tracker = ContainerTracker(HOST)
+    apply_events(tracker, step)
+
+    tracker.apply_details(container_id, details, kill["timeNano"] / 1e9 + elapsed_s)
+    tracker.apply_event(kill)  # A reconnection replays the event.
+
+    assert bool(addresses(tracker)) is is_registered
+
+
 def test_connecting_a_second_network_makes_the_address_ambiguous() -> None:
     steps = load_steps("docker")
     tracker = tracker_after(steps["restart"], advertise="")

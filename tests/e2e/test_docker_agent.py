@@ -49,6 +49,7 @@ class ReplayedDocker(socketserver.ThreadingUnixStreamServer):
         self.url = f"unix://{path}"
         self.step: dict[str, Any] = {"list": [], "details": {}}
         self.is_down = False
+        self.now: float | None = None  # The Unix time for the Date header, if there is one.
         self.lock = threading.Lock()
         self.history = b""
         self.served: set[str] = set()  # The paths that have received a response.
@@ -89,7 +90,9 @@ class ReplayHandler(BaseHTTPRequestHandler):
                 self.rfile.read()
                 return
             status = 500 if self.path in docker.failing else 200 if self.path in documents else 404
-            self.wfile.write(f"HTTP/1.0 {status} \r\n\r\n{json.dumps(documents.get(self.path))}".encode())
+            date = f"Date: {self.date_time_string(docker.now)}\r\n" if docker.now else ""
+            body = json.dumps(documents.get(self.path))
+            self.wfile.write(f"HTTP/1.0 {status} \r\n{date}\r\n{body}".encode())
             docker.served.add(self.path)
 
 
@@ -267,6 +270,56 @@ def test_a_container_that_cannot_be_inspected_keeps_its_backend_and_does_not_blo
 
     agent.wait_for_log(f"cannot inspect container {stuck_id}")
     wait_for_ports(instance, agent, {8001, 8003})
+
+
+@pytest.mark.parametrize("damage", [{"State": None}, {"State": {"Status": "running", "StartedAt": "never"}}])
+def test_a_container_with_invalid_details_does_not_block_others(
+    instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent, damage: dict[str, Any]
+) -> None:
+    invalid, other = load_steps("docker")["start"], load_steps("docker")["start slow"]
+    [(invalid_id, details)] = invalid["details"].items()
+    other["details"][invalid_id] = details | damage
+    docker.play(other | {"list": invalid["list"] + other["list"]})
+
+    agent = start_agent()
+
+    agent.wait_for_log(f"cannot inspect container {invalid_id}")
+    wait_for_ports(instance, agent, {8003})
+    assert "cannot read the containers" not in agent.log()
+
+
+def test_a_container_that_ignores_its_stop_signal_is_registered_again(
+    instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent
+) -> None:
+    agent, step = start_agent(), load_steps("docker")["reload"]
+    [kill] = [event for event in step["events"] if event["Action"] == "kill"]
+    docker.now = kill["timeNano"] / 1e9
+    docker.play(step)
+    wait_for_ports(instance, agent, {8001})
+    [details] = step["details"].values()
+    details["Config"]["StopSignal"] = kill["Actor"]["Attributes"]["signal"] = "15"
+    docker.play(step)
+    wait_for_ports(instance, agent, set())
+
+    docker.now += 3600
+    docker.play(step)  # The event causes an inspection, as the periodic list would.
+
+    wait_for_ports(instance, agent, {8001})
+
+
+def test_a_backend_loses_its_old_address_if_the_new_one_is_refused(
+    instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent
+) -> None:
+    step = step_with_labels({"lb.weight": "6"})  # The token's weight_max is 5.
+    [container_id] = step["details"]
+    body = {"address": "127.0.0.1:7999", "ttl": "1h", "labels": {"agent": "host1"}}
+    assert instance.admin(f"{BACKENDS}/host1-{container_id[:12]}", "PUT", body=body).status < 300
+    docker.play(step)
+
+    agent = start_agent()
+
+    agent.wait_for_log("cannot register container web")
+    wait_for_ports(instance, agent, set())
 
 
 def test_large_labels_of_another_container_do_not_stop_the_agent(
