@@ -49,7 +49,7 @@ class Leader:
 
 
 def test_a_new_leader_gives_every_lease_its_full_ttl_and_an_election_timeout() -> None:
-    """This holds regardless of the renewals that the previous leader saw."""
+    """T65: this holds regardless of the renewals that the previous leader saw."""
     leader = Leader(ONE)
 
     assert leader.due(TTL + ELECTION + GATHER - 0.01) == []
@@ -247,7 +247,7 @@ def test_a_new_leader_does_not_renew_a_suspect_automatically() -> None:
 
 
 def test_long_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
-    """No backend could renew while the leader was stalled."""
+    """Hazard 28: no backend could renew while the leader was stalled."""
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.register(TWO, 5.0)
