@@ -46,12 +46,12 @@ console.log(JSON.stringify(judged))
 
 CONFIG = """
 [admin]
-address = "unix:{folder}/admin.sock"
+address = "unix:{directory}/admin.sock"
 [node]
-data_dir = "{folder}/data"
+data_dir = "{directory}/data"
 workers = 1
 [access_log]
-output = "{folder}/access.log"
+output = "{directory}/access.log"
 [listener.web]
 address = "127.0.0.1:{port}"
 [route.all]
@@ -145,7 +145,7 @@ def main() -> int:
         await_port(backend, directory / "server.log")
         if options.url is None:
             config = directory / "lb.toml"
-            config.write_text(CONFIG.format(folder=directory, port=port, backend=backend))
+            config.write_text(CONFIG.format(directory=directory, port=port, backend=backend))
             lb = shutil.which(options.lb) or options.lb
             start(stack, [lb, "run", "--config", str(config)], directory / "lb.log")
             await_port(port, directory / "lb.log")

@@ -28,13 +28,13 @@ SIZE: Final = 8_000_000
 WAIT_TIMEOUT_S: Final = 30.0
 # The backend serves files over HTTP/1.1 and HTTP/2. It proxies uploads in order to read them fully.
 NGINX: Final = """
-daemon off; pid {folder}/pid; error_log {folder}/error.log; worker_processes 1;
+daemon off; pid {directory}/pid; error_log {directory}/error.log; worker_processes 1;
 events {{}}
 http {{
-  access_log off; client_body_temp_path {folder}/a; proxy_temp_path {folder}/b;
-  fastcgi_temp_path {folder}/c; uwsgi_temp_path {folder}/d; scgi_temp_path {folder}/e;
+  access_log off; client_body_temp_path {directory}/a; proxy_temp_path {directory}/b;
+  fastcgi_temp_path {directory}/c; uwsgi_temp_path {directory}/d; scgi_temp_path {directory}/e;
   client_max_body_size 0; sendfile on;
-  server {{ listen 127.0.0.1:{one}; listen 127.0.0.1:{two} http2; root {folder};
+  server {{ listen 127.0.0.1:{one}; listen 127.0.0.1:{two} http2; root {directory};
     location /up {{ proxy_pass_request_body off; proxy_set_header Content-Length "";
       proxy_pass http://127.0.0.1:{end}; }} }}
   server {{ listen 127.0.0.1:{end}; location / {{ return 200 ok; }} }}
@@ -46,7 +46,7 @@ http {{
 """
 ACCORD: Final = """
 [node]
-data_dir = "{folder}/state"
+data_dir = "{directory}/state"
 workers = 1
 shutdown_delay = "0s"
 [admin]
@@ -154,8 +154,8 @@ def measure(options: argparse.Namespace, stack: ExitStack) -> None:
     names = ("one", "two", "end", "near", "far", "away", "late", "nginx_late", "accord_late")
     ports = {name: free() for name in names}
     accord = {name: free() for name in ("near", "far", "admin", "away")}
-    (directory / "nginx.conf").write_text(NGINX.format(folder=directory, **ports))
-    plain = ACCORD.format(folder=directory, two=ports["two"], **accord)
+    (directory / "nginx.conf").write_text(NGINX.format(directory=directory, **ports))
+    plain = ACCORD.format(directory=directory, two=ports["two"], **accord)
     (directory / "lb.toml").write_text(plain)
     late = [
         Forwarder(ports["away"], ports["one"]),  # Distant backends, for nginx and Accord.

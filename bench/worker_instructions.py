@@ -35,10 +35,10 @@ COUNTS = (64, 576)
 WARM_UP = 64  # Requests of each kind before counting starts.
 START_SECONDS_MAX = 600.0
 # Config for responses without a backend: /site/ serves static files, and other paths are cached.
-BY_NGINX = """proxy_cache_path {folder}/kept keys_zone=kept:10m;
+BY_NGINX = """proxy_cache_path {directory}/kept keys_zone=kept:10m;
   server {{
     listen 127.0.0.1:{port};
-    location /site/ {{ root {folder}; sendfile on; open_file_cache max=9; }}
+    location /site/ {{ root {directory}; sendfile on; open_file_cache max=9; }}
     location / {{ proxy_pass http://app; proxy_cache kept; proxy_cache_valid 200 1h; }}
   }}
   upstream app"""
@@ -49,7 +49,7 @@ address = "127.0.0.1:{port}"
 [route.files]
 listener = ["inside"]
 path = "/site/"
-files = "{folder}/site"
+files = "{directory}/site"
 
 [route.kept]
 listener = ["inside"]
@@ -72,10 +72,10 @@ def commands(directory: Path, backend: int, python: Path) -> dict[str, Proxy]:
     for proxy in (each for name, each in made.items() if name != "haproxy"):
         port = proxy.inside_port = free_port()
         if proxy.name == "nginx":
-            change(directory / "nginx.conf", "upstream app", BY_NGINX.format(folder=directory, port=port))
+            change(directory / "nginx.conf", "upstream app", BY_NGINX.format(directory=directory, port=port))
         else:
             with Path(proxy.command[-1]).open("a") as file:
-                file.write(BY_ACCORD.format(folder=directory, port=port))
+                file.write(BY_ACCORD.format(directory=directory, port=port))
     made["nginx"].command += ["-g", "master_process off;"]
     for name in ("accord", "accord-combined"):
         worker = Path(__file__).with_name("one_worker.py")

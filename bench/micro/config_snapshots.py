@@ -126,16 +126,16 @@ class Worker:
     assembly: SnapshotAssembler
     server: ProxyServer
 
-    async def turns(self, edition: ConfigSnapshot, held: ConfigSnapshot | None) -> list[float]:
+    async def turns(self, snapshot: ConfigSnapshot, held: ConfigSnapshot | None) -> list[float]:
         """Apply a snapshot frame by frame and return the time of each iteration, in ms."""
         before = held.parts if held is not None else {}
         steps: list[Callable[[], None]] = [
             partial(self.assembly.put, name, body)
-            for name, body in edition.parts.items()
+            for name, body in snapshot.parts.items()
             if before.get(name) != body
         ]
-        steps += [partial(self.assembly.remove_part, name) for name in before.keys() - edition.parts.keys()]
-        steps.append(lambda: self.commit(edition.number))
+        steps += [partial(self.assembly.remove_part, name) for name in before.keys() - snapshot.parts.keys()]
+        steps.append(lambda: self.commit(snapshot.number))
         took = []
         for step in steps:
             start = time.thread_time()

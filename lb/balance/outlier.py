@@ -6,8 +6,8 @@ instance's `Ejections` makes the decision; that is the controller, or a worker w
 An ejection ends when a live trial request succeeds or an active health check turns healthy. Repeated
 ejections last progressively longer.
 
-`failure_attribution` defines a failure: an attempt for which the proxy would return 502 or 504, a 502, 503 or 504
-from the backend, or gRPC UNAVAILABLE.
+`failure_attribution` defines a failure: an attempt for which the proxy would return 502 or 504, a
+502, 503 or 504 from the backend, or gRPC UNAVAILABLE.
 
 Ejection by success rate or latency is not implemented. Both need many requests to be meaningful,
 and with that much traffic the latency-aware balancers achieve the same without a hard threshold.

@@ -46,7 +46,7 @@ PR_SET_PDEATHSIG = 1
 CONFIG_TEMPLATE = """\
 [node]
 name = "{name}"
-data_dir = "{folder}/{name}"
+data_dir = "{directory}/{name}"
 workers = 1  # With one worker, round robin visits a, b and c in order.
 shutdown_delay = "0s"
 drain_timeout = "1s"
@@ -58,7 +58,7 @@ address = "127.0.0.1:{admin}"
 level = "warning"
 {log}
 [access_log]
-output = "{folder}/{name}-access.log"
+output = "{directory}/{name}-access.log"
 {group}
 [listener.web]
 address = "127.0.0.1:{proxy}"
@@ -74,7 +74,7 @@ CLUSTER_TEMPLATE = """
 [cluster]
 listen = "127.0.0.1:{peer}"
 members = {{ {members} }}
-secret_file = "{folder}/secret"
+secret_file = "{directory}/secret"
 """
 
 BANNER = """
@@ -92,7 +92,7 @@ BANNER = """
     {lb} explain GET {proxy}{first}
     kill {toy}   # stops backend c, which restarts after {rest:.0f} s
 
-  Logs and data are in {folder}.
+  Logs and data are in {directory}.
   Press Ctrl-C to stop the demo.
 """
 
@@ -111,7 +111,7 @@ CLUSTER_BANNER = """
     {lb} events -f{first}
     kill -9 {victim}   # kills the leader, {leader}, which restarts after {rest:.0f} s
 
-  Logs and data are in {folder}.
+  Logs and data are in {directory}.
   Press Ctrl-C to stop the demo.
 """
 
@@ -200,7 +200,7 @@ def render_config(
     members = ", ".join(f'{each.name} = "127.0.0.1:{each.peer}"' for each in nodes)
     return CONFIG_TEMPLATE.format(
         name=node.name,
-        folder=directory,
+        directory=directory,
         admin=node.admin,
         proxy=node.proxy,
         backends=",\n".join(
@@ -208,7 +208,9 @@ def render_config(
             for letter in BACKEND_NAMES
         ),
         log=f'output = "{directory}/{node.name}.log"\n' if node.peer else "",
-        group=CLUSTER_TEMPLATE.format(peer=node.peer, members=members, folder=directory) if node.peer else "",
+        group=CLUSTER_TEMPLATE.format(peer=node.peer, members=members, directory=directory)
+        if node.peer
+        else "",
     )
 
 
@@ -373,7 +375,7 @@ class DemoSupervisor:
             victim=self._instances[leader].pid,
             leader=leader,
             rest=RESTART_DELAY_S,
-            folder=self._directory,
+            directory=self._directory,
         )
 
 

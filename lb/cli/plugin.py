@@ -171,13 +171,13 @@ def check(file: str, settings: str) -> None:
 @click.argument("name")
 @click.option(
     "--dir",
-    "folder",
+    "directory_name",
     metavar="DIR",
     default="plugins",
     show_default=True,
     help="Directory in which to create the files.",
 )
-def new(name: str, folder: str) -> None:
+def new(name: str, directory_name: str) -> None:
     """Create a working plugin and its test from a template.
 
     Writes NAME.py and test_NAME.py to the plugin directory.
@@ -193,7 +193,7 @@ def new(name: str, folder: str) -> None:
         )
     stem = name.replace("-", "_")
     cls = "".join(part.capitalize() for part in stem.split("_"))
-    directory = Path(folder)
+    directory = Path(directory_name)
     files = {directory / f"{stem}.py": PLUGIN_TEMPLATE, directory / f"test_{stem}.py": TEST_TEMPLATE}
     existing = [str(each) for each in files if each.exists()]
     if existing:
@@ -209,7 +209,7 @@ def new(name: str, folder: str) -> None:
     echo_err(f"wrote {', '.join(map(str, files))}")
     plugin_file, test_file = (shlex.quote(str(each)) for each in files)
     echo_err(f"test it with `lb plugin check {plugin_file}` and `lb plugin test {test_file}`")
-    echo_err(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
+    echo_err(f'to use it, set dirs = ["{directory_name}"] in [plugins] and plugins = ["{name}"] in a route')
 
 
 @plugin.command(name="test")

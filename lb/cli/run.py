@@ -220,7 +220,7 @@ def _temp_directory() -> Iterator[str]:
 def _write_config(text: str, directory: str) -> Path:
     path = Path(directory, "lb.toml")
     try:
-        path.write_text(text.replace("{folder}", directory), encoding="utf-8")
+        path.write_text(text.replace("{directory}", directory), encoding="utf-8")
     except OSError as error:
         raise _temp_dir_error(error) from None
     return path
@@ -240,13 +240,13 @@ def render_config(
     tls: TlsSetup | None = None,
     files: str = "",
 ) -> str:
-    """Return the config text for these options. The caller must substitute `{folder}`."""
+    """Return the config text for these options. The caller must substitute `{directory}`."""
     try:
         addresses = [str(parse_listen_address(text)) for text in (tls.listen if tls else listen)]
         backends = [str(parse_backend_address(text)) for text in dict.fromkeys(to)]
     except BadAddressError as error:
         raise UsageError(str(error), error.hint) from None
-    lines = ["[node]", 'data_dir = "{folder}/state"', ""]
+    lines = ["[node]", 'data_dir = "{directory}/state"', ""]
     if admin:
         from lb.cli.admin_client import normalize_admin_address  # noqa: PLC0415  # also imports the HTTP client
 

@@ -155,105 +155,103 @@ def _header_category(name: bytes, is_request: bool) -> int:
     return category
 
 
-def parse_request(octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int) -> RequestHead:
+def parse_request(data: bytes, previous: RequestHead | None, line_max: int, fields_max: int) -> RequestHead:
     """Parse a head like `parse_request_head`, trying the fast path first."""
-    head = fast_parse_request_if_compiled(octets, previous, line_max, fields_max)
-    return parse_request_head(octets, previous, line_max, fields_max) if head is None else head
+    head = fast_parse_request_if_compiled(data, previous, line_max, fields_max)
+    return parse_request_head(data, previous, line_max, fields_max) if head is None else head
 
 
 def fast_parse_request_if_compiled(
-    octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int
+    data: bytes, previous: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead | None:
     """Call `parse_request_fast` in a compiled build. Otherwise return None."""
-    return parse_request_fast(octets, previous, line_max, fields_max) if COMPILED else None
+    return parse_request_fast(data, previous, line_max, fields_max) if COMPILED else None
 
 
 def parse_request_fast(
-    octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int
+    data: bytes, previous: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead | None:
     """
-    Parse the request head at the start of `octets`. Return None unless it is plain and complete.
+    Parse the request head at the start of `data`. Return None unless it is plain and complete.
     """
     try:
-        return _parse_request_fast(octets, previous, line_max, fields_max)
+        return _parse_request_fast(data, previous, line_max, fields_max)
     except IndexError:  # The head is incomplete.
         return None
 
 
 def _parse_request_fast(
-    octets: bytes, previous: RequestHead | None, line_max: int, fields_max: int
+    data: bytes, previous: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead | None:
-    space = _skip_chars(octets, 0, _TOKEN)
-    method = octets[:space]
-    if method not in PLAIN_METHODS or octets[space] != _SPACE or octets[space + 1] != _SLASH:
+    space = _skip_chars(data, 0, _TOKEN)
+    method = data[:space]
+    if method not in PLAIN_METHODS or data[space] != _SPACE or data[space + 1] != _SLASH:
         return None
-    target_end = _skip_chars(octets, space + 1, _TARGET)
+    target_end = _skip_chars(data, space + 1, _TARGET)
     line_end: i64 = target_end + 9
-    if line_end > line_max or octets[target_end:line_end] != b" HTTP/1.1":
+    if line_end > line_max or data[target_end:line_end] != b" HTTP/1.1":
         return None
-    if previous is not None and _is_same_header_block(previous.fields.block, octets, line_end):
+    if previous is not None and _is_same_header_block(previous.fields.block, data, line_end):
         fields = previous.fields
     else:
         fields = RequestFields(b"")
         fields.plain = True
-        fields.forwarded, fields.names, end = _parse_header_lines(fields, octets, line_end, fields_max)
+        fields.forwarded, fields.names, end = _parse_header_lines(fields, data, line_end, fields_max)
         if not end or fields.host is None:
             return None
-        fields.block = octets[line_end:end]  # After the check: compiled, a reversed slice fails.
-    target = octets[space + 1 : target_end]
-    raw = octets[: line_end + len(fields.block) + 2]
-    return RequestHead(raw, method, target, 1, fields, _is_normalised_path(octets, space + 1))
+        fields.block = data[line_end:end]  # After the check: compiled, a reversed slice fails.
+    target = data[space + 1 : target_end]
+    raw = data[: line_end + len(fields.block) + 2]
+    return RequestHead(raw, method, target, 1, fields, _is_normalised_path(data, space + 1))
 
 
-def _is_same_header_block(block: bytes, octets: bytes, at: i64) -> bool:
+def _is_same_header_block(block: bytes, data: bytes, at: i64) -> bool:
     """Whether the header section at offset `at` is exactly `block`."""
     end: i64 = at + len(block)
-    return octets[at:end] == block and octets[end] == _CR and octets[end + 1] == _LF
+    return data[at:end] == block and data[end] == _CR and data[end + 1] == _LF
 
 
-def parse_response(octets: bytes, previous: ResponseHead | None) -> ResponseHead:
+def parse_response(data: bytes, previous: ResponseHead | None) -> ResponseHead:
     """Parse a head like `parse_response_head`, trying the fast path first."""
-    head = fast_parse_response_if_compiled(octets, previous)
-    return parse_response_head(octets, previous) if head is None else head
+    head = fast_parse_response_if_compiled(data, previous)
+    return parse_response_head(data, previous) if head is None else head
 
 
-def fast_parse_response_if_compiled(octets: bytes, previous: ResponseHead | None) -> ResponseHead | None:
+def fast_parse_response_if_compiled(data: bytes, previous: ResponseHead | None) -> ResponseHead | None:
     """Call `parse_response_fast` in a compiled build. Otherwise return None."""
-    return parse_response_fast(octets, previous) if COMPILED else None
+    return parse_response_fast(data, previous) if COMPILED else None
 
 
-def parse_response_fast(octets: bytes, previous: ResponseHead | None) -> ResponseHead | None:
-    """Parse the response head at the start of `octets`. Return None unless plain and complete."""
+def parse_response_fast(data: bytes, previous: ResponseHead | None) -> ResponseHead | None:
+    """Parse the response head at the start of `data`. Return None unless plain and complete."""
     try:
-        return _parse_response_fast(octets, previous)
+        return _parse_response_fast(data, previous)
     except IndexError:
         return None
 
 
-def _parse_response_fast(octets: bytes, previous: ResponseHead | None) -> ResponseHead | None:
-    if not octets.startswith(b"HTTP/1.1 ") or octets[12] != _SPACE:
+def _parse_response_fast(data: bytes, previous: ResponseHead | None) -> ResponseHead | None:
+    if not data.startswith(b"HTTP/1.1 ") or data[12] != _SPACE:
         return None
-    status = _parse_decimal(octets, 9, 12)
-    line_end = _skip_chars(octets, 12, _VALUE)
+    status = _parse_decimal(data, 9, 12)
+    line_end = _skip_chars(data, 12, _VALUE)
     if status < 200:
         return None
-    if previous is not None and _is_same_header_block(previous.fields.block, octets, line_end):
+    if previous is not None and _is_same_header_block(previous.fields.block, data, line_end):
         fields = previous.fields
     else:
         fields = ResponseFields(b"")
         fields.plain = True
-        fields.forwarded, fields.names, end = _parse_header_lines(
-            fields, octets, line_end, RESPONSE_FIELDS_MAX
-        )
+        fields.forwarded, fields.names, end = _parse_header_lines(fields, data, line_end, RESPONSE_FIELDS_MAX)
         if not end or (fields.chunked and fields.length >= 0):
             return None
-        fields.block = octets[line_end:end]
-    raw = octets[: line_end + len(fields.block) + 2]
-    return ResponseHead(raw, 1, status, octets[9:line_end], fields)
+        fields.block = data[line_end:end]
+    raw = data[: line_end + len(fields.block) + 2]
+    return ResponseHead(raw, 1, status, data[9:line_end], fields)
 
 
 def _parse_header_lines(
-    fields: RequestFields | ResponseFields, octets: bytes, start: i64, lines_max: int
+    fields: RequestFields | ResponseFields, data: bytes, start: i64, lines_max: int
 ) -> tuple[bytes, i64, i64]:
     """
     Parse at most `lines_max` header lines into `fields`, starting at the CRLF at offset `start`.
@@ -269,51 +267,51 @@ def _parse_header_lines(
     run = start  # Start of the current run of forwarded lines.
     line = start  # Start of the current line, including its leading CRLF.
     left: i64 = lines_max
-    if octets[line] != _CR or octets[line + 1] != _LF:
+    if data[line] != _CR or data[line + 1] != _LF:
         return forwarded, 0, 0
-    while octets[line + 2] != _CR:
+    while data[line + 2] != _CR:
         left -= 1
-        colon = _skip_chars(octets, line + 2, _TOKEN)
-        end = _skip_value(octets, colon)
-        if octets[colon] != _COLON or octets[end] != _CR or octets[end + 1] != _LF:
+        colon = _skip_chars(data, line + 2, _TOKEN)
+        end = _skip_value(data, colon)
+        if data[colon] != _COLON or data[end] != _CR or data[end + 1] != _LF:
             return forwarded, 0, 0
         if left < 0 or colon == line + 2:
             return forwarded, 0, 0
         category = _OTHER
-        if _may_be_special_header(name_filter, octets[line + 2], octets[line + 4], colon - line - 2):
-            category = _header_category(octets[line + 2 : colon], is_request)
+        if _may_be_special_header(name_filter, data[line + 2], data[line + 4], colon - line - 2):
+            category = _header_category(data[line + 2 : colon], is_request)
             if category == _CONDITION and isinstance(fields, RequestFields):
-                fields.conditions += octets[line:end]
-            elif category != _OTHER and not _store_header_value(fields, category, octets, colon + 2, end):
+                fields.conditions += data[line:end]
+            elif category != _OTHER and not _store_header_value(fields, category, data, colon + 2, end):
                 return forwarded, 0, 0
         if category <= _FORWARDED_MAX:
-            names |= name_hash_bits(octets[line + 2], octets[colon - 1], colon - line - 2)
+            names |= name_hash_bits(data[line + 2], data[colon - 1], colon - line - 2)
         else:
             if run < line:
-                forwarded += octets[run:line]
+                forwarded += data[run:line]
             run = end
         line = end
-    return forwarded + octets[run:line], names, line + 2 if octets[line + 3] == _LF else 0
+    return forwarded + data[run:line], names, line + 2 if data[line + 3] == _LF else 0
 
 
 def _store_header_value(
-    fields: RequestFields | ResponseFields, category: int, octets: bytes, start: i64, end: i64
+    fields: RequestFields | ResponseFields, category: int, data: bytes, start: i64, end: i64
 ) -> bool:
     """Record a header value in `fields`. Return whether it is plain and preceded by a space."""
-    if octets[start - 1] != _SPACE:
+    if data[start - 1] != _SPACE:
         return False
     if isinstance(fields, RequestFields):
-        return _record_request_header(fields, category, octets, start, end)
-    return _record_response_header(fields, category, octets, start, end)
+        return _record_request_header(fields, category, data, start, end)
+    return _record_response_header(fields, category, data, start, end)
 
 
-def _record_request_header(fields: RequestFields, category: int, octets: bytes, start: i64, end: i64) -> bool:
-    value = octets[start:end]
+def _record_request_header(fields: RequestFields, category: int, data: bytes, start: i64, end: i64) -> bool:
+    value = data[start:end]
     if category == _HOST_NAME and fields.host is None:
         fields.host = value
-        return _is_simple_host(octets, start, end)
+        return _is_simple_host(data, start, end)
     if category == _LENGTH and fields.length < 0:
-        fields.length = _parse_decimal(octets, start, end)
+        fields.length = _parse_decimal(data, start, end)
         return fields.length >= 0
     if category == _CONNECTION:
         fields.close = fields.close or value == b"close"
@@ -321,16 +319,14 @@ def _record_request_header(fields: RequestFields, category: int, octets: bytes, 
     return category == _AUTHORIZATION and not connection_bound_auth_scheme(value.strip(b" \t"))
 
 
-def _record_response_header(
-    fields: ResponseFields, category: int, octets: bytes, start: i64, end: i64
-) -> bool:
+def _record_response_header(fields: ResponseFields, category: int, data: bytes, start: i64, end: i64) -> bool:
     if category == _DATE:
         fields.has_date = True
         return True
     if category == _LENGTH and fields.length < 0:
-        fields.length = _parse_decimal(octets, start, end)
+        fields.length = _parse_decimal(data, start, end)
         return fields.length >= 0
-    value = octets[start:end]
+    value = data[start:end]
     if category == _CONNECTION:
         fields.close = fields.close or value == b"close"
         fields.persistent = fields.persistent or _is_keep_alive(value)
@@ -348,37 +344,37 @@ def _is_keep_alive(value: bytes) -> bool:
     return value == b"keep-alive" or value == b"Keep-Alive"  # noqa: PLR1714  # a set is slower
 
 
-def _skip_chars(octets: bytes, start: i64, char_class: i64) -> i64:
+def _skip_chars(data: bytes, start: i64, char_class: i64) -> i64:
     """
     Return the offset of the first byte from `start` that is not in the character class
     `char_class`.
     """
     at = start
-    octet: i64 = octets[at]
+    octet: i64 = data[at]
     kind: i64 = _CHAR_CLASSES[octet]
     while kind & char_class:
         at += 1
-        octet = octets[at]
+        octet = data[at]
         kind = _CHAR_CLASSES[octet]
     return at
 
 
-def _skip_value(octets: bytes, start: i64) -> i64:
+def _skip_value(data: bytes, start: i64) -> i64:
     """Like `_skip_chars` for `_VALUE`, but without a table lookup for each byte of printable ASCII."""
     at = start
-    octet: i64 = octets[at]
+    octet: i64 = data[at]
     while _SPACE <= octet < _DELETE:
         at += 1
-        octet = octets[at]
-    return at if octet == _CR else _skip_chars(octets, at, _VALUE)
+        octet = data[at]
+    return at if octet == _CR else _skip_chars(data, at, _VALUE)
 
 
-def _is_normalised_path(octets: bytes, start: i64) -> bool:
+def _is_normalised_path(data: bytes, start: i64) -> bool:
     """Whether the path at `start` is already normalised. The target must end with a space."""
     at = start
-    while octets[at] == _SLASH and octets[at + 1] != _SLASH and octets[at + 1] != _DOT:
-        at = _skip_chars(octets, at + 1, _SEGMENT)
-    return octets[at] == _SPACE or octets[at] == _QUERY
+    while data[at] == _SLASH and data[at + 1] != _SLASH and data[at + 1] != _DOT:
+        at = _skip_chars(data, at + 1, _SEGMENT)
+    return data[at] == _SPACE or data[at] == _QUERY
 
 
 def _may_be_special_header(name_filter: bytes, first: i64, third: i64, length: i64) -> bool:
@@ -398,14 +394,14 @@ def _is_simple_host(block: bytes, start: i64, end: i64) -> bool:
     return name_end > start and block[name_end] == _COLON and len(port) <= 5 and (port.isdigit() or not port)
 
 
-def _parse_decimal(octets: bytes, start: i64, end: i64) -> i64:
+def _parse_decimal(data: bytes, start: i64, end: i64) -> i64:
     """Parse the range as a decimal number. Return -1 if it is invalid or has too many digits."""
     if start >= end or end - start > LENGTH_DIGITS_MAX:
         return -1
     length: i64 = 0
     at = start
     while at < end:
-        digit: i64 = octets[at]
+        digit: i64 = data[at]
         if digit < _ZERO or digit > _NINE:
             return -1
         length = 10 * length + digit - _ZERO

@@ -91,7 +91,7 @@ class AccessLogWriter:
                         lines[index] = self._format.truncated_line(records[index], line_max)
             self._writer.write(lines)
             for record in records if self.wants_head else ():
-                record.octets = b""  # Do not retain headers: they are large and may hold secrets.
+                record.raw_headers = b""  # Do not retain headers: they are large and may hold secrets.
             self.recent.add_batch(lines if isinstance(self._format, JsonFormat) else records)
 
     def recent_requests_json(self, request_id: str) -> bytes:

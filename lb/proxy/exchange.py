@@ -1127,7 +1127,7 @@ class Exchange(FilterExchange):
             return
         self.ended = worker.wall_offset + now
         self.end = outcome
-        self.octets = self.head.raw if worker.log_wants_head else b""
+        self.raw_headers = self.head.raw if worker.log_wants_head else b""
         self.plugin = "" if self.hooks is None else self.hooks.plugin
         if failed:
             worker.failed.append(self)

@@ -187,7 +187,7 @@ class TemplateFormat:
         if name in {"header", *HEADER_FIELDS}:
             at = len(self._header_names)
             self._header_names.append(HEADER_FIELDS.get(name, header))
-            return lambda record: self._header_values(record.octets)[at]
+            return lambda record: self._header_values(record.raw_headers)[at]
         if name == "query":
             return lambda record: redaction.redact_target(record.target)[1]
         if name == "target":
@@ -229,7 +229,7 @@ class CombinedFormat(TemplateFormat):
         target = record.target
         if self._redaction.query or target.startswith(b"?") or target.endswith(b"?"):
             target = self._target(record)
-        headers = self._header_values(record.octets)
+        headers = self._header_values(record.raw_headers)
         return b'%b - - [%b] "%b %b %b" %d %d "%b" "%b"\n' % (
             escape(record.client_address.encode()) or b"-",
             _combined_log_time(int(record.ended)),
@@ -478,8 +478,8 @@ def _truncate_record(record: Record, max_bytes: int) -> Record:
     path, separator, query = record.target.partition(b"?")
     short.target = cut(path) + separator + cut(query)
     short.tries = record.tries[-TRUNCATED_ATTEMPTS_MAX:]
-    lines = record.octets.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]
-    short.octets = b"\n".join(map(cut, lines))
+    lines = record.raw_headers.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]
+    short.raw_headers = b"\n".join(map(cut, lines))
     return short
 
 

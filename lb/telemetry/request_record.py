@@ -6,7 +6,7 @@ from typing import Final
 
 RECORD_FIELDS: Final = (
     "backend_key", "body_out", "bytes_in", "bytes_out", "cache", "client_address", "connect_s",
-    "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "octets", "plugin",
+    "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
     "request_id", "reused", "route_name", "scheme", "seconds", "status", "target", "tries",
     "upstream_name",
 )  # fmt: skip
@@ -116,7 +116,7 @@ class Record:
     host: bytes
     target: bytes
     minor: int  # the HTTP version, as an index into VERSIONS
-    octets: bytes  # the raw request line and headers, or b""
+    raw_headers: bytes  # the raw request line and headers, or b""
     bytes_in: int
     # Routing.
     listener_name: str
@@ -154,7 +154,7 @@ class TcpRecord(Record):
         self.request_id, self.client_address = request_id, client
         self.listener_name, self.route_name, self.upstream_name = listener, route, upstream
         self.method, self.scheme, self.minor = b"TCP", b"tcp", TCP_VERSION
-        self.host = self.target = self.octets = b""
+        self.host = self.target = self.raw_headers = b""
         self.backend_key = self.plugin = self.cache = self.end = ""
         self.status = self.bytes_in = self.bytes_out = self.body_out = 0
         self.ended = self.seconds = 0.0

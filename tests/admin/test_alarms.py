@@ -96,7 +96,7 @@ def test_every_view_reports_the_alarm(
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda workdir: None, "the directory {folder} does not exist; create it, then send SIGUSR1"),
+        (lambda workdir: None, "the directory {directory} does not exist; create it, then send SIGUSR1"),
         (lambda workdir: workdir.write_text(""), "Not a directory; fix this error"),
         (lambda workdir: (workdir / "access.log").mkdir(parents=True), "Is a directory; fix this error"),
     ],
@@ -109,7 +109,7 @@ def test_unopenable_log_alarm_includes_the_reason(
     path = directory / "access.log"
     log = admin_api.instance.config.access_log.model_copy(update={"output": str(path)})
     admin_api.instance.config = admin_api.instance.config.model_copy(update={"access_log": log})
-    said = f"{path} cannot be opened: {words.format(folder=directory)}"
+    said = f"{path} cannot be opened: {words.format(directory=directory)}"
     for happens in (a_log_was_rotated_badly, lines_are_lost):
         happens(admin_api)
 

@@ -23,7 +23,7 @@ from lb.errors import StartError, UsageError
 def test_run_without_a_config_file_generates_one(tmp_path: Path) -> None:
     text = render_config((":8080",), ("127.0.0.1:9001", "b.example:80"), "127.0.0.1:9901")
     path = tmp_path / "made.toml"
-    path.write_text(text.replace("{folder}", str(tmp_path)))
+    path.write_text(text.replace("{directory}", str(tmp_path)))
 
     config = load(str(path), {}).config
 
@@ -66,7 +66,7 @@ def test_run_reports_when_no_directory_is_writable(monkeypatch: pytest.MonkeyPat
 def test_run_can_serve_a_directory(tmp_path: Path, to: tuple[str, ...]) -> None:
     text = render_config((":8080",), to, None, files=str(tmp_path))
     path = tmp_path / "made.toml"
-    path.write_text(text.replace("{folder}", str(tmp_path)))
+    path.write_text(text.replace("{directory}", str(tmp_path)))
 
     route = load(str(path), {}).config.route["files"]
 
@@ -80,7 +80,7 @@ def test_tls_without_a_config_file_listens_on_the_standard_ports(tmp_path: Path)
     tls.prepare(tmp_path / "state")
     path = tmp_path / "made.toml"
     text = render_config((), ("127.0.0.1:9001",), None, tls)
-    path.write_text(text.replace("{folder}", str(tmp_path)))
+    path.write_text(text.replace("{directory}", str(tmp_path)))
 
     loaded = load(str(path), {})
 

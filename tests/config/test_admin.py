@@ -122,14 +122,14 @@ def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
             '{ name = "o", token = "x", token_file = "y", role = "read" }',
             ["2:50 the token must be set either inline or in a file, not both"],
         ),
-        ('{ name = "o", token_file = "none", role = "read" }', ["2:37 {folder}/none: no such file"]),
+        ('{ name = "o", token_file = "none", role = "read" }', ["2:37 {directory}/none: no such file"]),
         ('"x"', ['2:10 "x" is not a table']),
     ],
 )
 def test_invalid_tokens_are_rejected(workdir: ConfigDir, tokens: str, messages: list[str]) -> None:
     found = workdir.messages(f"[admin]\ntokens = {tokens}\n{SMALLEST}")
 
-    assert found == [each.replace("{folder}", str(workdir.path)) for each in messages]
+    assert found == [each.replace("{directory}", str(workdir.path)) for each in messages]
 
 
 def test_questionable_tokens_cause_warnings(workdir: ConfigDir) -> None:

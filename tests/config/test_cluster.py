@@ -99,7 +99,7 @@ def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
-            ["4:15 {folder}/x: no such file"],
+            ["4:15 {directory}/x: no such file"],
         ),
         # Addresses reachable from other machines.
         (
@@ -124,14 +124,14 @@ def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
         ),
         (
             f'[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
-            ["4:16 {folder}/a.pem: no such file"],
+            ["4:16 {directory}/a.pem: no such file"],
         ),
     ],
 )
 def test_invalid_cluster_sections_are_rejected(workdir: ConfigDir, text: str, messages: list[str]) -> None:
     found = workdir.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
 
-    assert found == [each.replace("{folder}", str(workdir.path)) for each in messages]
+    assert found == [each.replace("{directory}", str(workdir.path)) for each in messages]
 
 
 @pytest.mark.parametrize(

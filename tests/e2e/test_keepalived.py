@@ -21,7 +21,7 @@ from e2e.programs import program
 CONFIG = """\
 [node]
 name = "{name}"
-data_dir = "{folder}/data"
+data_dir = "{directory}/data"
 workers = 1
 shutdown_delay = "4s"
 drain_timeout = "1s"
@@ -69,7 +69,7 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
 
         def serve(name: str) -> subprocess.Popen[bytes]:
             path = tmp_path / f"{name}.toml"
-            path.write_text(CONFIG.format(name=name, folder=tmp_path / name))
+            path.write_text(CONFIG.format(name=name, directory=tmp_path / name))
             words = (sys.executable, "-m", "lb.cli", "run", "-c", str(path))
             return stack.enter_context(running(places[name], tmp_path / f"{name}.log", *words))
 

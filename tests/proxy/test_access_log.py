@@ -90,10 +90,10 @@ def test_off_writes_nothing(meters: MetricsWriter) -> None:
 @pytest.mark.parametrize("format_", ["json", "combined"])
 def test_request_header_values_are_not_retained(meters: MetricsWriter, format_: str) -> None:
     log = open_log(meters, os.devnull, format_)
-    log.append(record(octets=b"Cookie: secret\r\n" if log.wants_head else b""))
+    log.append(record(raw_headers=b"Cookie: secret\r\n" if log.wants_head else b""))
     log.flush()
     [[kept]] = log.recent._batches
-    assert b"secret" not in (kept if isinstance(kept, bytes) else kept.octets)
+    assert b"secret" not in (kept if isinstance(kept, bytes) else kept.raw_headers)
     log.close()
 
 
@@ -291,7 +291,7 @@ def test_long_fields_are_truncated_for_a_pipe_but_not_for_a_file(
 def test_long_template_line_is_truncated(fifo: Path, meters: MetricsWriter) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo, "{method} {header:cookie} {status}")
-    log.append(record(octets=b"GET /\r\nCookie: " + b"\x01c" * 8_000 + b"\r\n\r\n"))
+    log.append(record(raw_headers=b"GET /\r\nCookie: " + b"\x01c" * 8_000 + b"\r\n\r\n"))
     log.close()
     line = read_available(reader)
     os.close(reader)

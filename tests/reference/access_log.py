@@ -35,7 +35,7 @@ EXAMPLE: Final = {
     "listener_name": "web",
     "method": b"GET",
     "minor": 1,
-    "octets": b"GET /cart?page=2 HTTP/1.1\r\nUser-Agent: curl/8.14.1\r\n\r\n",
+    "raw_headers": b"GET /cart?page=2 HTTP/1.1\r\nUser-Agent: curl/8.14.1\r\n\r\n",
     "plugin": "",
     "request_id": b"3f9c2a71-1b",
     "reused": True,

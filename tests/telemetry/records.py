@@ -26,7 +26,7 @@ def record(**changes: Any) -> Record:
         "host": b"example.com",
         "target": b"/a?b=c",
         "minor": 1,
-        "octets": HEAD,
+        "raw_headers": HEAD,
         "bytes_in": 3,
         "listener_name": "web",
         "route_name": "api",

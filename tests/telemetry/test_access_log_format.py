@@ -151,7 +151,9 @@ def test_combined_format() -> None:
     )
     # Some log parsers (lars) skip "HTTP/2", which neither nginx nor Apache writes.
     assert '"GET /a?b=c HTTP/2.0" 200' in line_of("combined", minor=2)
-    assert line_of("combined", octets=b"", target=b"", method=b"").endswith('"- - HTTP/1.1" 200 900 "-" "-"')
+    assert line_of("combined", raw_headers=b"", target=b"", method=b"").endswith(
+        '"- - HTTP/1.1" 200 900 "-" "-"'
+    )
 
 
 @pytest.mark.parametrize(
@@ -249,21 +251,21 @@ def test_any_bytes_make_one_ascii_json_line(sent: list[bytes]) -> None:
 
 @given(st.binary(max_size=60), st.binary(max_size=60))
 def test_any_bytes_make_one_combined_line(target: bytes, agent: bytes) -> None:
-    line = line_of("combined", target=target, octets=b"GET\r\nUser-Agent: " + agent + b"\r\n\r\n")
+    line = line_of("combined", target=target, raw_headers=b"GET\r\nUser-Agent: " + agent + b"\r\n\r\n")
     assert line.isprintable()
     assert line.count('"') == 6
     assert "\\x5c" in line or "\\" not in target.decode("latin-1")
 
 
 def test_headers_are_found_with_and_without_a_request_line() -> None:
-    assert line_of("{referer}", octets=b"Referer: x\r\nHost: y\r\n") == "x"
-    assert line_of("{header:host}", octets=b"Referer: host: z\r\nHOST:y") == "y"
-    assert line_of("{referer}", octets=b"X-Referer: x\r\nA: \r\nReferer:\r\n") == "-"
+    assert line_of("{referer}", raw_headers=b"Referer: x\r\nHost: y\r\n") == "x"
+    assert line_of("{header:host}", raw_headers=b"Referer: host: z\r\nHOST:y") == "y"
+    assert line_of("{referer}", raw_headers=b"X-Referer: x\r\nA: \r\nReferer:\r\n") == "-"
 
 
 def test_hostile_headers_are_escaped_in_a_template() -> None:
     head = b"GET / HTTP/1.1\r\nX-A: " + EVIL.replace(b"\r\n", b"") + b"\r\n\r\n"
-    line = line_of('"{header:x-a}" {status}', octets=head)
+    line = line_of('"{header:x-a}" {status}', raw_headers=head)
     assert line.count('"') == 2
     assert line.endswith('" 200')
     assert line.isprintable()
@@ -297,6 +299,6 @@ def test_combined_format_agrees_with_its_template(
     method: bytes, target: bytes, headers: list[tuple[bytes, bytes]], client: str, redact: tuple[str, ...]
 ) -> None:
     head = b"GET / HTTP/1.1%b\r\n\r\n" % b"".join(b"\r\n%b: %b" % each for each in headers)
-    changes = {"method": method, "target": target, "octets": head, "client_address": client}
+    changes = {"method": method, "target": target, "raw_headers": head, "client_address": client}
 
     assert line_of("combined", redact, **changes) == line_of(COMBINED, redact, **changes)

@@ -189,7 +189,7 @@ export function millis(value) {
   return value >= 10 ? `${Math.round(value)} ms` : `${value.toFixed(1)} ms`;
 }
 
-export function octets(value) {
+export function formatBytes(value) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let rest = value ?? 0;
   let at = 0;

@@ -3,7 +3,7 @@
 import { act, choice, input, label, openDialog } from "./actions.js";
 import { Chart, sparkline } from "./charts.js";
 import {
-  STATUS_CLASSES, Table, button, byId, count, facts, listCell, make, millis, nameCell, number, octets, setText, span,
+  STATUS_CLASSES, Table, button, byId, count, facts, listCell, make, millis, nameCell, number, formatBytes, setText, span,
   sumOf, time, wordCell,
 } from "./page.js";
 import { ask } from "./session.js";
@@ -52,8 +52,8 @@ const listeners = new Table("Listeners", [
   { title: "Limit", number: true, less: true, show: (each) => count(each.connections_max) },
   ...CLASSES,
   { title: "HTTP/2", number: true, less: true, hint: "Percentage of requests that use HTTP/2", show: (each) => shareOf(each.http2, sumOf(each)) },
-  { title: "In/s", number: true, show: (each) => octets(each.bytes_in) },
-  { title: "Out/s", number: true, show: (each) => octets(each.bytes_out) },
+  { title: "In/s", number: true, show: (each) => formatBytes(each.bytes_in) },
+  { title: "Out/s", number: true, show: (each) => formatBytes(each.bytes_out) },
   { title: "Refused", number: true, show: (each) => count(each.refused), hint: "Connections refused since the instance started" },
   { title: "Over limit", number: true, show: (each) => count(each.limited) },
 ], (each) => each.name, "No listener in the config.");
@@ -170,7 +170,7 @@ export function drawTraffic(overview) {
   routes.update(overview.routes);
   cache.update(overview.cache.routes);
   facts("cache-facts", {
-    memory: `${octets(overview.cache.bytes)} of ${octets(overview.cache.bytes_max)}`,
+    memory: `${formatBytes(overview.cache.bytes)} of ${formatBytes(overview.cache.bytes_max)}`,
     "evicted responses": count(overview.cache.evicted),
   });
   certificates.update(overview.certificates);
@@ -194,7 +194,7 @@ function drawTiles({ traffic, upstreams }) {
   tile("Latency p50 / p99", `${half.replace(` ${unit}`, "")} / ${most}`, "",
     points.map((each) => each.p99_ms));
   tile("Connections", count(traffic.connections), "", points.map((each) => each.connections));
-  tile("Sent per second", octets(traffic.bytes_out), "", points.map((each) => each.bytes_out));
+  tile("Sent per second", formatBytes(traffic.bytes_out), "", points.map((each) => each.bytes_out));
   tile("Usable backends", `${count(usable)} of ${count(all)}`, tone === "good" ? "" : tone, null);
   usableBar ??= bar();
   usableBar.className = `share ${tone}`;
