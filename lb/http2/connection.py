@@ -105,6 +105,7 @@ class Connection(Sender):
         "_limits",
         "_partial",
         "_preface",
+        "has_deferred_frames",
     )  # fmt: skip
 
     def __init__(
@@ -115,7 +116,8 @@ class Connection(Sender):
         self._decoder = Decoder(limits.head_bytes, limits.fields, limits.entries)
         self._got_settings = False
         self._preface = PREFACE if server else b""  # the client preface, until it is received
-        self._partial = b""  # an incomplete frame
+        self._partial = b""  # an incomplete frame, or the deferred frames
+        self.has_deferred_frames = False  # `receive_data` stopped at its limit, and must be called again.
         self._block_frames = 0  # frames so far in a header block that awaits CONTINUATION
         self._block_stream = self._block_size = 0
         self._block_flags = 0
@@ -151,14 +153,21 @@ class Connection(Sender):
 
     # Receiving frames.
 
-    def receive_data(self, data: bytes) -> int:
+    def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX) -> int:
         """
         Process received bytes and return the number of complete frames.
 
         A connection error is not raised: it queues GOAWAY and a `ConnectionClosed` event.
+
+        Args:
+            data: The next bytes from the peer. They may be empty if `has_deferred_frames` is true.
+            resets_max: After this many streams have been reset, the next HEADERS frame and all later
+                frames are deferred to the next call.
         """
+        self.has_deferred_frames = False
         if self._closed:
             return 0
+        self._reset_count = 0
         if self._partial:
             data = self._partial + data
         count = 0
@@ -171,6 +180,9 @@ class Connection(Sender):
                 if end - at > 9 + FRAME_BYTES_MAX:
                     raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
                 if end > len(data):
+                    break
+                if self._reset_count >= resets_max and data[at + 3] == HEADERS:
+                    self.has_deferred_frames = True
                     break
                 self._dispatch_frame(
                     data[at + 3], data[at + 4], _read_uint31(data, at + 5), data[at + 9 : end]

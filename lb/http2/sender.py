@@ -78,6 +78,7 @@ class Sender:
         "_queue_memory",
         "_ready",
         "_recent_stream",
+        "_reset_count",
         "_server",
         "_stream_windows",
         "bdp",
@@ -93,6 +94,7 @@ class Sender:
 
     def __init__(self, settings: Mapping[int, int], budget: WindowBudget, *, server: bool) -> None:
         self.streams: dict[int, Stream] = {}
+        self._reset_count = 0  # Streams that were reset since `receive_data` was last called.
         self._recent_stream: Stream | None = None  # The last result of `find_stream`, while it is open.
         self._server = server
         self._encoder = Encoder()
@@ -370,6 +372,8 @@ class Sender:
         stream_id = stream.id
         del self.streams[stream_id]
         self._recent_stream = None
+        if code:
+            self._reset_count += 1
         if self._ready:
             self._ready.pop(stream_id, None)
         self.queued -= stream.queued

@@ -17,9 +17,10 @@ from hpack import Encoder
 from e2e.harness import ROOT, Daemon
 from http2.harness import PREFACE, SETTINGS, connect, frame
 from http2.test_clients import answer
-from lb.http2.events import DataReceived, StreamClosed
-from lb.http2.settings import new_upstream_connection
+from lb.http2.events import DataReceived, RequestReceived, StreamClosed
+from lb.http2.settings import new_downstream_connection, new_upstream_connection
 from lb.model import ListenerTimeouts, Respond, Route
+from lb.proxy.clients.http2 import RESETS_PER_TURN_MAX
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 from wire.clients_harness import backend
 from wire.harness import LISTENER, Connection, Origin, Proxy, read_all, response, until
@@ -158,6 +159,33 @@ def test_immediately_cancelled_request_reaches_no_backend(proxy: Proxy) -> None:
         client.h2.state_machine.state = type(client.h2.state_machine.state).CLIENT_OPEN
         until(lambda: asked() == before + 1, "the third response")
     assert proxy.reading.refresh().sum_by("lb_http2_resets_total", "reason")["cancel",] >= 2
+
+
+@pytest.mark.parametrize("attack", [rapid_reset, made_you_reset])
+def test_parsing_pauses_at_the_first_request_after_many_resets(attack: Callable[[int], bytes]) -> None:
+    engine = new_downstream_connection(32 * 1024, 100)
+    data, requests_per_call = PREFACE + SETTINGS + b"".join(map(attack, range(25))), []
+
+    while data or engine.has_deferred_frames:
+        engine.receive_data(data, resets_max=10)
+        requests_per_call.append(sum(isinstance(each, RequestReceived) for each in engine.events()))
+        data = b""
+
+    assert requests_per_call == [10, 10, 5]
+
+
+def test_connection_keeps_working_after_its_frames_were_deferred(proxy: Proxy) -> None:
+    def ping_is_acknowledged(payload: bytes) -> bool:
+        received.extend(sock.recv(65536))
+        return frame(PING, ACK, 0, payload) in received
+
+    received = bytearray()
+    with proxy.connect() as sock:
+        cancelled = b"".join(map(rapid_reset, range(5 * RESETS_PER_TURN_MAX)))
+        sock.sendall(PREFACE + SETTINGS + cancelled + frame(PING, 0, 0, b"deferred"))
+        until(lambda: ping_is_acknowledged(b"deferred"), "the deferred frames")
+        sock.sendall(frame(PING, 0, 0, b"new read"))
+        until(lambda: ping_is_acknowledged(b"new read"), "reading to resume")
 
 
 def test_calls_cancelled_at_their_deadline_are_not_a_flood() -> None:

@@ -56,7 +56,10 @@ if TYPE_CHECKING:
 
 STREAM_BYTES: Final = 2048  # Bytes of memory for the objects of a stream that waits for its client.
 TIGHT_WRITE_BYTES: Final = 32 * 1024  # Bytes written at a time while the budget is tight.
-PARSE_BATCH_BYTES: Final = 64 * 1024  # bytes parsed per batch: about 1,000 cancelled requests
+PARSE_BATCH_BYTES: Final = 64 * 1024  # Bytes parsed per batch.
+# Cancelled requests that are parsed before other connections get a turn. The rate limit is not enough,
+# because a client that reconnects gets a new burst each time.
+RESETS_PER_TURN_MAX: Final = 16
 PING_AFTER_S: Final = 60.0  # Seconds of silence with open streams before a PING is sent.
 GOAWAY_DELAY_S: Final = 1.0  # Seconds to wait for a moment without open streams before each GOAWAY.
 FINAL_GOAWAY_S: Final = 10.0  # Seconds from the shutdown notice until new streams are refused.
@@ -254,20 +257,31 @@ class Http2Connection(Http2Socket):
     def _process_input(self, data: bytes) -> None:
         if self.end_reason:
             return
-        count = self.engine.receive_data(data)
+        # TLS can deliver more data after reading is paused. That data waits for the scheduled turn.
+        was_deferred = self.engine.has_deferred_frames and len(data) > 0
+        count = self.engine.receive_data(data, 0 if was_deferred else RESETS_PER_TURN_MAX)
         events = self.engine.events()
         now = monotonic()
+        if self.engine.has_deferred_frames and not was_deferred:
+            self._pause_reading_if_backlogged()
+            self._loop.call_soon(self._process_deferred_frames)
         if events or (count and not self.engine.awaits_continuation):
             self._last_frame_at = now
             self._partial_frame = self._ping_pending = False
             if events:
                 self._handle_events(self._drop_cancelled_requests(events, now), now)
-                if self.header_bytes or self.body_bytes:
+                if self.header_bytes or self.body_bytes or self.engine.has_deferred_frames:
                     self._enforce_memory_budget()
         elif not self._partial_frame:
             self._partial_frame = True
             self._last_frame_at = now
             self.deadline = min(self.deadline, now + self.listener.timeouts.header)
+
+    def _process_deferred_frames(self) -> None:
+        self.data_received(b"")
+        if self.end_reason:
+            self.engine.has_deferred_frames = False  # The client's EOF must still be read.
+        self._pause_reading_if_backlogged()
 
     def _enforce_memory_budget(self) -> None:
         """Enforce the budget, and end shed requests before another connection is read."""

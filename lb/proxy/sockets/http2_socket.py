@@ -89,9 +89,9 @@ class Http2Socket(ABC):
         return self.write_paused and self.engine.unwritten_frame_bytes > BACKLOG_MAX
 
     def _pause_reading_if_backlogged(self) -> None:
-        """Read no frames that need replies while earlier replies cannot be written."""
+        """Read no more frames while replies cannot be written or received frames are deferred."""
         if not self._transport.is_closing():
-            if self.is_backlogged:
+            if self.is_backlogged or self.engine.has_deferred_frames:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
