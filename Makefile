@@ -34,6 +34,10 @@ PYTEST_COMPILED := PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cac
 RESULT ?= out/bench.md
 # More arguments for the script behind a benchmark target, such as OPTIONS='--rounds 1'.
 OPTIONS :=
+# `make bench` passes OPTIONS to bench/compare.py, and these to its other scripts.
+EDGE_OPTIONS :=
+CERTIFICATES_OPTIONS :=
+TCP_OPTIONS :=
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
@@ -80,7 +84,7 @@ mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injecte
 soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # Informational, so a failure is ignored.
-	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long
+	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long --numprocesses 3 --dist loadfile
 	PYTHONPATH=tests $(BIN)/python -m soak.cluster --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.drills --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) -s tests/chaos
@@ -156,9 +160,9 @@ newest: ## Run all tests with the latest dependency versions, in a separate envi
 
 bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 25 minutes)
 	@mkdir -p $(dir $(RESULT))
-	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
-	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb >>$(RESULT) && echo >>$(RESULT)
-	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
+	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
+	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
 	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \

@@ -18,7 +18,11 @@ TARGETS = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MU
 SMOKE_SECONDS_MAX = 3600
 # Target -> its variables for a short run, and text that the run prints.
 SHORT_RUNS = {
-    "bench": ("OPTIONS='--rounds 1 --seconds 1 --size 1k --only nginx,accord'", "| accord |"),
+    "bench": (
+        "OPTIONS='--rounds 1 --seconds 1 --size 1k --only nginx,accord' CERTIFICATES_OPTIONS='--sites 20'"
+        " EDGE_OPTIONS='--rounds 1 --connections 100 --certificates 20' TCP_OPTIONS='--rounds 1 --seconds 1'",
+        "| accord |",
+    ),
     "bench-cluster": ("OPTIONS='--only writes --seconds 1'", "etcd"),
     "instructions": ("OPTIONS='--only nginx,accord --visits rails'", "| rails"),
     "instructions-python": ("OPTIONS='--only kept'", "kept, no two alike"),
