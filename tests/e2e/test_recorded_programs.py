@@ -12,6 +12,7 @@ from e2e.cluster_harness import Instance
 from e2e.conftest import Make, MakeGroup, config_of
 from e2e.harness import ROOT, Backend, under_load, until
 from e2e.programs import lb
+from lb import __version__
 from versions.record import archives, unpacked
 
 # The oldest version differs most from this one; `make soak` tests the others.
@@ -34,14 +35,14 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     assert before == version.name.removesuffix(".tar.xz")
     shutil.copytree(program / "lb", tmp_path / "then")
     with under_load(one.port, fresh=True) as load:
-        for source in (ROOT / "lb", tmp_path / "then"):
+        for source, expected in ((ROOT / "lb", __version__), (tmp_path / "then", before)):
             shutil.rmtree(program / "lb")
             shutil.copytree(source, program / "lb")
             until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")
             one.wait_upgraded()
+            assert one.admin("/v1/status").json()["version"] == expected
             load.wait_for_more(50)
     assert load.failures == []
-    assert one.admin("/v1/status").json()["version"] == before
 
 
 def test_recorded_version_runs_in_a_mixed_cluster(
