@@ -105,7 +105,7 @@ class Connection(Sender):
         "_limits",
         "_partial",
         "_preface",
-        "has_deferred_frames",
+        "deferred_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -117,7 +117,7 @@ class Connection(Sender):
         self._got_settings = False
         self._preface = PREFACE if server else b""  # the client preface, until it is received
         self._partial = b""  # an incomplete frame, or the deferred frames
-        self.has_deferred_frames = False  # `receive_data` stopped at its limit, and must be called again.
+        self.deferred_bytes = 0  # Input that `receive_data` has left for its next call.
         self._block_frames = 0  # frames so far in a header block that awaits CONTINUATION
         self._block_stream = self._block_size = 0
         self._block_flags = 0
@@ -160,11 +160,11 @@ class Connection(Sender):
         A connection error is not raised: it queues GOAWAY and a `ConnectionClosed` event.
 
         Args:
-            data: The next bytes from the peer. They may be empty if `has_deferred_frames` is true.
+            data: The next bytes from the peer. They may be empty if `deferred_bytes` is not zero.
             resets_max: After this many streams have been reset, the next HEADERS frame and all later
                 frames are deferred to the next call.
         """
-        self.has_deferred_frames = False
+        self.deferred_bytes = 0
         if self._closed:
             return 0
         self._reset_count = 0
@@ -182,7 +182,7 @@ class Connection(Sender):
                 if end > len(data):
                     break
                 if self._reset_count >= resets_max and data[at + 3] == HEADERS:
-                    self.has_deferred_frames = True
+                    self.deferred_bytes = len(data) - at
                     break
                 self._dispatch_frame(
                     data[at + 3], data[at + 4], _read_uint31(data, at + 5), data[at + 9 : end]

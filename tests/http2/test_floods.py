@@ -166,7 +166,7 @@ def test_parsing_pauses_at_the_first_request_after_many_resets(attack: Callable[
     engine = new_downstream_connection(32 * 1024, 100)
     data, requests_per_call = PREFACE + SETTINGS + b"".join(map(attack, range(25))), []
 
-    while data or engine.has_deferred_frames:
+    while data or engine.deferred_bytes:
         engine.receive_data(data, resets_max=10)
         requests_per_call.append(sum(isinstance(each, RequestReceived) for each in engine.events()))
         data = b""

@@ -258,11 +258,11 @@ class Http2Connection(Http2Socket):
         if self.end_reason:
             return
         # TLS can deliver more data after reading is paused. That data waits for the scheduled turn.
-        was_deferred = self.engine.has_deferred_frames and len(data) > 0
+        was_deferred = self.engine.deferred_bytes > 0 and len(data) > 0
         count = self.engine.receive_data(data, 0 if was_deferred else RESETS_PER_TURN_MAX)
         events = self.engine.events()
         now = monotonic()
-        if self.engine.has_deferred_frames and not was_deferred:
+        if self.engine.deferred_bytes and not was_deferred:
             self._pause_reading_if_backlogged()
             self._loop.call_soon(self._process_deferred_frames)
         if events or (count and not self.engine.awaits_continuation):
@@ -270,7 +270,7 @@ class Http2Connection(Http2Socket):
             self._partial_frame = self._ping_pending = False
             if events:
                 self._handle_events(self._drop_cancelled_requests(events, now), now)
-                if self.header_bytes or self.body_bytes or self.engine.has_deferred_frames:
+                if self.header_bytes or self.body_bytes or self.engine.deferred_bytes:
                     self._enforce_memory_budget()
         elif not self._partial_frame:
             self._partial_frame = True
@@ -280,7 +280,7 @@ class Http2Connection(Http2Socket):
     def _process_deferred_frames(self) -> None:
         self.data_received(b"")
         if self.end_reason:
-            self.engine.has_deferred_frames = False  # The client's EOF must still be read.
+            self.engine.deferred_bytes = 0  # The client's EOF must still be read.
         self._pause_reading_if_backlogged()
 
     def _enforce_memory_budget(self) -> None:

@@ -91,7 +91,7 @@ class Http2Socket(ABC):
     def _pause_reading_if_backlogged(self) -> None:
         """Read no more frames while replies cannot be written or received frames are deferred."""
         if not self._transport.is_closing():
-            if self.is_backlogged or self.engine.has_deferred_frames:
+            if self.is_backlogged or self.engine.deferred_bytes:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
