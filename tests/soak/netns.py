@@ -13,6 +13,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TypeVar
 
 NEW_MOUNTS, NEW_NETWORK = 0x00020000, 0x40000000  # CLONE_NEWNS and CLONE_NEWNET of sched.h
@@ -82,7 +83,9 @@ class MemberNamespace:
     def close(self) -> None:
         """Disconnect the namespace, which disappears when its last process exits."""
         # Lingering sockets keep the namespace alive, and the next cluster reuses its address and port.
-        self.within(lambda: ip("link", "delete", "eth0"))
+        # If the bridge's namespace has already disappeared, so has the interface.
+        with suppress(subprocess.CalledProcessError):
+            self.within(lambda: ip("link", "delete", "eth0"))
         self._thread.shutdown()
 
 
