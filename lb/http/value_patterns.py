@@ -36,6 +36,12 @@ _REGEX_SYNTAX: Final = re.compile(r"[\\.^$*+?()\[\]{}|]")
 _COUNTED_REPEAT: Final = re.compile(r"(?<!\\x)\{([0-9]++)(?:,([0-9]*+))?\}")
 _TOKEN_RUN: Final = re.compile(r"[\w+/=-]+")
 _MEDIA_TYPE: Final = re.compile(r"(?:application|multipart|text)/[a-z+-]+")
+# Patterns for the bytes of a parameter name that do not stand for themselves. `(?!)` never matches.
+_UNENCODED_SPELLINGS: Final = {
+    ord(" "): rb"\+",
+    ord("%"): rb"%(?![0-9A-Fa-f]{2})",
+    **dict.fromkeys(b"+&=", rb"(?!)"),
+}
 # A `%` that stays as it is: it begins no escape, or it encodes the line feed that separates values.
 _LITERAL_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})|%(?=0[Aa])")
 _TRAILING_BLANKS: Final = re.compile(rb"(?<![ \t])[ \t]++(?=\n)")
@@ -271,6 +277,7 @@ def _percent_decode_lines(lines: bytes) -> bytes:
 def _parameter_pattern(name: bytes) -> re.Pattern[bytes]:
     """Match every spelling of a parameter's name, so that `%64ebug` cannot avoid a rule for `debug`."""
     spellings = b"".join(
-        b"(?>(?i:%%%02x)|%b)" % (byte, re.escape(bytes([byte]).replace(b" ", b"+"))) for byte in name
+        b"(?>(?i:%%%02x)|%b)" % (byte, _UNENCODED_SPELLINGS.get(byte, re.escape(bytes([byte]))))
+        for byte in name
     )
     return re.compile(rb"&%b(?:=|(?![^&]))([^&]*)" % spellings)

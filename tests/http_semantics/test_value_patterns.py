@@ -133,6 +133,15 @@ def test_patterns_that_may_contain_a_secret_are_masked() -> None:
         assert redact_pattern_if_secret(secret) == "***"
 
 
+@pytest.mark.parametrize(
+    ("name", "encoded"), [("b+", "b%2B"), ("a&b", "a%26b"), ("a=b", "a%3db"), ("%61", "%2561")]
+)
+def test_reserved_characters_of_a_parameter_name_match_only_if_encoded(name: str, encoded: str) -> None:
+    lookup = HeaderCookieQueryLookup(b"", f"/?{name}=plain&{encoded}=encoded".encode())
+
+    assert lookup.get(f"query:{name}") == ["encoded"]
+
+
 @given(st.text("ab+%261=&;0A \t", max_size=12))
 def test_name_index_agrees_with_a_direct_search(text: str) -> None:
     request = (f"\r\nA: 1\r\nCookie: {text}\r\n".encode(), f"/?{text}".encode())
