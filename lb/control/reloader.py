@@ -54,6 +54,7 @@ Wait = Callable[[], Awaitable[None]]
 CHANGES_LISTED_MAX = 5  # Changes listed in one log line; the rest are only counted.
 RELOADS_MAX = 8  # One runs and the others wait. Further reloads are rejected.
 APPLY_TIMEOUT_S = 5.0  # Time for workers to apply a reload; more if preparing it took longer.
+APPLY_S_PER_ROUTE = 0.001  # Workers build their routing tables in small steps between requests.
 RESOLVE_TIMEOUT_S = 2.0  # Wait for new hostnames to resolve; slower results are applied later.
 PENDING_RETRY_S = 0.5  # Seconds between retries of undecided proposals.
 
@@ -291,7 +292,7 @@ class Reloader:
                 before.loaded.config.upstream, FileUpstreams.from_config(loaded.config), deps.store.registry
             )
             snapshot = deps.publisher.publish()
-            timeout = max(APPLY_TIMEOUT_S, loop.time() - start)
+            timeout = max(APPLY_TIMEOUT_S, loop.time() - start) + APPLY_S_PER_ROUTE * len(loaded.config.route)
             lagging = await deps.publisher.wait_acked(snapshot.number, timeout)
         for slot in sorted(lagging):
             log.error(

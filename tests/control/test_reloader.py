@@ -313,6 +313,23 @@ async def test_unresponsive_worker_is_replaced_and_the_reload_applies(
         assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
 
 
+async def test_worker_gets_more_time_for_a_config_with_many_routes(tmp_path: Path) -> None:
+    """A busy worker that is replaced while it builds its tables would lose its connections."""
+    timeouts = []
+
+    async def wait_acked(number: int, seconds: float) -> set[int]:
+        timeouts.append(seconds)
+        return set()
+
+    async with house_of(tmp_path) as rig:
+        rig.publisher.wait_acked = wait_acked  # type: ignore[method-assign]
+        routes = "".join(f'[route.r{n}]\npath = "/{n}"\nupstream = "app"\n' for n in range(1000))
+        rig.write(FILE + routes)
+        await rig.reloader.reload(BY)
+
+    assert timeouts[0] >= reloaders.APPLY_TIMEOUT_S + 1.0
+
+
 # Registry rejections
 
 
