@@ -7,7 +7,7 @@ TOOLS := $(VENV)/tools
 REQUIREMENTS := requirements
 APT := apt-get install -y --no-install-recommends
 # Debian packages needed by the end-to-end tests, the benchmarks and the load test.
-TEST_PACKAGES := nginx-light haproxy wrk curl chromium openssl slowhttptest strace faketime tmux prometheus etcd-server redis-server zookeeperd pebble bind9 iproute2
+TEST_PACKAGES := nginx-light haproxy wrk curl chromium openssl slowhttptest strace tmux prometheus etcd-server redis-server zookeeperd pebble bind9 iproute2
 # Timeout per test, in seconds, for the long-running tests.
 TIMEOUT := 7200
 # Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
@@ -230,7 +230,7 @@ $(VENV)/pyvenv.cfg: $(BROKEN_VENV)
 	@$(PYTHON) -m venv $(VENV)
 
 test-packages:
-	@$(call have_programs,nginx haproxy wrk curl chromium openssl slowhttptest strace faketime tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble /usr/sbin/named ip) || $(call apt_install,$(TEST_PACKAGES))
+	@$(call have_programs,nginx haproxy wrk curl chromium openssl slowhttptest strace tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble /usr/sbin/named ip) || $(call apt_install,$(TEST_PACKAGES))
 	@$(call have_programs,ssh-keygen git) || $(call apt_install,openssh-client git)
 
 compiler-packages:

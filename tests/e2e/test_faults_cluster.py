@@ -20,7 +20,7 @@ import pytest
 
 from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import MakeGroup, config_of
-from e2e.harness import WAIT_TIMEOUT_S, Backend, Load, copy_of_package, under_load, until
+from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Load, copy_of_package, under_load, until
 
 UNUSED = "127.0.0.1:9"
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
@@ -28,7 +28,6 @@ BULKY = [f"10.9.9.{number}:80" for number in range(60)]  # Their labels total ha
 BULKS_MAX = 60  # Enough such writes to fill a segment.
 SLOW_S = 0.3  # Duration of one sync on a slow disk.
 HOUR = 3600
-CLOCK = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace")]
 
@@ -37,21 +36,17 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="on
 def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Cluster]:
     """A cluster in which each member has its own disk and wall clock."""
     made = Cluster(tmp_path_factory.mktemp("three"), config_of(farm))
-    clock = next(CLOCK, None)
     with contextlib.ExitStack() as stack:
         for each in made:
             each.data_dir.mkdir(mode=0o700)
             size = f"size={DISK_MIB}m,mode=700"
             subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", str(each.data_dir)], check=True)
             stack.callback(subprocess.run, ["umount", "-l", str(each.data_dir)], check=True)
-            if clock is not None:
-                set_clock(each, 0)
-                each.environ |= {
-                    "LD_PRELOAD": str(clock),
-                    "FAKETIME_TIMESTAMP_FILE": str(clock_file(each)),
-                    "FAKETIME_CACHE_DURATION": "1",
-                    "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-                }
+            set_clock(each, 0)
+            each.environ |= {
+                "PYTHONPATH": f"{ROOT / 'tests/soak/stepped_clock'}{os.pathsep}{ROOT}",
+                "LB_CLOCK_OFFSET_FILE": str(clock_file(each)),
+            }
         yield stack.enter_context(running(made))
 
 
@@ -199,8 +194,6 @@ def stamp(instance: Instance) -> float:
 
 def test_wall_clock_jumps_do_not_affect_timers(three: Cluster) -> None:
     """Leases, elections and health checks use the monotonic clock."""
-    if "LD_PRELOAD" not in three["a"].environ:
-        pytest.skip("faketime is not installed: it comes with `make test`")
     assert write(three["a"]) in (200, 201)
     leader = three.leader()
     term = leader.status()["term"]
