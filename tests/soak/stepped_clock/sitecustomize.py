@@ -28,6 +28,6 @@ def _clock_gettime(clock: int) -> float:
 
 
 if OFFSET_FILE:
-    time.clock_gettime = _clock_gettime  # type: ignore[assignment]
+    time.clock_gettime = _clock_gettime
     time.time = lambda: _clock_gettime(time.CLOCK_REALTIME)
     time.time_ns = lambda: int(time.time() * 1e9)
