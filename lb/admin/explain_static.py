@@ -33,8 +33,8 @@ async def add_static_file_explanation(
     mount = Mount(route.path, route.files, table.plugins_of(result["listener"], route))
     name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
     try:
-        lookup = asyncio.to_thread(_find_file, route, mount, name, config.private)
-        missing, file, real = await asyncio.wait_for(lookup, LOOKUP_TIMEOUT_S)
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            missing, file, real = await asyncio.to_thread(_find_file, route, mount, name, config.private)
     except TimeoutError:
         missing, file, real = "the disk did not respond in time", "", ""
     if not missing and result["method"] in ("GET", "HEAD"):

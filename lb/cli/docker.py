@@ -135,8 +135,13 @@ async def _run(watcher: DockerWatcher, registrar: Registrar) -> None:
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(watcher.run()), group.create_task(registrar.run())]
         await stopped.wait()
-        for task in tasks:
-            task.cancel()
+        await cancel_until_done(tasks)
+
+
+async def cancel_until_done(tasks: Sequence[asyncio.Task[None]]) -> None:
+    """Cancel the tasks repeatedly, because an error at the same moment can replace a cancellation."""
+    while running := [task for task in tasks if task.cancel()]:
+        await asyncio.wait(running, timeout=RETRY_INTERVAL_S)
 
 
 async def _check(watcher: DockerWatcher, registrar: Registrar) -> RegistrationPlan:
@@ -356,7 +361,9 @@ class Registrar:
             await self._add(plan.add[0], plan.wanted[plan.add[0]])
         else:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._watcher.changed.wait(), due_in)
+                # Python 3.11's `wait_for` ignores a cancellation that coincides with the event.
+                async with asyncio.timeout(due_in):
+                    await self._watcher.changed.wait()
 
     def _plan(self) -> RegistrationPlan:
         return self._watcher.containers.plan(self._watcher.agent, self._upstreams, self._registered)
