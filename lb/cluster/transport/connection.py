@@ -358,7 +358,9 @@ class PeerConnection(asyncio.Protocol):
         self._calls.clear()
         if self._transport is not None:
             self._flush_frames()
-            self._transport.close()
+            # In Python 3.11.2, `abort` fails on asyncio's TLS transport after a second `close`.
+            if not self._transport.is_closing():
+                self._transport.close()
         self._peers.on_connection_closed(self, reason)
         self.finished.set_result(None)
         if not self.handshake_done.done():
