@@ -39,7 +39,7 @@ class LoadedConfig:
     `files` lists the absolute paths that were read, and `digest` covers their contents. `warnings`
     describe settings that are valid but probably unintended. `rollout` is set if a rollout replaces
     the shared sections of the files. `checked_pairs` spares the controller from checking the
-    certificates again.
+    certificates again. `include_patterns` lists the absolute glob patterns of `include`.
     """
 
     config: Config
@@ -48,6 +48,7 @@ class LoadedConfig:
     warnings: tuple[str, ...] = ()
     rollout: AppliedRollout | None = None
     checked_pairs: CheckedPairs = field(default_factory=dict, compare=False, repr=False)
+    include_patterns: tuple[str, ...] = ()
 
 
 def load(
@@ -125,7 +126,7 @@ def load(
         plugins.config, chain(referenced, replaced, keys), rolled_out=bool(rollout)
     )
     names = (*files.names, *pages.files, *plugins.files)
-    return LoadedConfig(served, names, digest, all_warnings, rollout, checked)
+    return LoadedConfig(served, names, digest, all_warnings, rollout, checked, tuple(files.patterns))
 
 
 def digests_match(digest: str, other: str) -> bool:

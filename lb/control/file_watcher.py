@@ -5,14 +5,15 @@ Each file is polled with stat once a second, which detects every way of replacin
 write, an editor's rename, or a ConfigMap's symlink swap. Once the files stop changing, the parser
 process validates them. Rewriting a file with the same contents is not a change.
 
-`include` patterns are not expanded here. The names in each file's directory are polled too, so a
-new included file is detected only if its directory already holds a loaded file. Once the parser
-has read such a file, it is polled like the others, even if the config has not been reloaded.
+To detect a new included file, the names in each file's directory and in the directories of the
+`include` patterns are polled too. Once the parser has read such a file, it is polled like the
+others, even if the config has not been reloaded.
 """
 
 from __future__ import annotations
 
 import asyncio
+import glob
 import logging
 import os
 import time
@@ -73,6 +74,7 @@ class FileWatcher:
         self._wall_clock = wall
         self._interval = interval
         self._files: tuple[str, ...] = ()
+        self._patterns: tuple[str, ...] = ()  # Glob patterns of `include`.
         self._secrets: tuple[str, ...] = ()  # Paths of secret files.
         self._unloaded: tuple[str, ...] = ()  # Files that only the config on disk uses.
         self._digest = self._undone = ""
@@ -85,7 +87,7 @@ class FileWatcher:
 
     def set_active_config(self, loaded: LoadedConfig, undone: str = "") -> None:
         """Track `loaded` as the active config. `undone` is the digest of rolled-back files."""
-        self._files, self._digest = loaded.files, loaded.digest
+        self._files, self._patterns, self._digest = loaded.files, loaded.include_patterns, loaded.digest
         # The directories of secret files are not polled, since unrelated files may change there.
         self._secrets = secret_file_paths(loaded.config)
         self._undone, self.rollout, self._unloaded = undone, None, ()
@@ -99,7 +101,7 @@ class FileWatcher:
         """Parse the files for a caller that may activate the result."""
         files = self._files
         # Stat before parsing, so that a later write is detected.
-        stamp = await asyncio.to_thread(_config_file_stamps, files, self._secrets)
+        stamp = await asyncio.to_thread(_config_file_stamps, files, self._patterns, self._secrets)
         loaded = await self._parse()
         self._last_read = (loaded.files, loaded.digest, stamp if loaded.files == files else None)
         return loaded
@@ -133,7 +135,8 @@ class FileWatcher:
             self._retry_polls -= 1
             if not self._retry_polls:
                 self._parsed_stamp = None
-        stamp = await asyncio.to_thread(_config_file_stamps, files, (*self._secrets, *self._unloaded))
+        others = (*self._secrets, *self._unloaded)
+        stamp = await asyncio.to_thread(_config_file_stamps, files, self._patterns, others)
         stable, self._polled_stamp = stamp == self._polled_stamp, stamp
         if not stable or stamp == self._parsed_stamp:
             return
@@ -200,9 +203,12 @@ def _latest_ctime(files: tuple[str, ...]) -> float:
     return newest
 
 
-def _config_file_stamps(files: tuple[str, ...], others: tuple[str, ...]) -> FileStamps:
-    """Return the stamps of `files` and `others`, and of the directory listings of `files`."""
-    directories = sorted({os.path.dirname(path) for path in files})
+def _config_file_stamps(
+    files: tuple[str, ...], patterns: tuple[str, ...], others: tuple[str, ...]
+) -> FileStamps:
+    """Return the stamps of `files` and `others`, and of the directory listings of `files` and `patterns`."""
+    included = (each for pattern in patterns for each in glob.glob(os.path.dirname(pattern) + os.sep))
+    directories = sorted({os.path.dirname(path) for path in (*files, *included)})
     listings = map(_hash_names_in, directories, file_stamps(directories))
     return (*file_stamps((*files, *others)), *listings)
 

@@ -213,6 +213,7 @@ def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> d
         "digest": loaded.digest,
         "warnings": list(loaded.warnings),
         "rollout": loaded.rollout and asdict(loaded.rollout),
+        "include_patterns": list(loaded.include_patterns),
     }
 
 
@@ -225,6 +226,7 @@ def loaded_config_from_dict(data: dict[str, Any], known: Config | None = None) -
         warnings=tuple(data["warnings"]),
         rollout=rollout.AppliedRollout(**stored) if (stored := data.get("rollout")) else None,
         checked_pairs=data.get("checked_pairs", {}),
+        include_patterns=tuple(data.get("include_patterns", ())),  # Earlier versions do not send it.
     )
 
 

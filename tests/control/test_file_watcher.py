@@ -15,6 +15,7 @@ from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.load import LoadedConfig, load
 from lb.config.schema import Config
 from lb.control.file_watcher import POLL_S, RETRY_POLLS, FileWatcher
+from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.errors import OperatorError
 
 
@@ -305,6 +306,26 @@ async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> Non
         await watched_file.watcher.wait_until_stable()
         took.append(asyncio.get_running_loop().time() - again)
     assert min(took) < 0.5, "the file is already stable"
+
+
+@pytest.mark.parametrize("directory_exists", [True, False])
+@pytest.mark.parametrize("pattern", ["sites/shop/*.toml", "sites/*/*.toml", "sites/*/site.toml"])
+async def test_first_file_in_an_include_directory_is_detected(
+    tmp_path: Path, pattern: str, directory_exists: bool
+) -> None:
+    path, included = tmp_path / "lb.toml", tmp_path / "sites/shop/site.toml"
+    path.write_text(f'include = "{pattern}"\n[listener.web]\naddress = ":80"\n')
+    (included.parent if directory_exists else tmp_path / "sites").mkdir(parents=True)
+    watched_file = WatchedFile(path)
+    # The watcher receives the config from the parser process, so the patterns must survive that.
+    watched_file.read = lambda: loaded_config_from_dict(loaded_config_to_dict(load(str(path), {})))  # type: ignore[method-assign]
+    watched_file.follow()
+    assert await watched_file.rest() == "same"
+
+    included.parent.mkdir(exist_ok=True)
+    included.write_text('[listener.shop]\naddress = ":81"\n')
+
+    assert await watched_file.rest() == "changed"
 
 
 @pytest.mark.parametrize("by_rename", [True, False])
