@@ -1,8 +1,9 @@
 """
 Builds the release artifacts and smoke-tests each one. `make release` runs this script.
 
-Compiled wheels are built for the interpreter paths in RELEASE_PYTHONS. If that is unset, they are
-built for conda-forge's interpreters if micromamba is installed, or else for this one.
+Compiled wheels are built for each interpreter in RELEASE_PYTHONS, which is either a path or a version,
+such as 3.14, to install from conda-forge. If that is unset, they are built for all supported
+versions if micromamba is installed, or else for this interpreter.
 RELEASE_ARCHITECTURES limits the build to some of "x86_64 aarch64".
 """
 
@@ -27,9 +28,9 @@ CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
 def main() -> None:
     """Build every artifact that this machine can, and report the missing ones."""
     architectures = find_architectures()
+    pythons = find_pythons()
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
-    pythons = find_pythons()
     create_venv("tools", Path(sys.executable), "auditwheel>=6.4", "patchelf>=0.17")
     requirements = OUT / "requirements.txt"
     requirements.write_text("".join(f"{line}\n" for line in pinned_requirements("run.txt")))
@@ -86,10 +87,14 @@ def find_architectures() -> list[Architecture]:
 
 def find_pythons() -> dict[str, Path]:
     """Return a native interpreter for each version that gets a compiled wheel."""
-    paths = [Path(name).absolute() for name in os.environ.get("RELEASE_PYTHONS", "").split()]
-    if not paths:
-        has_conda = shutil.which("micromamba")
-        paths = [NATIVE.python(version) for version in PYTHONS] if has_conda else [Path(sys.executable)]
+    has_conda = shutil.which("micromamba") is not None
+    names = os.environ.get("RELEASE_PYTHONS", "").split() or (PYTHONS if has_conda else [sys.executable])
+    if unknown := [name for name in names if not (has_conda if name in PYTHONS else Path(name).is_file())]:
+        sys.exit(
+            f"RELEASE_PYTHONS contains {unknown[0]}, which is not an interpreter, so nothing was built. "
+            f"Use the path of an interpreter, or install micromamba and use one of {', '.join(PYTHONS)}."
+        )
+    paths = [NATIVE.python(name) if name in PYTHONS else Path(name).absolute() for name in names]
     code = "import sys; print('%d.%d' % sys.version_info[:2])"
     return {run(path, "-c", code).strip(): path for path in paths}
 

@@ -124,6 +124,19 @@ def test_wrong_release_is_not_signed(checkout: Path, command: str, message: str)
     assert message in result.stderr
 
 
+@pytest.mark.parametrize("name", ["3.9", "/no/such/python"])
+def test_release_rejects_an_unknown_interpreter_and_keeps_the_previous_files(
+    checkout: Path, name: str
+) -> None:
+    before = sorted((checkout / "out/release").iterdir())
+
+    result = shell(f"{sys.executable} packaging/release.py", checkout, RELEASE_PYTHONS=name)
+
+    assert result.returncode == 1
+    assert f"RELEASE_PYTHONS contains {name}, which is not an interpreter" in result.stderr
+    assert sorted((checkout / "out/release").iterdir()) == before != []
+
+
 def test_publish_passes_the_files_and_the_notes_to_gh(checkout: Path) -> None:
     """A script stands in for `gh`, which would need GitHub."""
     (checkout / "gh").write_text('#!/bin/sh\necho "$@" >arguments; cp "$8" notes\n')
