@@ -13,9 +13,8 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from http.server import ThreadingHTTPServer
@@ -24,7 +23,7 @@ from threading import Thread
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
-from smoke_test import CONFIG, READY_TIMEOUT_S, STOP_TIMEOUT_S, Backend, free_ports, get
+from smoke_test import CONFIG, READY_TIMEOUT_S, STOP_TIMEOUT_S, Backend, free_ports, get, poll_until
 
 CLUSTER = """\
 [cluster]
@@ -92,14 +91,9 @@ def start_members(commands: Sequence[str], directory: Path, backend: int, stack:
 
 def wait_until(condition: Callable[[], object], description: str, members: Sequence[Member]) -> None:
     """Retry `condition` until it is true. Exit with the logs on a timeout or if a member exits."""
-    deadline = time.monotonic() + READY_TIMEOUT_S
-    while time.monotonic() < deadline and all(each.process.poll() is None for each in members):
-        with suppress(OSError):
-            if condition():
-                return
-        time.sleep(0.2)
-    logs = "".join(f"\nLog of {each.name}:\n{each.log.read_text()}" for each in members)
-    sys.exit(f"The cluster did not reach this state: {description}.{logs}")
+    if not poll_until(condition, [each.process for each in members]):
+        logs = "".join(f"\nLog of {each.name}:\n{each.log.read_text()}" for each in members)
+        sys.exit(f"The cluster did not reach this state: {description}.{logs}")
 
 
 def smoke_test_cluster(commands: Sequence[str]) -> None:

@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from base64 import b64encode, urlsafe_b64encode
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -185,13 +185,19 @@ def get(port: int, path: str, headers: dict[str, str] | None = None) -> http.cli
 
 def wait_for(port: int, path: str, status: int, process: subprocess.Popen[bytes], log: Path) -> None:
     """Wait until `path` returns `status`. Exit with the log on a timeout or if `lb` exits."""
+    if not poll_until(lambda: get(port, path).status == status, [process]):
+        sys.exit(f"{path} did not return status {status}. Log of lb run:\n{log.read_text()}")
+
+
+def poll_until(condition: Callable[[], object], processes: Sequence[subprocess.Popen[bytes]]) -> bool:
+    """Retry `condition` until it is true. Return False on a timeout or if one of `processes` exits."""
     deadline = time.monotonic() + READY_TIMEOUT_S
-    while time.monotonic() < deadline and process.poll() is None:
+    while time.monotonic() < deadline and all(each.poll() is None for each in processes):
         with suppress(OSError):
-            if get(port, path).status == status:
-                return
-        time.sleep(0.02)
-    sys.exit(f"{path} did not return status {status}. Log of lb run:\n{log.read_text()}")
+            if condition():
+                return True
+        time.sleep(0.1)
+    return False
 
 
 if __name__ == "__main__":
