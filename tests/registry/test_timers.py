@@ -172,10 +172,16 @@ def test_a_suspect_is_proposed_again_and_expires_when_the_share_has_fallen() -> 
     assert leader.expire(first + TTL + GATHER) == [ONE]
 
 
-def live(leader: Leader, seconds: float, *renewing: str) -> float | None:
-    """Renew some leases three times per TTL; return when the others expire, or None if never."""
+def live(leader: Leader, seconds: float, *renewing: str, stall: float = 0.0) -> float | None:
+    """
+    Renew some leases three times per TTL; return when the others expire, or None if never.
+
+    The leader stalls for `stall` seconds once per TTL.
+    """
     for second in range(1, int(seconds)):
         now = float(second)
+        if stall and second % TTL == 0:
+            leader.clocks.extend_after_stall(now, stall)
         for key in renewing if second % (TTL / 3) == 0 else ():
             if not leader.renew(key, now):
                 leader.follow(apply_accepted(leader.registry, RenewLease(key=key, **BASE)), now)
@@ -185,12 +191,14 @@ def live(leader: Leader, seconds: float, *renewing: str) -> float | None:
     return None
 
 
-def test_silent_backends_expire_one_by_one_while_others_renew() -> None:
+@pytest.mark.parametrize("stall", [0.0, 0.5])
+def test_silent_backends_expire_one_by_one_while_others_renew(stall: float) -> None:
+    """A stall must not erase the renewals that show the mass-expiry guard that the network works."""
     leader = Leader()
     for key in (ONE, TWO, THREE, FOUR):
         leader.register(key, 0.0)
 
-    gone_after = live(leader, 15 * TTL, ONE, TWO)
+    gone_after = live(leader, 15 * TTL, ONE, TWO, stall=stall)
 
     assert gone_after is not None
     assert gone_after > clocks_module.WITNESS_TTLS * TTL

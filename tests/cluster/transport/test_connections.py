@@ -38,6 +38,7 @@ from lb.cluster.transport.peers import (
     PeerTransport,
     PeerUnreachable,
 )
+from lb.ipc.event_loop import EventLoop
 from lb.support.json_types import JsonDict
 
 SECURITIES = pytest.mark.parametrize("security", [PeerCredentials.none, with_secret])
@@ -497,3 +498,26 @@ async def test_a_member_is_down_if_none_of_its_addresses_listens(monkeypatch: py
         a.gone.clear()
         await until(lambda: a.reaches(b))
         assert not a.gone
+
+
+@pytest.mark.parametrize("loop_factory", [EventLoop, asyncio.SelectorEventLoop])
+def test_connection_can_be_aborted_while_its_transport_is_closing(
+    loop_factory: Callable[[], asyncio.AbstractEventLoop],
+) -> None:
+    """On asyncio's own loop in Python 3.11.2, `abort` raises AttributeError after a second `close`."""
+
+    async def scenario() -> None:
+        a, b = make_instances(2, with_secret)
+        async with instances(a, b):
+            a.connect_to(b)
+            await until(lambda: a.reaches(b))
+            link = next(each for each in a.peers._connections if each.authenticated)
+            assert link._transport is not None
+            link._transport.close()  # The event loop does this when the peer closes its end.
+
+            link.abort()
+
+            await until(link.socket_closed.done)
+
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(scenario())
