@@ -597,7 +597,7 @@ def polls(function: ast.AST) -> set[int]:
     """Return the lines inside loops that poll until a deadline or pace a client."""
     lines: set[int] = set()
     for node in ast.walk(function):
-        if isinstance(node, ast.While) and re.search("deadline|_pace|self._interval", ast.unparse(function)):
+        if isinstance(node, ast.While) and re.search("deadline|_pace", ast.unparse(function)):
             lines |= set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
     return lines
 

@@ -198,7 +198,7 @@ class Daemon:
         with open(self.out, "ab") as out, open(self.err, "ab") as err:
             written = (out.fileno(), err.fileno()) if to is None else (to, to)
             # A forked interpreter has already started, so it would ignore these variables.
-            needs_new_interpreter = any(name.startswith(("PYTHON", "LD_")) for name in self.environ)
+            needs_new_interpreter = any(name.startswith("PYTHON") for name in self.environ)
             if options or within or needs_new_interpreter:
                 command = [*within, sys.executable, *options, "-m", "lb.cli", *words]
                 self.process = started(command, self.directory, self.environ, *written)

@@ -57,7 +57,7 @@ class Clients(threading.Thread):
         self.ports = ports
         self.succeeded = self.opened = self.open_connections = 0
         self.lost: Counter[str] = Counter()
-        self._count, self._interval = count, interval
+        self._count, self._pace = count, interval
         self._stopped = False
 
     def run(self) -> None:
@@ -65,7 +65,7 @@ class Clients(threading.Thread):
 
     def stop(self) -> None:
         self._stopped = True
-        self.join(WAIT_TIMEOUT_S + 2 * self._interval)
+        self.join(WAIT_TIMEOUT_S + 2 * self._pace)
 
     async def _run_clients(self) -> None:
         await asyncio.gather(*(self._run_client(number) for number in range(self._count)))
@@ -73,11 +73,11 @@ class Clients(threading.Thread):
     async def _run_client(self, number: int) -> None:
         """Run one client, starting at its own offset."""
         loop = asyncio.get_running_loop()
-        due = loop.time() + self._interval * number / self._count
+        due = loop.time() + self._pace * number / self._count
         sock: socket.socket | None = None
         while not self._stopped:
             await asyncio.sleep(max(0.0, due - loop.time()))
-            due = max(due, loop.time() - self._interval) + self._interval
+            due = max(due, loop.time() - self._pace) + self._pace
             try:
                 # Check new connections too: we may be late.
                 while sock is None or _is_closed(sock):
