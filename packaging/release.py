@@ -29,6 +29,8 @@ def main() -> None:
     """Build every artifact that this machine can, and report the missing ones."""
     architectures = find_architectures()
     pythons = find_pythons()
+    for python in pythons.values():
+        run(python, "packaging/check_interpreter.py", "lb", "plugins")
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
     create_venv("tools", Path(sys.executable), "auditwheel>=6.4", "patchelf>=0.17")

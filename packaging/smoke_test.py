@@ -2,8 +2,8 @@
 Smoke test for an installed `lb`: `python packaging/smoke_test.py /path/to/lb …`.
 
 It creates and tests a plugin, starts a backend and `lb run`, sends ten requests, reloads to add
-routes, uses each plugin that needs a library, and stops `lb`. The command runs with no compiler on
-its PATH and nothing in its environment that refers to the checkout.
+routes, uses each plugin that needs a library, downloads a large static file, and stops `lb`. The
+command runs with no compiler on its PATH and nothing in its environment that refers to the checkout.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from threading import Thread
 READY_TIMEOUT_S = 300.0  # Under emulation, everything takes ten times as long.
 STOP_TIMEOUT_S = 60.0
 REQUESTS = 10
+STATIC_FILE_BYTES = 4 << 20  # Large enough to be streamed rather than read at once.
 CONFIG = """\
 [node]
 name = "{name}"
@@ -57,6 +58,9 @@ plugins = [{{ use = "jwt", algorithms = "HS256", secret = "{JWT_SECRET}" }}]
 path = "/compress"
 upstream = "app"
 plugins = [{{ use = "compress", size_min = "1B" }}]
+[route.static]
+path = "/static/"
+files = "public"
 [route.new]
 path = "/new"
 respond = {{ status = 204 }}
@@ -127,10 +131,14 @@ def smoke_test(command: Sequence[str]) -> str:
             wait_for(port, "/", 200, process, Path(log.name))
             statuses = [get(port, "/").status for _ in range(REQUESTS)]
             assert statuses == [200] * REQUESTS, statuses
+            Path(directory, "public").mkdir()
+            Path(directory, "public/large.bin").write_bytes(bytes(STATIC_FILE_BYTES))
             config.write_text(text + ROUTES)
             lb("reload", "--admin", f"127.0.0.1:{admin}")
             wait_for(port, "/new", 204, process, Path(log.name))
             check_plugin_libraries(port)
+            length = get(port, "/static/large.bin").getheader("Content-Length")
+            assert length == str(STATIC_FILE_BYTES), f"the static file had a length of {length}"
             process.terminate()
             exit_status = process.wait(STOP_TIMEOUT_S)
             output = Path(log.name).read_text()

@@ -137,6 +137,27 @@ def test_release_rejects_an_unknown_interpreter_and_keeps_the_previous_files(
     assert sorted((checkout / "out/release").iterdir()) == before != []
 
 
+@pytest.mark.parametrize(
+    ("source", "is_reported"),
+    [
+        ("import os\nos.getpid()", False),
+        ("import os\nos.NO_SUCH_FLAG", True),
+        ("from os import NO_SUCH_FLAG", True),
+        ('import os\nif hasattr(os, "NO_SUCH_FLAG"): os.NO_SUCH_FLAG', False),
+        ("def read(socket): socket.recv(1)", False),
+    ],
+)
+def test_names_that_the_interpreter_lacks_are_reported(
+    tmp_path: Path, source: str, is_reported: bool
+) -> None:
+    (tmp_path / "module.py").write_text(source)
+
+    result = shell(f"{sys.executable} packaging/check_interpreter.py {tmp_path}", ROOT)
+
+    assert result.returncode == is_reported
+    assert ("this Python has no os.NO_SUCH_FLAG" in result.stderr) == is_reported
+
+
 def test_publish_passes_the_files_and_the_notes_to_gh(checkout: Path) -> None:
     """A script stands in for `gh`, which would need GitHub."""
     (checkout / "gh").write_text('#!/bin/sh\necho "$@" >arguments; cp "$8" notes\n')

@@ -32,6 +32,7 @@ _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _ADD_SEALS = 1033
 _SEAL_SEAL, _SEAL_SHRINK, _SEAL_GROW, _SEAL_WRITE = 1, 2, 4, 8
 _PIDFD_OPEN = 434
+_RWF_NOWAIT = 8
 _SET_PDEATHSIG = 1
 _SET_CHILD_SUBREAPER = 36
 _ARGUMENTS = slice(45, 47)  # arg_start and arg_end in /proc/self/stat, counted after the name.
@@ -90,6 +91,31 @@ def seal_memfd(fd: int, *, content: bool = False) -> None:
     """Seal a memfd's size, and also its content if `content` is true."""
     seals = _SEAL_SEAL | _SEAL_SHRINK | _SEAL_GROW | (_SEAL_WRITE if content else 0)
     fcntl.fcntl(fd, _ADD_SEALS, seals)
+
+
+def read_nowait(fd: int, size: int, offset: int) -> bytes | None:
+    """Read from the page cache without waiting for a disk. Return None unless all `size` bytes are there."""
+    buffer = bytearray(size)
+    try:
+        if hasattr(os, "RWF_NOWAIT"):
+            got = os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)
+        else:
+            got = _read_nowait_with_libc(fd, buffer, offset)
+    except OSError:  # The read would block, or the file system does not support RWF_NOWAIT.
+        return None
+    return bytes(buffer) if got == size else None
+
+
+def _read_nowait_with_libc(fd: int, buffer: bytearray, offset: int) -> int:
+    """Call preadv2(2). Return the number of bytes read, or -1 on any error."""
+    import ctypes  # noqa: PLC0415  # takes 20 ms, and is rarely needed
+
+    # The variant with a 64-bit offset exists in glibc 2.26 and later.
+    preadv2 = getattr(_libc(), "preadv64v2", None)
+    if preadv2 is None or not buffer:
+        return -1
+    iovec = (ctypes.c_size_t * 2)(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
+    return int(preadv2(fd, iovec, 1, ctypes.c_int64(offset), _RWF_NOWAIT))
 
 
 def open_pidfd(pid: int) -> int:

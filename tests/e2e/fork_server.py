@@ -27,7 +27,7 @@ from pathlib import Path
 import lb.cli
 from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor.fork_server import _double_fork
-from lb.support.linux import close_fds_except, set_process_title, set_subreaper
+from lb.support.linux import close_fds_except, open_pidfd, set_process_title, set_subreaper
 
 ROOT = Path(__file__).resolve().parents[2]
 IMPORTED = ("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker")
@@ -42,7 +42,7 @@ class Fork(ForkedProcess):
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the process to exit, and return its exit status."""
         if self.poll() is None:
-            end = os.pidfd_open(self.pid)
+            end = open_pidfd(self.pid)
             try:
                 poll = select.poll()
                 poll.register(end, select.POLLIN)

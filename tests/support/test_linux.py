@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import mmap
 import os
@@ -21,6 +22,28 @@ def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
     if request.param == "as uv has it":
         monkeypatch.delattr(os, "memfd_create", raising=False)
         monkeypatch.delattr(os, "pidfd_open", raising=False)
+        monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+
+
+@pytest.mark.usefixtures("python")
+@pytest.mark.parametrize("offset", [0, 5 << 30])
+def test_read_nowait_returns_only_complete_data(tmp_path: Path, offset: int) -> None:
+    with (tmp_path / "sparse").open("w+b", buffering=0) as file:
+        os.pwrite(file.fileno(), b"abcdef", offset)
+
+        data = linux.read_nowait(file.fileno(), 4, offset + 1)
+
+        assert data == (b"bcde" if supports_nowait(tmp_path) else None)
+        assert linux.read_nowait(file.fileno(), 7, offset) is None
+    assert linux.read_nowait(-1, 1, 0) is None
+
+
+def supports_nowait(directory: Path) -> bool:
+    """Whether the file system of `directory` supports RWF_NOWAIT, which tmpfs and overlayfs may not."""
+    with (directory / "probe").open("w+b", buffering=0) as file:
+        buffer = ctypes.create_string_buffer(1)
+        iovec = (ctypes.c_size_t * 2)(ctypes.addressof(buffer), 1)
+        return bool(ctypes.CDLL(None).preadv64v2(file.fileno(), iovec, 1, ctypes.c_int64(0), 8) == 0)
 
 
 @pytest.mark.usefixtures("python")

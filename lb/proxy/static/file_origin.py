@@ -19,7 +19,8 @@ from lb.http1.framing import ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin
 from lb.proxy.bodies.splice_upload import socket_fd
-from lb.proxy.static.io_threads import DiskThreads, OpenFile, read_nowait
+from lb.proxy.static.io_threads import DiskThreads, OpenFile
+from lb.support.linux import read_nowait
 
 if TYPE_CHECKING:
     import asyncio

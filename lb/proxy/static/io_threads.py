@@ -111,13 +111,3 @@ class OpenFile:
 
     def __del__(self) -> None:
         os.close(self.fd)
-
-
-def read_nowait(fd: int, size: int, offset: int) -> bytes | None:
-    """Read from the page cache (RWF_NOWAIT). Return None unless all `size` bytes are there."""
-    buffer = bytearray(size)
-    try:
-        got = os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)
-    except OSError:  # The read would block, or the file system does not support RWF_NOWAIT.
-        return None
-    return bytes(buffer) if got == size else None
