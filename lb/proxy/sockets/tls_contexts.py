@@ -313,9 +313,9 @@ def suppress_sni_decode_tracebacks() -> None:
     previous = sys.unraisablehook
 
     def hook(unraisable: Any) -> None:
-        if not (
-            isinstance(unraisable.exc_value, UnicodeDecodeError) and isinstance(unraisable.object, bytes)
-        ):
+        # Older versions of Python pass the name as the object. Python 3.14 passes only a message.
+        is_from_sni = isinstance(unraisable.object, bytes) or "servername" in (unraisable.err_msg or "")
+        if not (is_from_sni and isinstance(unraisable.exc_value, UnicodeDecodeError)):
             previous(unraisable)
 
     sys.unraisablehook = hook
