@@ -32,6 +32,7 @@ from lb.registry import (
     revision_above_any_issued,
 )
 from lb.registry.revision_bump import REVISION_BUMP
+from lb.support.tasks import finish_despite_cancellation
 
 # An instance with the same name is replaced after this long without a response.
 REPLACE_AFTER_S = 10.0
@@ -81,7 +82,8 @@ class StoreBootstrap(Bootstrap):
             await asyncio.to_thread(cluster.files.switch_to_store, identity)
             self._require_not_superseded()
         except BaseException:
-            await (journal.close() if replica is None else replica.close())
+            # A shutdown or reload may cancel this task now, which must not leave the store connected.
+            await finish_despite_cancellation(journal.close() if replica is None else replica.close())
             raise
         cluster.activate_replica(identity, replica)
 

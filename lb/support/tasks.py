@@ -16,6 +16,27 @@ RESTART_DELAY_S = 1.0  # Delay before a failed task is restarted.
 TaskFactory = Callable[[], Coroutine[Any, Any, None]]
 
 
+async def finish_despite_cancellation(cleanup: Coroutine[Any, Any, None]) -> None:
+    """
+    Run `cleanup` to its end, and only then pass on any cancellation of the caller.
+
+    `asyncio.shield` alone would let the caller, and perhaps the event loop, end before the cleanup.
+    The cleanup must limit its own duration.
+    """
+    task = asyncio.ensure_future(cleanup)
+    cancellation: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait({task})
+        except asyncio.CancelledError as error:
+            cancellation = error
+    try:
+        task.result()
+    finally:
+        if cancellation is not None:
+            raise cancellation
+
+
 class RestartingTasks:
     """A set of tasks that restart on failure. Create it inside a running event loop."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 from time import monotonic
@@ -12,6 +13,8 @@ from store_servers import Etcd
 
 from cluster.stores.fleet import Fleet, MemberAdmin, fleet
 from e2e.harness import until
+from lb.cluster.store_bootstrap import StoreBootstrap
+from lb.cluster.stores.journal import StoreError
 
 APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"
@@ -98,6 +101,29 @@ def test_member_absent_during_a_store_rollback_learns_it_from_peers(tmp_path: Pa
             "the member that was offline is notified",
         )
         assert b.ask("PATCH", FIRST, {"weight": 9}).code == "no-quorum"
+
+
+def test_cancellation_after_a_failed_join_still_closes_the_connection_to_the_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts: list[tuple[asyncio.Task[Any], Any]] = []
+
+    def fail_and_cancel(_: StoreBootstrap, replica: Any) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.get_loop().call_soon(task.cancel)  # This runs at the first await of the cleanup.
+        attempts.append((task, replica._journal._session))
+        raise StoreError("the store went back to an older revision")
+
+    with fleet(tmp_path, "etcd", "a") as group:
+        group.stop("a")
+        monkeypatch.setattr(StoreBootstrap, "_require_store_not_behind_local", fail_and_cancel)
+        group.start("a", wait=False)
+        until(lambda: attempts and attempts[0][0].done(), "the attempt to join has ended")
+
+        [(task, session)] = attempts
+        assert task.cancelled()
+        assert session.closed
 
 
 def test_restarted_member_keeps_its_id_and_wiped_one_replaces_itself(tmp_path: Path) -> None:
