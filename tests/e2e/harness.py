@@ -14,12 +14,15 @@ import socketserver
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 from e2e.fork_server import Fork, fork_server
+from lb.control.worker_links import QUERY_TIMEOUT_S
+from lb.proxy.sockets.deadlines import TICK_S
 from waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -252,14 +255,21 @@ class Daemon:
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
     def tick(self) -> None:
-        """Wait until all workers have published their current counters."""
+        """
+        Wait until all workers have run their periodic timer, which publishes their counters.
 
-        def shown() -> list[str]:
-            lines = self.admin("/metrics").text.splitlines()
-            return [line for line in lines if line.startswith("lb_worker_cpu_seconds_total{")]
+        The timer of a worker with unpublished counts is due within `TICK_S`. If the worker answers two
+        queries after that time, its event loop has also run the timer and the callbacks that it scheduled.
+        """
+        due = time.monotonic() + TICK_S
 
-        before = shown()
-        until(lambda: not set(before) & set(shown()), "a tick of each worker")
+        def all_answered_after_the_tick() -> bool:
+            began = time.monotonic()
+            statuses = {self.admin("/v1/requests").status for _ in range(2)}
+            # After its timeout, a query returns without the answers of slow workers.
+            return statuses == {200} and began > due and time.monotonic() - began < QUERY_TIMEOUT_S
+
+        until(all_answered_after_the_tick, "a tick of each worker")
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the supervisor."""
