@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from cluster.test_raft_replica import FakeNetwork, ReplicaHost, backends, file, group_of, put
 from lb.cluster.pending_requests import PendingProposals
+from lb.cluster.raft_replica import RaftReplica
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import StateMachine, UnsupportedLogEntryError
 from lb.raft.membership import ConfChange, MemberChange
@@ -150,6 +152,18 @@ async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytes
     await replica_host.stop()
 
 
+def fill_disk(replica: RaftReplica, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the replica's disk full. Its disk thread would clear the flag alone as soon as it found space."""
+
+    def no_space() -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    storage = replica._disk._storage
+    monkeypatch.setattr(storage, "_allocate_reserve", no_space)
+    monkeypatch.setattr(storage, "_reserve", False)
+    monkeypatch.setattr(storage, "full", True)
+
+
 async def test_full_disk_triggers_compaction_up_to_the_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +173,9 @@ async def test_full_disk_triggers_compaction_up_to_the_snapshot(
     await replica.propose(file("10.0.0.1:80"))
     for number in range(10):
         await replica.propose(put("10.0.0.1:80", number + 1))
-    monkeypatch.setattr(replica._disk._storage, "full", True)
+    fill_disk(replica, monkeypatch)
+    # An idle member stops its clock. A real disk fills during a write, when the clock is running.
+    replica._run_on_core(lambda: None)
     await async_until(lambda: replica._log.first > replica.node.applied_index)
     await replica_host.stop()
 
@@ -170,7 +186,7 @@ async def test_leader_with_a_full_disk_rejects_forwarded_writes(
     async with group_of(tmp_path, 2) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         leader, other = boxes[0].replica, boxes[1].replica
-        monkeypatch.setattr(leader._disk._storage, "full", True)
+        fill_disk(leader, monkeypatch)
         monkeypatch.setattr("lb.cluster.raft_replica.REQUEST_TIMEOUT_S", 0.5)
         with pytest.raises(WriteNotStored):
             await leader.propose(put("10.0.0.2:80"))
@@ -179,7 +195,7 @@ async def test_leader_with_a_full_disk_rejects_forwarded_writes(
         assert leader.is_leader
         await other.read_barrier()
         assert backends(leader) == backends(other) == {"10.0.0.1:80"}
-        monkeypatch.setattr(leader._disk._storage, "full", False)
+        monkeypatch.undo()
         await leader.propose(put("10.0.0.2:80"))
 
 

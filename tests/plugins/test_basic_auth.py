@@ -183,15 +183,21 @@ def test_unknown_user_is_rejected_with_another_users_password() -> None:
     assert [status(plugin, f"bob{number}", "x") for number in range(5)] == [401] * 5
 
 
-async def test_hashing_does_not_block_the_event_loop() -> None:
-    plugin = made(users={"alice": bcrypted("x", 10)})
-    asked = asyncio.ensure_future(call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}"))
-    count = 0
-    while not asked.done():
-        await asyncio.sleep(0)
-        count += 1
-    assert asked.result().got.status == 200
-    assert count > 100
+async def test_hashing_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    plugin = made(users={"alice": bcrypted("x", 4)})
+    loop, check_password = asyncio.get_running_loop(), bcrypt.checkpw
+    loop_ran = threading.Event()
+
+    def check_once_the_loop_has_run(password: bytes, hashed: bytes) -> bool:
+        loop.call_soon_threadsafe(loop_ran.set)
+        return loop_ran.wait(30) and check_password(password, hashed)
+
+    monkeypatch.setattr(bcrypt, "checkpw", check_once_the_loop_has_run)
+
+    outcome = await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
+
+    assert outcome.got.status == 200
+    assert loop_ran.is_set()
 
 
 async def test_concurrent_requests_with_the_same_credentials_share_one_hash() -> None:

@@ -123,20 +123,20 @@ async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None
         assert b.peers.send(1, message(2, 1, 1))
         await until(lambda: len(a.heard) == 1)
         b.connect_to(a)
-        await until(lambda: b.peers.connected[1].last_contact and links_of(b) == 2)
+        await until(lambda: open_links(a) == open_links(b) == 2)
         assert b.peers.send(1, message(2, 1, 2))
         await until(lambda: len(a.heard) == 2)
         a.connect_to()
-        await until(lambda: links_of(b) == 1)
+        await until(lambda: open_links(b) == 1)
 
         assert a.reaches(b)  # Over b's connection.
         assert a.peers.send(2, message(1, 2, 3))
         await until(lambda: len(b.heard) == 1)
 
 
-def links_of(instance: Instance) -> int:
-    """Return the number of connections in use, which has no public accessor."""
-    return sum(not each.is_closed() for each in instance.peers._connections)
+def open_links(instance: Instance) -> int:
+    """Return the number of established connections, which has no public accessor."""
+    return sum(each.state is connection.ConnectionState.OPEN for each in instance.peers._connections)
 
 
 async def test_bug_in_dialling_is_logged_and_dialling_continues(
@@ -305,14 +305,14 @@ async def test_local_pause_does_not_time_out_peers() -> None:
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        before = links_of(a), next(iter(a.peers._connections))
+        before = open_links(a), next(iter(a.peers._connections))
         deadline = time.monotonic() + 2.5
         while time.monotonic() < deadline:
             pass  # Block the loop, as if the process were stopped.
         seen = a.peers._checked_at
         await until(lambda: a.peers._checked_at > seen + 1.0)
 
-        assert (links_of(a), next(iter(a.peers._connections))) == before
+        assert (open_links(a), next(iter(a.peers._connections))) == before
 
 
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -350,7 +350,7 @@ async def test_returning_member_is_dialled_immediately(monkeypatch: pytest.Monke
         assert place != b.address
         await until(lambda: a.reaches(b) and b.reaches(a))
         b.connect_to()
-        await until(lambda: links_of(a) == 1)
+        await until(lambda: open_links(a) == 1)
 
 
 async def test_inbound_connection_ends_the_dial_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -381,16 +381,15 @@ async def test_each_outage_is_logged_once(caplog: pytest.LogCaptureFixture) -> N
     assert warned(caplog, "cannot reach b") == 1
 
 
-async def test_log_throttle_expires(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(peers, "STABLE_AFTER_S", 0.3)
+async def test_log_throttle_expires(caplog: pytest.LogCaptureFixture) -> None:
     a, b = make_instances(2, with_secret)
     async with instances(a, b):
         for outage in (1, 2):
             async with TcpProxy(b.address) as wire:
                 a.connect_to(b, by={"b": wire.address})
                 await until(lambda: a.reaches(b))
+                for each in a.peers._connections:  # The next check finds that the connection is stable.
+                    each.created_at = asyncio.get_running_loop().time() - peers.STABLE_AFTER_S + 0.01
                 await until(lambda: not a.peers._logged)
             await until(lambda n=outage: warned(caplog, "cannot reach b") == n)  # type: ignore[misc]
 
@@ -443,7 +442,7 @@ async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch
         second = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await second.handshake()
         await second.send(message(2, 1, 2))
-        await until(lambda: len(a.heard) == 2 and links_of(a) == 1)
+        await until(lambda: len(a.heard) == 2 and open_links(a) == 1)
         await first.wait_closed()
         assert list(a.peers.connected) == [2]
         third = await (await Member.to(a.address)).prepare(claim_of("b", 2))
