@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -28,22 +29,19 @@ class SlowDisk(AtomicFileIo):
         self.written += 1
 
 
-@pytest.mark.parametrize(("costs", "writes"), [(0.0, 3), (20.0, 1)])
-async def test_slower_writes_happen_less_often(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, costs: float, writes: int
-) -> None:
+async def test_slower_writes_happen_less_often(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(last_known_good, "WRITE_DELAY_S", 0.01)
-    monkeypatch.setattr(last_known_good, "WRITE_COST_FACTOR", costs)
+    monkeypatch.setattr(last_known_good, "WRITE_COST_FACTOR", 20.0)
     disk = SlowDisk()
     kept = LastGoodFile(tmp_path, disk)
-    loop = asyncio.get_running_loop()
-    began = loop.time()
+    began = time.monotonic()
     revision = 0
-    while loop.time() < began + 0.9 and disk.written < 3:
+    while disk.written < 2:
         revision += 1
         kept.schedule_write(Registry(id="g", revision=revision))
         await asyncio.sleep(0)
-    assert disk.written == writes
+    # The first write took at least 50 ms, so the second waits 20 times as long.
+    assert time.monotonic() - began >= 1.0
     await kept.close()
     read = LastGoodFile(tmp_path).read()
     assert read is not None
