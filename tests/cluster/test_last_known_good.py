@@ -29,19 +29,25 @@ class SlowDisk(AtomicFileIo):
         self.written += 1
 
 
-async def test_slower_writes_happen_less_often(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("costs", "writes"), [(0.0, 3), (20.0, 2)])
+async def test_slower_writes_happen_less_often(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, costs: float, writes: int
+) -> None:
     monkeypatch.setattr(last_known_good, "WRITE_DELAY_S", 0.01)
-    monkeypatch.setattr(last_known_good, "WRITE_COST_FACTOR", 20.0)
+    monkeypatch.setattr(last_known_good, "WRITE_COST_FACTOR", costs)
     disk = SlowDisk()
     kept = LastGoodFile(tmp_path, disk)
     began = time.monotonic()
     revision = 0
-    while disk.written < 2:
+    while disk.written < writes:
         revision += 1
         kept.schedule_write(Registry(id="g", revision=revision))
         await asyncio.sleep(0)
-    # The first write took at least 50 ms, so the second waits 20 times as long.
-    assert time.monotonic() - began >= 1.0
+    if costs:
+        # The first write took at least 50 ms, so the second waits 20 times as long.
+        assert time.monotonic() - began >= 1.0
+    else:
+        assert kept._delay_s == 0.01  # A busy machine could exceed any limit on the elapsed time.
     await kept.close()
     read = LastGoodFile(tmp_path).read()
     assert read is not None

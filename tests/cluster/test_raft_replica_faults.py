@@ -153,7 +153,7 @@ async def test_large_writes_leave_a_small_log(tmp_path: Path, monkeypatch: pytes
 
 
 def fill_disk(replica: RaftReplica, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the replica's disk full. Its disk thread would clear the flag alone as soon as it found space."""
+    """Make the replica's disk full. The storage thread clears `full` unless allocation also fails."""
 
     def no_space() -> None:
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -266,7 +266,7 @@ class Daemon:
         def all_answered_after_the_tick() -> bool:
             began = time.monotonic()
             statuses = {self.admin("/v1/requests").status for _ in range(2)}
-            # After its timeout, a query returns without the answers of slow workers.
+            # After its timeout, a query returns without the responses of slow workers.
             return statuses == {200} and began > due and time.monotonic() - began < QUERY_TIMEOUT_S
 
         until(all_answered_after_the_tick, "a tick of each worker")

@@ -127,15 +127,20 @@ async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None
         assert b.peers.send(1, message(2, 1, 2))
         await until(lambda: len(a.heard) == 2)
         a.connect_to()
-        await until(lambda: open_links(b) == 1)
+        await until(lambda: links_of(b) == 1)
 
         assert a.reaches(b)  # Over b's connection.
         assert a.peers.send(2, message(1, 2, 3))
         await until(lambda: len(b.heard) == 1)
 
 
+def links_of(instance: Instance) -> int:
+    """Return the number of connections in use, which has no public accessor."""
+    return sum(not each.is_closed() for each in instance.peers._connections)
+
+
 def open_links(instance: Instance) -> int:
-    """Return the number of established connections, which has no public accessor."""
+    """Return the number of connections that have completed their handshake."""
     return sum(each.state is connection.ConnectionState.OPEN for each in instance.peers._connections)
 
 
@@ -305,14 +310,14 @@ async def test_local_pause_does_not_time_out_peers() -> None:
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        before = open_links(a), next(iter(a.peers._connections))
+        before = links_of(a), next(iter(a.peers._connections))
         deadline = time.monotonic() + 2.5
         while time.monotonic() < deadline:
             pass  # Block the loop, as if the process were stopped.
         seen = a.peers._checked_at
         await until(lambda: a.peers._checked_at > seen + 1.0)
 
-        assert (open_links(a), next(iter(a.peers._connections))) == before
+        assert (links_of(a), next(iter(a.peers._connections))) == before
 
 
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -350,7 +355,7 @@ async def test_returning_member_is_dialled_immediately(monkeypatch: pytest.Monke
         assert place != b.address
         await until(lambda: a.reaches(b) and b.reaches(a))
         b.connect_to()
-        await until(lambda: open_links(a) == 1)
+        await until(lambda: links_of(a) == 1)
 
 
 async def test_inbound_connection_ends_the_dial_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -442,7 +447,7 @@ async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch
         second = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await second.handshake()
         await second.send(message(2, 1, 2))
-        await until(lambda: len(a.heard) == 2 and open_links(a) == 1)
+        await until(lambda: len(a.heard) == 2 and links_of(a) == 1)
         await first.wait_closed()
         assert list(a.peers.connected) == [2]
         third = await (await Member.to(a.address)).prepare(claim_of("b", 2))
