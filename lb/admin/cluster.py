@@ -38,14 +38,13 @@ from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict
 from lb.registry.restore import restorable_parts
-from lb.renames import public_code_or_state
 from lb.support.json_types import JsonDict
 
 RESTORE_BYTES_MAX: Final = 64 << 20
 RESTORE_BODY_TIMEOUT_S: Final = 60.0
 ACTION_TIMEOUT_S: Final = 20.0
 LOST_MAX: Final = 16
-HALTED: Final = ("removed", "damaged", "stopped-apply")  # The internal names of these states.
+HALTED: Final = ("removed", "damaged", "halted")
 
 
 class ClusterHandlers:
@@ -248,7 +247,7 @@ def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:
     elif ok:
         reason = f"{left} of {len(voters)} voters stay up, and a quorum needs {needed}"
     elif not status.quorum:
-        reason = f"the cluster already has no quorum ({public_code_or_state(status.state)})"
+        reason = f"the cluster already has no quorum ({status.state})"
     elif len(voters) == 1:
         reason = "this is the only voter, so no changes can be made while it is down"
     else:

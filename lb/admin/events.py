@@ -46,7 +46,6 @@ from lb.registry import (
     affected_rollout,
     to_full_dict,
 )
-from lb.renames import public_code_or_state
 from lb.support.aligned_timers import aligned_delay
 
 HISTORY_REVISIONS_MAX: Final = 10_000
@@ -460,7 +459,7 @@ def event_dict(applied: AppliedEntry) -> api.Event:
         data["rollout"] = {
             "id": rollout.id,
             "name": rollout.name,
-            "state": public_code_or_state(rollout.stage),
+            "state": rollout.stage,
         }
     return data
 

@@ -30,7 +30,6 @@ from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routing import host_matches
-from lb.renames import API_PARAMETERS, public_code_or_state, rename_message, renamed_api_path
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
@@ -130,7 +129,6 @@ def problem_response(problem: ApiProblem) -> web.Response:
 async def error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Convert exceptions to problem responses. Tracebacks are logged and never sent."""
     try:
-        reject_renamed_parameters(request)
         response = await handler(request)
     except web.HTTPException as error:
         response = problem_response(_http_error_problem(error, request))
@@ -169,7 +167,7 @@ def error_to_api_problem(error: AccordError) -> ApiProblem:
             hint = error.hint or "retry with the same idempotency_key; the change will not be applied twice"
             return ApiProblem("unknown-outcome", error.message, hint)
         case _:
-            code = public_code_or_state(getattr(error, "code", ""))  # A refusal carries its problem code.
+            code = getattr(error, "code", "")  # A refusal carries its problem code.
             return ApiProblem(code if code in PROBLEM_KINDS else "not-applied", error.message, error.hint)
 
 
@@ -339,14 +337,6 @@ def _is_ip(name: str) -> bool:
     return True
 
 
-def reject_renamed_parameters(request: web.Request) -> None:
-    """Reject a renamed query parameter, because ignoring it would change what the request does."""
-    if request.method != PURGE:  # The query of a PURGE request belongs to the cached page.
-        for old, new in API_PARAMETERS.items():
-            if old in request.query:
-                raise ApiProblem("bad-request", rename_message(f"?{old}", f"?{new}"), f"use ?{new}")
-
-
 @web.middleware
 async def reject_unsupported_options(request: web.Request, handler: Handler) -> web.StreamResponse:
     """
@@ -369,8 +359,6 @@ async def reject_unsupported_options(request: web.Request, handler: Handler) -> 
 
 
 def _http_error_problem(error: web.HTTPException, request: web.Request) -> ApiProblem:
-    if error.status in (404, 405) and (new := renamed_api_path(request.path)):
-        return ApiProblem("not-found", rename_message(request.path, new), f"use {new}")
     match error.status:
         case 404:
             return ApiProblem(

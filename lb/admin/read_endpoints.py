@@ -23,7 +23,6 @@ from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.plugin_sections import iter_plugin_entries
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
-from lb.renames import public_code_or_state
 from lb.telemetry.metrics import MetricsSnapshot
 
 RECENT_S: Final = 3600.0  # How long `lb status` shows a change.
@@ -347,7 +346,7 @@ def cluster_summary_dict(cluster: ClusterStatus) -> api.ClusterSummary:
         "term": cluster.term,
         "revision": cluster.revision,
         "quorum": cluster.quorum,
-        "state": public_code_or_state(cluster.state),
+        "state": cluster.state,
         "age_s": round(cluster.age_s, 3),
         "waiting_for": list(cluster.waiting_for),
         "detail": cluster.detail,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Sequence
 from typing import Final
 
@@ -26,10 +25,9 @@ from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import CHANGES_MAX
 from lb.admin.write_endpoints import request_actor
-from lb.config.rollout import LOCAL_SECTIONS, strip_local_sections
+from lb.config.rollout import strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
-from lb.renames import CONFIG_KEYS, public_code_or_state, rename_message
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
 CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.
@@ -152,7 +150,7 @@ def rollout_dict(rollout: Rollout) -> api.Rollout:
     data: api.Rollout = {
         "id": rollout.id,
         "name": rollout.name,
-        "state": public_code_or_state(rollout.stage),
+        "state": rollout.stage,
         "reason": rollout.why,
         "by": to_full_dict(offered.by),
         "at": offered.at,
@@ -174,10 +172,6 @@ def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]
         raise ApiProblem("bad-request", '"config" must be a string with the contents of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
-        for key in tomllib.loads(text):
-            # Under its old name, a per-instance section and its secrets would be replicated.
-            if (new := CONFIG_KEYS.get(key)) in LOCAL_SECTIONS:
-                raise ApiProblem("config-invalid", f"{name}: {rename_message(key, new)}", f"write [{new}]")
         return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:
         raise ApiProblem("config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`") from None

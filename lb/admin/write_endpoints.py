@@ -68,7 +68,6 @@ from lb.registry import (
     restorable_parts,
 )
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
-from lb.renames import public_code_or_state
 from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger("lb.admin")
@@ -307,7 +306,7 @@ def raise_if_refused(reply: Reply, **more: Any) -> None:
     """Raise ApiProblem if the command was refused. Refusal codes are also problem codes."""
     if (refusal := reply.refusal) is not None:
         more["revision"] = reply.revision
-        raise ApiProblem(public_code_or_state(refusal.code), refusal.detail, refusal.hint, **more)
+        raise ApiProblem(refusal.code, refusal.detail, refusal.hint, **more)
 
 
 def parse_backend_key(request: web.Request) -> str:

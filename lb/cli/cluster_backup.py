@@ -12,7 +12,6 @@ from lb.cli.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_w
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.errors import OperatorError, UsageError
-from lb.renames import public_code_or_state
 from lb.storage.atomic_file import write_atomically
 
 RESTORE_TIMEOUT_S = 60.0  # Allows for writing 10,000 backends to every member's disk.
@@ -126,7 +125,7 @@ def _diff_splits_blocks_and_rollouts(current: dict[str, Any], saved: dict[str, A
         yield f"+ client {client} is blocked, unless the block has expired"
     if not current.get("rollouts"):
         for each in saved.get("rollouts", ()):
-            yield f"+ rollout {each['id']} ({each['name']}): {public_code_or_state(each['stage'])}"
+            yield f"+ rollout {each['id']} ({each['name']}): {each['stage']}"
 
 
 def _format_split(split: dict[str, Any] | None) -> str:

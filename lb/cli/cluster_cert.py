@@ -26,7 +26,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from lb.cli.options import output_option
 from lb.cli.output import echo, echo_err, print_json, wants_json
 from lb.errors import ExistsError, OperatorError, UsageError
-from lb.renames import CA_FILES, rename_message
 from lb.storage.atomic_file import FILE_MODE, write_atomically
 
 MEMBER_NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # The config's syntax for member names.
@@ -98,9 +97,6 @@ def _create_ca(directory: Path) -> bool:
     pem, key = directory / "cluster-ca.pem", directory / "cluster-ca.key"
     if pem.exists() and key.exists():
         return False
-    for old, new in CA_FILES.items():
-        if (directory / old).exists():  # Existing members would not trust a new CA.
-            raise OperatorError(rename_message(old, new), f"rename {directory / old} to {new}, and try again")
     if pem.exists() or key.exists():
         missing = key if pem.exists() else pem
         raise OperatorError(

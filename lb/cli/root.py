@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from importlib import import_module
-from itertools import takewhile
 from typing import Any, ClassVar
 
 import click
@@ -15,18 +14,10 @@ import click
 from lb import __version__
 from lb.cli.output import print_error
 from lb.errors import AccordError, OperatorError, error_reason
-from lb.renames import FLAGS, rename_message, renamed_command
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
 LEADING_OPTIONS_KEY = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
 WRITE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
-
-
-def _command_path(ctx: click.Context | None) -> list[str]:
-    """Return the command path of a context, without the program name."""
-    if ctx is None or ctx.parent is None:
-        return []
-    return [*_command_path(ctx.parent), ctx.info_name or ""]
 
 
 class SuggestingCommandGroup(click.Group):
@@ -47,9 +38,6 @@ class SuggestingCommandGroup(click.Group):
         """Resolve the subcommand in `args`, or fail with a suggestion."""
         name, names = args[0], self.list_commands(ctx)
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            words = [*_command_path(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
-            if new := renamed_command(words):
-                ctx.fail(rename_message(f"lb {' '.join(words)}", f"lb {new}"))
             from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
 
             known = [each for each in names if each not in self.NEVER_SUGGESTED]
@@ -176,10 +164,6 @@ class RootGroup(LazyGroup):
         """Run the command, and print expected errors without a traceback."""
         try:
             return super().invoke(ctx)
-        except click.NoSuchOption as error:
-            if new := FLAGS.get(" ".join([*_command_path(error.ctx), error.option_name])):
-                raise click.UsageError(rename_message(error.option_name, new), error.ctx) from None
-            raise
         except OperatorError as error:
             print_error(error)
             ctx.exit(error.exit_status)

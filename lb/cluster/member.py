@@ -140,7 +140,7 @@ class ClusterMember:
         except CorruptLog as error:
             await self._salvage_log_and_halt(f"{error.message}; {error.hint}")
         except UnreadableSnapshotError as error:
-            self._stop_participating("stopped-apply", f"{error.message}; {error.hint}")
+            self._stop_participating("halted", f"{error.message}; {error.hint}")
         except StartError as error:
             if not serving:
                 raise
@@ -158,7 +158,7 @@ class ClusterMember:
             if failed_disk:
                 await self._salvage_log_and_halt(failed_disk)
             elif identity.halt_reason:
-                self._stop_participating("stopped-apply", identity.halt_reason)
+                self._stop_participating("halted", identity.halt_reason)
             elif await self.start_replica(identity, is_restart=True):
                 return
             elif self.active.is_sole_member(identity.member):
@@ -168,7 +168,7 @@ class ClusterMember:
             else:
                 reason = f"{LOG_ROLLED_BACK}; {REJOIN_HINT}"
                 self.identity = await asyncio.to_thread(self.files.record_halt, identity, reason)
-                self._stop_participating("stopped-apply", reason)
+                self._stop_participating("halted", reason)
         elif self._has_no_configured_peers:
             await self.bootstrap.bootstrap(self.active.stored)
 
@@ -661,7 +661,7 @@ class ClusterMember:
 
     def _on_halted(self, reason: str, hint: str) -> None:
         self._leader = NO_MEMBER
-        self._stop_participating("stopped-apply", f"{reason}; {hint}")
+        self._stop_participating("halted", f"{reason}; {hint}")
 
     def _check_own_removal(self, applied: AppliedEntry) -> None:
         if self.replica is not None and self.replica.id in applied.registry.removed:

@@ -25,7 +25,6 @@ from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, P
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
 from lb.registry.migration import registry_moved_reply
-from lb.renames import public_code_or_state
 from lb.support.json_types import JsonDict
 
 BOOTSTRAP_TIMEOUT_S = 16.0  # Covers a query to all peers, whose DNS lookups may take 12 s.
@@ -324,7 +323,7 @@ class ClusterOperations(LeaderRpc):
         config = self._cluster.config()
         if config is not None and config.store is not None:
             raise RefusedError(
-                "in-a-store",
+                "unsupported-with-store",
                 f"`lb cluster {command}` requires the built-in Raft log, but this cluster uses an "
                 "external store",
                 "see docs/how-to/external-stores.md for what to do instead",
@@ -424,8 +423,7 @@ def _base_member_status(member: Member) -> MemberStatus:
 def _unavailable_reason(report: JsonDict) -> str:
     """Return why a running member is unavailable according to its report, or an empty string."""
     if report.get("trouble"):
-        state = public_code_or_state(report["trouble"])
-        return f"is not participating ({state}); run `lb cluster status` on it for details"
+        return f"is not participating ({report['trouble']}); run `lb cluster status` on it for details"
     if report.get("full") == DISK_HUNG:
         return "cannot apply changes until the disk of its node.data_dir responds again"
     if report.get("full") == DISK_FULL:

@@ -13,7 +13,6 @@ from typing import Any
 
 from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
 from lb.registry import Member
-from lb.renames import public_code_or_state
 
 PROBE_TIMEOUT_S = 2.0
 TLS_HINT = (
@@ -84,10 +83,7 @@ def diagnose_from_report(report: Mapping[str, Any], local: ClusterIdAndStore) ->
             "this instance too, and run `lb reload`"
         )
     if problem := report.get("trouble"):
-        reason = (
-            f"the member is not participating ({public_code_or_state(problem)}); run `lb cluster status` "
-            "on it for details"
-        )
+        reason = f"the member is not participating ({problem}); run `lb cluster status` on it for details"
         return MemberDiagnosis(reason, can_vote=False, stuck=True)
     if report.get("group", local.cluster) != local.cluster:
         if report["group"]:

@@ -10,7 +10,7 @@ UNRESPONSIVE_MS = 3_000  # Three election timeouts.
 NO_SYNCS = 0.0, 0.0, 0.0  # Durations of the latest log syncs in seconds, newest last.
 
 Role = Literal["leader", "follower", "candidate", "learner", "forming", "removed", "damaged"]
-ClusterState = Literal["ok", "forming", "no-quorum", "removed", "damaged", "stopped-apply"]
+ClusterState = Literal["ok", "forming", "no-quorum", "removed", "damaged", "halted"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,6 @@ from lb.config.value_types import (
 from lb.errors import ClientError
 from lb.http.routing import normalise_path_pattern
 from lb.net.ip import unmap_ipv4_network
-from lb.renames import HOST_HEADER_VALUES, rename_message
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 METHODS = {
@@ -414,8 +413,6 @@ class BackendHostHeader(ValueType):
     def parse(self, value: object) -> str:
         """Accept a keyword or a valid Host value."""
         text = self.require_str(value)
-        if new := HOST_HEADER_VALUES.get(text):  # Otherwise it would be sent as a host name.
-            raise value_error(rename_message(text, new), f'write "{new}"')
         return HostHeader().parse(text)
 
     def schema(self) -> dict[str, Any]:

@@ -41,7 +41,6 @@ from lb.config.value_types import NAME, NAME_MAX, did_you_mean, quote_value, red
 from lb.errors import error_reason
 from lb.plugin import Plugin
 from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, dry_run_plugin, load_plugin_class, source_digest
-from lb.renames import PLUGIN_SETTINGS, rename_message
 from lb.support.safe_open import read_regular_file, read_world_readable_file
 
 FILES_MAX: Final = 1000  # Maximum files in all plugin directories together.
@@ -258,8 +257,6 @@ def _convert_error(
     context = error.get("ctx", {})
     location = tuple(part for part in error["loc"] if part != "[key]")
     path = (*key_path, *location, *context.get("at", ()))
-    if len(location) == 1 and (new := _renamed_setting(cls, use, str(location[0]))):
-        return ConfigErrorAtKey(path, rename_message(str(location[0]), new), f"write {new}", at_key=True)
     match error["type"]:
         case "accord":
             at_key = not location or error["loc"][-1] == "[key]"
@@ -278,14 +275,6 @@ def _convert_error(
             return ConfigErrorAtKey(path, "this value must be a table", f"write {location[-1]} = {{ ... }}")
         case _:
             return ConfigErrorAtKey(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
-
-
-def _renamed_setting(cls: type[Plugin[Any]], use: PluginEntry, key: str) -> str | None:
-    """Return the new name of a bundled plugin's setting, if `key` is used in its old meaning."""
-    new, known = PLUGIN_SETTINGS.get(f"{cls.name}.{key}"), build_settings_section(cls).model_fields
-    # `fault.delay` used to be a percentage and is now a duration.
-    has_old_meaning = key not in known or str(use.settings.get(key)).endswith("%")
-    return new if new in known and has_old_meaning else None
 
 
 def _unknown_name_finding(key_path: KeyPath, name: str, names: list[str], noun: str) -> ConfigErrorAtKey:

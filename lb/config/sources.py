@@ -36,7 +36,6 @@ from lb.config.toml_positions import (
     scan_positions,
 )
 from lb.config.value_types import quote_value, redact_password
-from lb.renames import CONFIG_KEYS
 from lb.support.safe_open import describe_read_error, read_regular_file
 
 BYTES_MAX = 4 * 1024 * 1024  # In all config files together. 10,000 certificates take about a quarter.
@@ -172,10 +171,8 @@ class ConfigFiles:
 
     def apply_rollout(self, rollout: StoredRollout) -> None:
         """Replace everything except the instance-local sections with a rollout's content."""
-        # A section under its old name is kept too, so that it is reported rather than dropped.
-        local = {*LOCAL_SECTIONS, *(old for old, new in CONFIG_KEYS.items() if new in LOCAL_SECTIONS)}
-        self.tree = {key: value for key, value in self.tree.items() if key in local}
-        self._owners = {path: each for path, each in self._owners.items() if path[0] in local}
+        self.tree = {key: value for key, value in self.tree.items() if key in LOCAL_SECTIONS}
+        self._owners = {path: each for path, each in self._owners.items() if path[0] in LOCAL_SECTIONS}
         self.add_to_digest(rollout.text.encode())
         source = SourceFile(rollout.name, rollout.text)
         self._sources.append(source)

@@ -26,7 +26,6 @@ from lb.config.section import config_keys, find_section_type
 from lb.config.sources import ConfigFiles, SortKey
 from lb.config.toml_positions import Path
 from lb.config.value_types import FileName, ValueType, did_you_mean, quote_value
-from lb.renames import rename_message, renamed_config_key
 
 FINDINGS_MAX = 1000  # Further errors are only counted.
 SALVAGE_ROUNDS_MAX = 4
@@ -237,8 +236,6 @@ def _convert_error(tree: dict[str, Any], error: ErrorDetails) -> ConfigErrorAtKe
 
 def _unknown_key_finding(path: Path, section: type[Section], value: object) -> ConfigErrorAtKey:
     key = str(path[-1])
-    if new := renamed_config_key(path):
-        return ConfigErrorAtKey(path, rename_message(key, new), f"write {new}", at_key=True)
     if key in section.planned_keys:
         return ConfigErrorAtKey(path, f'"{key}" is not yet supported', "remove it", at_key=True)
     hint = KEY_HINTS.get(section.noun, {}).get(key) or did_you_mean(

@@ -48,7 +48,6 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.registry.purges import format_purge
-from lb.renames import public_code_or_state
 from lb.telemetry.daemon_log import MultiLineMessage
 
 LINE_MAX: Final = 2_000  # Maximum characters per line.
@@ -163,7 +162,7 @@ def _describe_rollout(command: Command, reply: Reply, registry: Registry) -> str
     rollout = affected_rollout(command, registry)
     if rollout is None:
         return ""
-    prefix = f"rollout {rollout.id} ({rollout.name}) is {public_code_or_state(rollout.stage)}"
+    prefix = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
     if rollout.stage is RolloutStage.VOTING:
         prefix += f", {len(rollout.votes) - len(rollout.pending_voters)} of {len(rollout.votes)} have voted"
     elif rollout.why:

@@ -40,7 +40,6 @@ from lb.registry import (
     from_dict,
     to_dict,
 )
-from lb.renames import public_code_or_state
 from lb.storage.atomic_file import (
     AtomicFileIo,
     CorruptFileError,
@@ -283,7 +282,7 @@ class FileSyncResult:
         ]
         refusals += [(name, e.code, e.message, e.hint) for name, e in self.rejected.items()]
         return [
-            {"upstream": name, "reason": public_code_or_state(code), "detail": detail, "hint": hint}
+            {"upstream": name, "reason": code, "detail": detail, "hint": hint}
             for name, code, detail, hint in refusals
         ]
 

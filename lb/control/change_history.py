@@ -41,7 +41,6 @@ from lb.registry import (
     SetSplits,
     to_full_dict,
 )
-from lb.renames import public_code_or_state
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_types import JsonDict
@@ -162,7 +161,7 @@ class ChangeHistory:
 
     def record_rollout(self, rollout: Rollout, changed: Sequence[str]) -> None:
         """Record the changes that a rollout, or the end of one, made on this instance."""
-        prefix = f"rollout {rollout.id} ({rollout.name}) is {public_code_or_state(rollout.stage)}"
+        prefix = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
         text = f"{prefix}: {summarize_changes(changed)}"
         self.record("rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
 

@@ -26,13 +26,11 @@ from pathlib import Path
 from typing import IO, Any, NoReturn
 
 from lb.config import rollout
-from lb.config.diagnostics import Problem
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 from lb.ipc.build_id import build_id_on_disk
 from lb.ipc.forked_process import ForkedProcess
-from lb.renames import is_rename_message
 from lb.support.linux import close_fds_except, create_memfd
 
 PARSE_TIMEOUT_S = 120.0  # The largest config needs about 10 s of CPU time, at a low priority.
@@ -170,29 +168,10 @@ def _load_config_with_rollout(path: str, offered: str, *, at_start: bool) -> Loa
         if not at_start:
             raise
         loaded = load(path, os.environ, at_start=True)
-        if any(is_rename_message(problem.message) for problem in errors.problems):
-            raise _outdated_rollout_error(loaded.config.node.data_dir, errors) from None
         warning = (
             f"the rolled-out config is invalid on this instance, so {path} is used instead: {errors.summary}"
         )
         return replace(loaded, warnings=(*loaded.warnings, warning))
-
-
-def _outdated_rollout_error(data_dir: str, errors: ConfigErrors) -> ConfigErrors:
-    """
-    Return the error for a stored rollout that uses renamed keys.
-
-    Falling back to the local config file would silently change routing after an upgrade.
-    """
-    summary = Problem(
-        os.path.join(data_dir, rollout.ROLLOUT_FILE),
-        line=0,
-        column=0,
-        message="the rollout stored in this file uses old config names, so Accord cannot start",
-        hint="update the names listed below in this file (line numbers do not count its first"
-        " line), start Accord, and then roll out the updated config with `lb rollout apply`",
-    )
-    return ConfigErrors((summary, *errors.problems), errors.count + 1)
 
 
 def config_to_dict(config: Config) -> dict[str, Any]:

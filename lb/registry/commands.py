@@ -293,12 +293,12 @@ class RefusalCode(StrEnum):
     KEY_REUSED = "key-reused"
     INVALID = "invalid"
     UPSTREAM_IN_USE = "upstream-in-use"
-    TOO_MANY = "too-many"
-    ROLLOUT_IN_PROGRESS = "rollout-under-way"
-    ROLLOUT_FINISHED = "rollout-over"
+    TOO_MANY = "registry-full"
+    ROLLOUT_IN_PROGRESS = "rollout-in-progress"
+    ROLLOUT_FINISHED = "rollout-finished"
     LOCK_HELD = "lock-held"
     LOCK_LOST = "lock-lost"
-    MOVED = "moved"
+    MOVED = "store-migrated"
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,6 @@ from lb.registry.values import (
     Vote,
     backends_by_key,
 )
-from lb.renames import public_code_or_state
 from lb.support.fast_dataclass import dataclass, replace
 
 VOTE_TIMEOUT_S = 20.0  # Deadline for all votes.
@@ -265,10 +264,9 @@ def _apply_operator_action(
             )
         case _:
             action = {"rollback": "roll back", "release": "detach"}.get(command.how, command.how)
-            state = public_code_or_state(rollout.stage)
             raise RefusalError(
                 RefusalCode.ROLLOUT_FINISHED,
-                f"cannot {action} {describe_rollout(rollout)} because its state is {state}",
+                f"cannot {action} {describe_rollout(rollout)} because its state is {rollout.stage}",
                 "run `lb rollout status` to see which config is active",
             )
 

@@ -293,11 +293,11 @@ class RolloutStage(StrEnum):
 
     VOTING = "voting"
     UNCONFIRMED = "unconfirmed"  # Active, but rolled back unless confirmed in time.
-    ACTIVE = "in-force"
+    ACTIVE = "active"
     ABORTED = "aborted"  # Never became active.
     REVERTED = "reverted"
     REPLACED = "replaced"  # Superseded by a later rollout.
-    DETACHED = "released"  # Each instance uses its own config file again.
+    DETACHED = "detached"  # Each instance uses its own config file again.
 
 
 ACTIVE_STAGES = (RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)

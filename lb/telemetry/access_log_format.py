@@ -29,7 +29,6 @@ import orjson
 
 from lb.errors import OperatorError
 from lb.model import AccessLog
-from lb.renames import ACCESS_LOG_FIELDS, rename_message
 from lb.support.charset import charset, consists_of
 from lb.telemetry.fast_json_log import (
     REDACTED,
@@ -267,8 +266,6 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
         if header and not _HEADER_NAME.fullmatch(header):
             raise OperatorError(f'"{header}" is not a valid header name', "for example {header:user-agent}")
         if name is not None and name not in TEMPLATE_FIELDS:
-            if new := ACCESS_LOG_FIELDS.get(name):
-                raise OperatorError(rename_message(name, new), f"write {{{new}}}")
             matches = get_close_matches(name, TEMPLATE_FIELDS, 1)
             suggestion = (
                 f'did you mean "{matches[0]}"?' if matches else f"fields: {', '.join(TEMPLATE_FIELDS)}"

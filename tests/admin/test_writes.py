@@ -15,7 +15,6 @@ from lb.admin.problem_details import PROBLEM_KINDS
 from lb.admin.write_endpoints import parse_if_match
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.registry import Command, RefusalCode, Registry, Reply
-from lb.renames import public_code_or_state
 from lb.telemetry.metrics import MetricsSnapshot
 
 
@@ -276,7 +275,7 @@ def test_failed_commit_is_reported(admin_api: AdminHarness, error: Exception, st
 
 
 def test_every_registry_rejection_maps_to_a_problem() -> None:
-    assert {public_code_or_state(code) for code in RefusalCode} <= set(PROBLEM_KINDS)
+    assert set(RefusalCode) <= set(PROBLEM_KINDS)
 
 
 def test_frequent_writes_reuse_counters_that_are_slow_to_read(

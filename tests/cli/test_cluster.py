@@ -392,7 +392,7 @@ def test_differences_include_changes_outside_upstreams() -> None:
         "id": "another",
         "splits": {"r": split(old=0.0, new=1.0)},
         "blocks": {"203.0.113.7": {}},
-        "rollouts": [{"id": 9, "name": "release 3", "stage": "in-force"}],
+        "rollouts": [{"id": 9, "name": "release 3", "stage": "active"}],
     }
 
     assert list(diff_backup(now, then)) == [

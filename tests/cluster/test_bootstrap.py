@@ -106,7 +106,7 @@ async def test_failed_recovery_leaves_the_member_unchanged(
 
 async def test_halted_member_cannot_be_used_for_recovery(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        group.halted = HaltReason("stopped-apply", "an entry is not known")
+        group.halted = HaltReason("halted", "an entry is not known")
         with pytest.raises(RefusedError, match="not participating"):
             await ClusterOperations(group).recover((), BY)
 

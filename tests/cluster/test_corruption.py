@@ -201,7 +201,7 @@ async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> No
     for _ in range(2):  # The state survives a restart.
         async with alone(tmp_path / "d") as group:
             standing = ClusterOperations(group).status()
-            assert standing.state == "stopped-apply"
+            assert standing.state == "halted"
             assert "is older than its last-good.json" in standing.detail
             assert "remove raft/" in standing.detail
             assert group.files.read() == identity

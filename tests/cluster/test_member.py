@@ -293,7 +293,7 @@ async def test_member_halted_for_divergence_stays_halted_after_restart(tmp_path:
         group.identity = group.files.record_halt(group.identity, why)
     async with alone(tmp_path / "d") as group:
         standing = ClusterOperations(group).status()
-        assert (standing.state, standing.detail) == ("stopped-apply", why)
+        assert (standing.state, standing.detail) == ("halted", why)
         assert backends(group) == {"10.0.0.1:80"}  # Traffic continues with the last good registry.
         with pytest.raises(NoQuorum, match="not participating"):
             await group.propose(put("10.0.0.3:80"))

@@ -1,4 +1,4 @@
-"""Upgrades from, and mixed clusters with, each program recorded in `tests/versions`."""
+"""Upgrades from, and mixed clusters with, each recorded version and a second build of this one."""
 
 from __future__ import annotations
 
@@ -13,26 +13,19 @@ from e2e.conftest import Make, MakeGroup, config_of
 from e2e.harness import ROOT, Backend, under_load, until
 from e2e.programs import lb
 from lb import __version__
-from versions.record import archives, unpacked
+from versions.record import SECOND_BUILD, program_of, versions
 
-# The oldest version differs most from this one; `make soak` tests the others.
-pytestmark = pytest.mark.parametrize(
-    "version",
-    [
-        pytest.param(path, id=path.name[:-7], marks=[pytest.mark.long] if number else [])
-        for number, path in enumerate(archives())
-    ],
-)
+pytestmark = pytest.mark.parametrize("version", versions())
 
 
 def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
-    daemon: Make, backends: list[Backend], tmp_path: Path, version: Path
+    daemon: Make, backends: list[Backend], tmp_path: Path, version: Path | None
 ) -> None:
-    program = unpacked(version, tmp_path / "left") / "program"
+    program = program_of(version, tmp_path / "left")
     one = daemon(config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)})
     one.start()
     before = one.admin("/v1/status").json()["version"]
-    assert before == version.name.removesuffix(".tar.xz")
+    assert before == (version.name.removesuffix(".tar.xz") if version else SECOND_BUILD)
     shutil.copytree(program / "lb", tmp_path / "then")
     with under_load(one.port, fresh=True) as load:
         for source, expected in ((ROOT / "lb", __version__), (tmp_path / "then", before)):
@@ -46,11 +39,11 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
 
 
 def test_recorded_version_runs_in_a_mixed_cluster(
-    group: MakeGroup, plain: str, tmp_path: Path, version: Path
+    group: MakeGroup, plain: str, tmp_path: Path, version: Path | None
 ) -> None:
     """The recorded version acts as both follower and leader."""
     three = group(plain)
-    program = unpacked(version, tmp_path / "left") / "program"
+    program = program_of(version, tmp_path / "left")
     three["b"].environ = {"PYTHONPATH": str(program)}
     three.start()
 

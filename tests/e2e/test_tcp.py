@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from e2e.conftest import Make, MakeGroup, Shared
-from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Daemon, free_ports, until
+from e2e.conftest import Make, Shared
+from e2e.harness import WAIT_TIMEOUT_S, Daemon, free_ports, until
 from e2e.programs import lb, program
 from e2e.tcp_servers import background, run, tcp_config, wait_for_port, write_certificate
 from lb.cli.top_view import TopViewState
 from lb.registry.validate import TTL_MIN
-from versions.record import archives, unpacked
 from wire.tcp_harness import read_to_end, receive
 
 
@@ -120,22 +119,3 @@ def test_upgrade_accepts_new_connections_and_ends_old_ones(daemon: Make, redis: 
             assert read_to_end(old) == (b"", "reset")
             ping(new)
     until(lambda: '"outcome":"shutdown"' in one.out.read_text(), "the old connection's log line")
-
-
-@pytest.mark.long
-def test_older_version_refuses_tcp_settings_safely(
-    group: MakeGroup, plain: str, redis: str, tmp_path: Path
-) -> None:
-    """It must not ignore `protocol` and serve HTTP on the port."""
-    [version] = [path for path in archives() if "1.0.0rc4" in path.name]
-    three = group(plain, token=TOKEN)
-    three["b"].environ = {"PYTHONPATH": str(unpacked(version, tmp_path / "old") / "program")}
-    three.start()
-    config = tmp_path / "tcp.toml"
-    config.write_text(tcp_config(redis).replace("{port}", str(free_ports(1)[0])))
-
-    done = lb(three["a"], "rollout", "apply", str(config))
-
-    assert done.status != 0
-    assert 'unknown key "protocol"' in done.out + done.err
-    assert [each.ask().status for each in three] == [200] * 3

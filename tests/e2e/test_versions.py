@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import signal
 from pathlib import Path
@@ -11,24 +12,17 @@ import pytest
 from e2e.conftest import Make
 from e2e.harness import TOKEN
 from e2e.programs import lb
-from versions.record import data_archives, seen_by, unpacked
+from versions.record import data_of, seen_by, versions
 
-# The oldest version differs most from this one; `make soak` tests the others.
-pytestmark = pytest.mark.parametrize(
-    "version",
-    [
-        pytest.param(path, id=path.name[:-7], marks=[pytest.mark.long] if number else [])
-        for number, path in enumerate(data_archives())
-    ],
-)
+pytestmark = pytest.mark.parametrize("version", versions())
 
 
 def read(path: Path) -> object:
-    return __import__("json").loads(path.read_text())
+    return json.loads(path.read_text())
 
 
-def test_old_data_directory_and_config_are_loaded(daemon: Make, tmp_path: Path, version: Path) -> None:
-    left = unpacked(version, tmp_path / "left")
+def test_old_data_directory_and_config_are_loaded(daemon: Make, tmp_path: Path, version: Path | None) -> None:
+    left = data_of(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a")
     shutil.move(left / "data", one.data_dir)
 
@@ -41,8 +35,8 @@ def test_old_data_directory_and_config_are_loaded(daemon: Make, tmp_path: Path, 
     assert "Traceback" not in one.log()
 
 
-def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> None:
-    left = unpacked(version, tmp_path / "left")
+def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path | None) -> None:
+    left = data_of(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
 
     said = lb(one, "cluster", "restore", str(left / "backup"), "--yes")

@@ -30,7 +30,7 @@ def test_migrated_registry_refuses_writes_until_moved_back() -> None:
     same, reply = apply(moved, upstream("two"))
     assert same is moved
     assert reply.refusal is not None
-    assert reply.refusal.code == "moved"
+    assert reply.refusal.code == "store-migrated"
     assert PLACE in reply.refusal.detail
 
     back, _ = apply(moved, MigrateRegistry(by=BY, at=1.0))

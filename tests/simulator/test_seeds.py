@@ -79,7 +79,7 @@ def test_invariants_hold_in_long_runs() -> None:
     assert not failures, explain(failures[0], True, shrinks=True)
 
 
-STEPS = ("voting, no votes", "voting, some votes", "unconfirmed, some votes", "in-force, some votes")
+STEPS = ("voting, no votes", "voting, some votes", "unconfirmed, some votes", "active, some votes")
 
 
 def test_rollouts_survive_crashes_at_every_stage() -> None:

@@ -21,10 +21,14 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+from _pytest.mark import ParameterSet
+
 from e2e.harness import ROOT, TOKEN, Daemon, HttpResponse, copy_of_package
 from lb import __version__
 
 HERE: Final = Path(__file__).parent
+SECOND_BUILD: Final = f"{__version__}+second"
 CONFIG: Final = """
 [listener.web]
 address = "127.0.0.1:{port}"
@@ -46,13 +50,41 @@ KEPT: Final = {
 
 
 def archives() -> list[Path]:
-    """Return the archives that include a program, oldest first."""
+    """Return the archives of the released versions, oldest first."""
     return sorted(HERE.glob("*.tar.xz"), key=lambda path: [*map(int, re.findall(r"\d+", path.name))])
 
 
-def data_archives() -> list[Path]:
-    """Return all archives, starting with those in `data/`, which hold no program."""
-    return [*sorted(HERE.glob("data/*.tar.xz")), *archives()]
+def versions() -> list[ParameterSet]:
+    """
+    Return a test parameter for each version that this one must be compatible with.
+
+    A parameter is an archive, or None for a second build of the current code. The first differs
+    most from this version, so `make soak` is left to test the others.
+    """
+    names = {path: path.name.removesuffix(".tar.xz") for path in archives()}
+    return [
+        pytest.param(path, id=name, marks=[pytest.mark.long] if number else [])
+        for number, (path, name) in enumerate([*names.items(), (None, SECOND_BUILD)])
+    ]
+
+
+def program_of(version: Path | None, directory: Path) -> Path:
+    """Put the program of one of `versions` below `directory`, and return its import path."""
+    if version is not None:
+        return unpacked(version, directory) / "program"
+    program = copy_of_package(directory / "program")
+    package = program / "lb" / "__init__.py"
+    package.write_text(package.read_text().replace(__version__, SECOND_BUILD))
+    return program
+
+
+def data_of(version: Path | None, directory: Path) -> Path:
+    """Put the data of one of `versions` into `directory`, and return the directory."""
+    if version is not None:
+        return unpacked(version, directory)
+    directory.mkdir(parents=True)
+    record_data(directory)
+    return directory
 
 
 def unpacked(archive: Path, directory: Path) -> Path:
@@ -91,6 +123,23 @@ def write_everything(one: Daemon) -> None:
     done(one.admin("/v1/clients/203.0.113.7/block?for=1h", "PUT"))
 
 
+def record_data(directory: Path) -> None:
+    """Run an instance, and leave its data_dir, config, backup and state in `directory`."""
+    one = Daemon(directory / "one", CONFIG, name="a", token=TOKEN)
+    try:
+        one.start()
+        write_everything(one)
+        (directory / "seen.json").write_text(json.dumps(seen_by(one), indent=1))
+        (directory / "backup").write_bytes(one.admin("/v1/cluster/backup").body)
+        one.send(signal.SIGTERM)
+        assert one.wait() == 0
+    finally:
+        one.end()
+    shutil.move(one.data_dir, directory / "data")
+    (directory / "lb.toml").write_text(CONFIG)
+    shutil.rmtree(one.directory)
+
+
 def main() -> None:
     """Write this version's archive."""
     path = HERE / f"{__version__}.tar.xz"
@@ -98,19 +147,7 @@ def main() -> None:
         sys.exit(f"{path} is there, and stays as it is")
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        one = Daemon(directory / "one", CONFIG, name="a", token=TOKEN)
-        try:
-            one.start()
-            write_everything(one)
-            (directory / "seen.json").write_text(json.dumps(seen_by(one), indent=1))
-            (directory / "backup").write_bytes(one.admin("/v1/cluster/backup").body)
-            one.send(signal.SIGTERM)
-            assert one.wait() == 0
-        finally:
-            one.end()
-        shutil.move(one.data_dir, directory / "data")
-        (directory / "lb.toml").write_text(CONFIG)
-        shutil.rmtree(one.directory)
+        record_data(directory)
         copy_of_package(directory / "program")
         packed = io.BytesIO()
         with tarfile.open(fileobj=packed, mode="w") as archive:

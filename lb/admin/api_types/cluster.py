@@ -6,7 +6,6 @@ from typing import Annotated, Literal, NotRequired, TypedDict, get_args
 from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
 from lb.admin.json_schema import SchemaKeywords
 from lb.cluster.status import ClusterState, MemberStatus, Role
-from lb.renames import public_code_or_state
 
 
 class ClusterSummary(Revision):
@@ -17,9 +16,7 @@ class ClusterSummary(Revision):
     leader: str
     term: int
     quorum: bool
-    state: Annotated[
-        str, SchemaKeywords(enum=[public_code_or_state(each) for each in get_args(ClusterState)])
-    ]
+    state: Annotated[str, SchemaKeywords(enum=list(get_args(ClusterState)))]
     detail: str
     age_s: Annotated[float, "Seconds since the registry was last known to be current."]
     waiting_for: list[str]

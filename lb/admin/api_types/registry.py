@@ -5,14 +5,13 @@ from typing import Annotated, NotRequired, Required, TypedDict
 from lb.admin.json_schema import SchemaKeywords
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import RolloutStage
-from lb.renames import public_code_or_state
 from lb.support.json_types import JsonDict
 
 UnixTime = Annotated[float, "Unix time, in seconds."]
 Seconds = Annotated[float, "A duration, in seconds."]
 BackendState = Annotated[str, SchemaKeywords(enum=[each.value for each in State])]
 BackendHealth = Annotated[str, SchemaKeywords(enum=[each.value for each in REPORTED_HEALTHS])]
-RolloutState = Annotated[str, SchemaKeywords(enum=[public_code_or_state(each) for each in RolloutStage])]
+RolloutState = Annotated[str, SchemaKeywords(enum=list(RolloutStage))]
 Source = Annotated[str, SchemaKeywords(enum=["file", "api"])]
 
 
