@@ -38,6 +38,7 @@ from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict
 from lb.registry.restore import restorable_parts
+from lb.storage.data_format import DATA_FORMAT, UnsupportedFormatError, require_backup_format
 from lb.support.json_types import JsonDict
 
 RESTORE_BYTES_MAX: Final = 64 << 20
@@ -173,14 +174,18 @@ class ClusterHandlers:
             if "rollouts" in content:
                 content["rollouts"] = []  # A registry without rollouts has no such key.
         named = f'attachment; filename="registry-{content["revision"]}.json"'
-        return respond(cast("api.Backup", content), Content_Disposition=named)
+        return respond(cast("api.Backup", {"format": DATA_FORMAT, **content}), Content_Disposition=named)
 
     @Operation("POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait key")
     async def restore(self, request: web.Request) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup, and bump the revision."""
         content = await read_json_body(request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_TIMEOUT_S)
         try:
+            require_backup_format(content, "the backup")
+            content.pop("format", None)
             registry = await run_in_thread(lambda: registry_from_dict(content))
+        except UnsupportedFormatError as error:
+            raise ApiProblem("bad-request", error.message, error.hint) from None
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ApiProblem(
                 "bad-request",

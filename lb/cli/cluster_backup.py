@@ -13,6 +13,7 @@ from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.errors import OperatorError, UsageError
 from lb.storage.atomic_file import write_atomically
+from lb.storage.data_format import require_backup_format
 
 RESTORE_TIMEOUT_S = 60.0  # Allows for writing 10,000 backends to every member's disk.
 UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
@@ -174,6 +175,7 @@ def _read_backup(file: str) -> dict[str, Any]:
         raise UsageError(
             f"{file} is not a valid backup: {error}", "use a file written by `lb cluster backup`"
         ) from None
+    require_backup_format(data, file)
     if not isinstance(data, dict) or not isinstance(data.get("upstreams"), dict):
         raise UsageError(
             f"{file} is not a valid backup: it has no upstreams", "use a file written by `lb cluster backup`"

@@ -25,12 +25,12 @@ from lb.storage.atomic_file import (
     decode_checksummed,
     encode_checksummed,
 )
+from lb.storage.data_format import DATA_FORMAT
 from lb.storage.recovery import RecoveredState
 
 log = logging.getLogger(__name__)
 
 LAST_GOOD_FILE = "last-good.json"
-LAST_GOOD_FORMAT = 1
 WRITE_DELAY_S = 1.0  # Minimum seconds from a change to its write, so that changes are coalesced.
 WRITE_COST_FACTOR = 20.0  # The delay grows to this multiple of the last write's duration.
 WRITE_DELAY_MAX_S = 10.0  # Maximum delay, in seconds.
@@ -65,7 +65,7 @@ class LastGoodFile:
             if data is None:
                 return None
             version, body = decode_checksummed(data)
-            if version != LAST_GOOD_FORMAT:
+            if version != DATA_FORMAT:
                 raise CorruptFileError(f"this version of Accord does not support file format {version}")
             registry, self.position = registry_from_dict(body["registry"]), tuple(body["place"])
             self.written_at = self._path.stat().st_mtime
@@ -98,7 +98,7 @@ class LastGoodFile:
         try:
             # Omit the results stored for idempotency keys; only retried writes need them.
             body = {"registry": to_dict(replace(registry, answers=IdempotencyCache())), "place": position}
-            self._disk.replace(self._path, encode_checksummed(LAST_GOOD_FORMAT, body))
+            self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, body))
         except (OSError, NotDurableError) as error:
             if not self._failed:
                 log.warning("cannot write %s: %s", self._path, error_reason(error))

@@ -27,6 +27,8 @@ from lb.storage.atomic_file import (
     decode_checksummed,
     encode_checksummed,
 )
+from lb.storage.data_dir import IDENTITY_FILE
+from lb.storage.data_format import DATA_FORMAT
 from lb.storage.filesystem import FileSystem, RealFileSystem
 from lb.storage.log_store import LogStore, PreallocSizes
 from lb.storage.recovery import (
@@ -41,8 +43,6 @@ from lb.storage.wal import CorruptLog, LogIdentity
 
 log = logging.getLogger(__name__)
 
-IDENTITY_FILE = "member.json"
-IDENTITY_FORMAT = 1
 CLUSTER_ID_BYTES = 16
 MEMBER_ID_MAX = 1 << 53  # Keeps IDs exact in JSON parsers that use doubles.
 SIZES = PreallocSizes(segment=4 << 20, reserve=16 << 20)
@@ -127,7 +127,7 @@ class IdentityAndLogFiles:
             "stopped": identity.halt_reason,
         }
         try:
-            self._disk.replace(self._path, encode_checksummed(IDENTITY_FORMAT, body))
+            self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, body))
         except (OSError, NotDurableError) as error:
             raise StartError(
                 f"cannot write {self._path}: {error_reason(error)}",

@@ -27,9 +27,9 @@ from lb.registry import (
     to_dict,
 )
 from lb.registry.codec import UnknownCommandError, decode_command, decompress
+from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
 
-STATE_FORMAT = 1
 STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
 CHANGES = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
@@ -133,15 +133,15 @@ class StateMachine:
 
 def encode_state(registry: Registry) -> bytes:
     """Encode a registry as snapshot data: a format byte followed by zlib-compressed JSON."""
-    return bytes([STATE_FORMAT]) + zlib.compress(orjson.dumps(to_dict(registry)), 1)
+    return bytes([DATA_FORMAT]) + zlib.compress(orjson.dumps(to_dict(registry)), 1)
 
 
 def decode_state(data: bytes) -> Registry:
     """Decode the output of `encode_state`. Raise UnreadableSnapshotError if this version cannot."""
-    if not data or data[0] != STATE_FORMAT:
+    if not data or data[0] != DATA_FORMAT:
         raise UnreadableSnapshotError(
             f"the saved cluster state (snapshot) has format {data[0] if data else 'none'}, but "
-            f"this version reads format {STATE_FORMAT}",
+            f"this version reads format {DATA_FORMAT}",
             "run the version of Accord that wrote the snapshot",
         )
     try:

@@ -47,10 +47,10 @@ from lb.storage.atomic_file import (
     decode_checksummed,
     encode_checksummed,
 )
+from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
 
 MEMORY_FILE = "file-memory.json"
-MEMORY_FORMAT = 1
 PROPOSAL_BATCH = 256  # Upstreams proposed concurrently, so that they share disk syncs.
 LISTED_MAX = 5  # Maximum number of backends listed in one warning.
 UPSTREAMS_MAX = 10_000  # Maximum records, including upstreams no longer in the file.
@@ -145,7 +145,7 @@ class LastAppliedStore:
             return
         self._disk.replace(
             self._path,
-            encode_checksummed(MEMORY_FORMAT, {name: to_dict(each) for name, each in upstreams.items()}),
+            encode_checksummed(DATA_FORMAT, {name: to_dict(each) for name, each in upstreams.items()}),
         )
         self._upstreams = upstreams
 
@@ -365,8 +365,6 @@ def _same_backends(backends: FileBackends, last: FileBackends | None) -> bool:
 
 def _decode_records(data: bytes) -> dict[str, AppliedRecord]:
     version, body = decode_checksummed(data)
-    if version != MEMORY_FORMAT:
-        raise CorruptFileError(
-            f"the file has format {version}, but this version reads format {MEMORY_FORMAT}"
-        )
+    if version != DATA_FORMAT:
+        raise CorruptFileError(f"the file has format {version}, but this version reads format {DATA_FORMAT}")
     return {name: from_dict(AppliedRecord, each) for name, each in body.items()}

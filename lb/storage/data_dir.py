@@ -23,10 +23,11 @@ from lb.storage.atomic_file import (
     decode_checksummed,
     encode_checksummed,
 )
+from lb.storage.data_format import DATA_FORMAT, require_data_format
 
 LOCK_FILE = "lock"
 NODE_FILE = "node.json"
-NODE_FORMAT = 1
+IDENTITY_FILE = "member.json"
 LOCK_TIMEOUT_S = 5.0  # Seconds. A process that is being replaced releases the lock sooner.
 LOCK_RETRY_S = 0.05
 DIRECTORY_MODE = 0o700
@@ -70,9 +71,10 @@ def lock_data_dir(path: str | Path, wait: float = LOCK_TIMEOUT_S, *, serving: bo
     disk read-only.
 
     Raises:
-        StartError: The directory is locked by another process or cannot be used.
+        StartError: The directory is locked by another process, has another format, or cannot be used.
     """
     directory = Path(path).absolute()
+    _require_supported_format(directory)
     fd = _open_lock(directory, serving=serving)
     deadline = time.monotonic() + wait
     while True:
@@ -111,7 +113,7 @@ def load_or_store_name(data_dir: str | Path, configured: str) -> tuple[str, str 
     try:
         stored = _read_stored_name(path, disk)
         if stored is None:
-            disk.replace(path, encode_checksummed(NODE_FORMAT, {"name": configured}))
+            disk.replace(path, encode_checksummed(DATA_FORMAT, {"name": configured}))
             return configured, None
     except (OSError, NotDurableError) as error:
         raise _unusable_dir_error(Path(data_dir), error) from error
@@ -122,6 +124,16 @@ def load_or_store_name(data_dir: str | Path, configured: str) -> tuple[str, str 
         f'"{configured}": set node.name = '
         f'"{stored}", or start with an empty data_dir'
     )
+
+
+def _require_supported_format(directory: Path) -> None:
+    """Refuse the directory before anything is written to it, even the lock file."""
+    for name in (NODE_FILE, IDENTITY_FILE):
+        try:
+            version, _ = decode_checksummed((directory / name).read_bytes())
+        except (OSError, CorruptFileError):
+            continue  # The file's owner creates it, or reports the damage with its own hint.
+        require_data_format(version, f"data_dir {directory}", "set node.data_dir to an empty directory")
 
 
 def _read_stored_name(path: Path, disk: AtomicFileIo) -> str | None:

@@ -17,6 +17,7 @@ from fake_admin import FakeAdmin, fake_admin
 from lb.cli.cluster_backup import diff_backup
 from lb.cli.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary
 from lb.cli.root import lb
+from lb.storage.data_format import DATA_FORMAT
 
 
 @pytest.fixture
@@ -321,6 +322,7 @@ def test_a_write_may_wait_for_all_and_be_a_lease(fake: FakeAdmin) -> None:
 
 def kept(**upstreams: dict[str, dict[str, Any]]) -> dict[str, Any]:
     return {
+        "format": DATA_FORMAT,
         "id": "7f00aa11",
         "revision": 17,
         "upstreams": {name: {"backends": backends} for name, backends in upstreams.items()},

@@ -16,12 +16,12 @@ from lb.cluster.journal_replay import ItemKind, JournalState, decode_batch
 from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.raft_replica import ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
-from lb.cluster.state_machine import AppliedEntry
+from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.raft.codec import encode
 from lb.raft.membership import MemberChange
 from lb.raft.messages import Entry as LogEntry
 from lb.raft.messages import EntryKind, Message, MessageType
-from lb.registry import Actor, ApplyFile, encode_member_context
+from lb.registry import Actor, ApplyFile, Registry, encode_member_context
 from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 from waiting import async_until
 
@@ -441,3 +441,10 @@ def test_wait_for_entries_fails_immediately_on_close() -> None:
         assert loop.time() == 1.0
 
     run_virtually(work())
+
+
+def test_store_snapshot_in_an_older_format_is_refused() -> None:
+    header, state = JournalState(Registry(id="a")).snapshot().encode().split(b"\n", 1)
+
+    with pytest.raises(UnreadableSnapshotError, match="has format 1, but this version reads"):
+        JournalState.decode(0, header + b"\n\x01" + state[1:])

@@ -80,6 +80,7 @@ class OkToStop(TypedDict):
 class Backup(Revision):
     """A backup of the registry. Its other fields are internal; keep them for a restore."""
 
+    format: int
     id: str
 
 
