@@ -227,15 +227,15 @@ class Rollouts:
                 rollout=id_,
                 by=Actor(member=name),
                 at=1.0,
-                no=self.no if name == "b" else "",
+                rejection=self.no if name == "b" else "",
                 digest=says.digest(),
-                says=says,
+                declared=says,
             )
             await self._do(vote)
         return self._rollout(id_)
 
     async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
-        await self._do(EndRollout(rollout=id_, how=how, by=by, at=1.0, idempotency_key=key))
+        await self._do(EndRollout(rollout=id_, action=how, by=by, at=1.0, idempotency_key=key))
         return self._rollout(id_)
 
     async def member_states(self, seconds: float = 0.0) -> dict[str, api.MemberRollout]:
@@ -410,8 +410,8 @@ class FakeInstance:
                     upstream=name,
                     by=Actor(member="a", source="file"),
                     at=wall_time(),
-                    remembered=(),
-                    said=said,
+                    previous=(),
+                    declared=said,
                 )
             )
 

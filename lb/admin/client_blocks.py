@@ -94,7 +94,8 @@ class BlockHandlers:
 
     async def _propose_block(self, request: web.Request, duration: float) -> JsonResponse[api.WriteResult]:
         client = parse_client_network(request.match_info["client"])
-        command = BlockClient(client=client, lasts=duration, **self._writes.common_command_fields(request))
+        common = self._writes.common_command_fields(request)
+        command = BlockClient(client=client, duration_s=duration, **common)
         return await self._writes.write(request, command)
 
 

@@ -41,7 +41,6 @@ from lb.registry import (
     MoveMember,
     PurgeCache,
     Registry,
-    SetSplit,
     SetSplits,
     affected_rollout,
     to_full_dict,
@@ -443,12 +442,10 @@ def event_dict(applied: AppliedEntry) -> api.Event:
     }
     if applied.reply is not None and applied.reply.locks:
         data["locks"] = [_lock_dict(name, lock) for name, lock in applied.reply.locks.items()]
-    if isinstance(command, SetSplit):
-        data |= {"route": command.route, "shares": dict(command.shares)}
     if isinstance(command, SetSplits):
         data["splits"] = {route: dict(shares) for route, shares in command.splits}
     if isinstance(command, BlockClient):
-        until = command.at + command.lasts if command.lasts else None
+        until = command.at + command.duration_s if command.duration_s else None
         data |= {"client": command.client, "until": until}
     if isinstance(command, PurgeCache):
         tags = list(command.tags)
@@ -473,12 +470,12 @@ def _lock_dict(name: str, lock: Lock | None) -> api.LockChange:
 def _change_dict(registry: Registry, command: Command, change: BackendChange) -> api.BackendChange:
     """Describe a backend change, including the new state so that clients need not fetch it."""
     name = change.upstream or command.upstream
-    data: api.BackendChange = {"upstream": name, "key": change.key, "what": change.what}
+    data: api.BackendChange = {"upstream": name, "key": change.key, "action": change.action}
     upstream = registry.upstreams.get(name)
     entry = None if upstream is None else upstream.backends.get(change.key)
-    if change.what == "changed":
+    if change.action == "changed":
         data["fields"] = list(change.fields)
-    if entry is not None and change.what != "removed":
+    if entry is not None and change.action != "removed":
         now = to_full_dict(entry)
         del now["changed"]  # The event itself names the author.
         data["backend"] = now

@@ -285,7 +285,7 @@ class LockHandlers:
         ends = ((command.lock, command.request),)
         by = Actor(command.by.token, self._instance.name, "lock")
         with suppress(*PROPOSAL_ERRORS):
-            await self._instance.store.propose(EndLocks(ends=ends, by=by, at=wall_time()))
+            await self._instance.store.propose(EndLocks(requests=ends, by=by, at=wall_time()))
 
     def _wait_failed_error(self, command: AcquireLock) -> ApiProblem:
         if self._stopping:

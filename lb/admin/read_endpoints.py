@@ -30,7 +30,7 @@ CONFIG_RECENT_S: Final = 86_400.0  # The same for config changes, which have the
 RECENT_MAX: Final = 2_000  # Maximum number of changes scanned for that.
 CONFIG_KINDS: Final = frozenset({"reload", "rollout", "apply-file", "sync-file"})
 # The status shows these elsewhere, and the `rollout` change reports the result of the vote.
-HIDDEN_KINDS: Final = frozenset({"offer-rollout", "vote-on-rollout", "start", "ready"})
+HIDDEN_KINDS: Final = frozenset({"propose-rollout", "vote-on-rollout", "start", "ready"})
 CHANGES_MAX: Final = 10_000  # Maximum changes per response.
 CONFIRM_TIMEOUT_S: Final = 5.0
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.

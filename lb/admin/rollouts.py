@@ -59,7 +59,7 @@ class RolloutHandlers:
 
     def _changes_by_rollout(self, rollouts: Sequence[Rollout]) -> dict[int | None, str]:
         """Return what each rollout changed on this instance, by ID, as shown by `lb events`."""
-        since = min((each.offered.at for each in rollouts), default=wall_time())
+        since = min((each.proposed.at for each in rollouts), default=wall_time())
         return {
             each["revision"]: each["text"].partition(": ")[2]
             for each in reversed(self._instance.changes(since - CLOCK_SKEW_S, CHANGES_MAX, "rollout"))
@@ -99,7 +99,7 @@ class RolloutHandlers:
         if rollout.stage is RolloutStage.ABORTED:
             raise ApiProblem(
                 "rollout-aborted",
-                f"nothing was changed: {rollout.why}",
+                f"nothing was changed: {rollout.reason}",
                 "fix the problem and start the rollout again",
                 rollout=rollout_dict(rollout),
             )
@@ -119,12 +119,12 @@ class RolloutHandlers:
     @Operation("POST", "/v1/rollouts/{id}/detach", Permission.ADMIN, params="note key")
     async def detach(self, request: web.Request) -> JsonResponse[api.Rollout]:
         """Detach from a rollout: each instance uses its own config file from its next reload."""
-        return await self._end_rollout(request, "release")  # The stored name of this action.
+        return await self._end_rollout(request, "detach")
 
-    async def _end_rollout(self, request: web.Request, how: str) -> JsonResponse[api.Rollout]:
+    async def _end_rollout(self, request: web.Request, action: str) -> JsonResponse[api.Rollout]:
         reject_unknown_fields(await read_json_body(request))
         id_, by = self._require_rollout(request).id, request_actor(request, self._instance)
-        rollout = await self._instance.rollouts.end(id_, how, by, idempotency_key(request))
+        rollout = await self._instance.rollouts.end(id_, action, by, idempotency_key(request))
         return respond(await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S))
 
     async def _rollout_dict_with_member_states(self, rollout: Rollout, seconds: float = 0.0) -> api.Rollout:
@@ -146,18 +146,20 @@ class RolloutHandlers:
 
 def rollout_dict(rollout: Rollout) -> api.Rollout:
     """Return a rollout in the API's JSON format, without its config, which may hold secrets."""
-    offered, since, ended = rollout.offered, rollout.since, rollout.ended
+    offered, since, ended = rollout.proposed, rollout.activated, rollout.ended
     data: api.Rollout = {
         "id": rollout.id,
         "name": rollout.name,
         "state": rollout.stage,
-        "reason": rollout.why,
+        "reason": rollout.reason,
         "by": to_full_dict(offered.by),
         "at": offered.at,
         "revision": since.revision if since else None,
         "ended": to_full_dict(ended) if ended else None,
         "votes": {
-            name: {"vote": "no", "reason": vote.no} if vote and vote.no else {"vote": "yes" if vote else None}
+            name: {"vote": "no", "reason": vote.rejection}
+            if vote and vote.rejection
+            else {"vote": "yes" if vote else None}
             for name, vote in rollout.votes.items()
         },
     }

@@ -11,7 +11,7 @@ from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.write_endpoints import WriteHandlers
 from lb.config.value_types import Percentage
-from lb.registry import SetSplit, SetSplits, Shares, to_full_dict
+from lb.registry import SetSplits, Shares, to_full_dict
 
 
 class SplitHandlers:
@@ -66,7 +66,7 @@ class SplitHandlers:
     async def _propose_split(
         self, request: web.Request, route: str, shares: Shares
     ) -> JsonResponse[api.WriteResult]:
-        command = SetSplit(route=route, shares=shares, **self._writes.common_command_fields(request))
+        command = SetSplits(splits=((route, shares),), **self._writes.common_command_fields(request))
         return await self._writes.write(request, command)
 
     def _parse_shares(self, route: str, shares: object) -> Shares:

@@ -143,7 +143,7 @@ class WriteHandlers:
         duration = parse_seconds(request.query.get("for"), "for")
         return await self.write(
             request,
-            PatchBackend(key=key, fields=fields, lasts=duration, **self.common_command_fields(request)),
+            PatchBackend(key=key, fields=fields, duration_s=duration, **self.common_command_fields(request)),
         )
 
     @Operation("DELETE", BACKEND, Permission.REGISTER, params=f"{WRITE_PARAMS} now")
@@ -168,7 +168,7 @@ class WriteHandlers:
         """Delete an upstream that is no longer in any member's config."""
         common = self.common_command_fields(request)
         users = await members_using_upstream(self._instance, common["upstream"], force=common["force"])
-        return await self.write(request, RemoveUpstream(named_by=users, **common))
+        return await self.write(request, RemoveUpstream(used_by=users, **common))
 
     async def restore(self, request: web.Request, content: dict[str, Any]) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup, as an ordinary write."""

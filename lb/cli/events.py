@@ -212,9 +212,9 @@ def format_event_lines(event: ServerSentEvent) -> Iterator[str]:
 def _format_backend_change(data: dict[str, Any]) -> str:
     backend = data.get("backend") or {}
     details = [_format_field(field, backend.get(field)) for field in data.get("fields") or []]
-    if data["what"] == "added" and backend.get("weight", 1) != 1:
+    if data["action"] == "added" and backend.get("weight", 1) != 1:
         details.append(f"weight {backend['weight']}")
-    summary = f"{data['upstream']}: {data['key']} {data['what']}"
+    summary = f"{data['upstream']}: {data['key']} {data['action']}"
     return f"{summary}: {', '.join(details)}" if details else summary
 
 
@@ -231,9 +231,8 @@ def _format_split(route: str, shares: dict[str, float]) -> str:
 
 def _format_split_block_or_purge(data: dict[str, Any]) -> str:
     """Describe an event that changed no backend or lock, such as a split, block or purge."""
-    if "shares" in data or "splits" in data:
-        splits = data.get("splits") or {data["route"]: data["shares"]}
-        return "; ".join(_format_split(route, shares) for route, shares in splits.items())
+    if "splits" in data:
+        return "; ".join(_format_split(route, shares) for route, shares in data["splits"].items())
     if "client" in data:
         until = data["until"] and f"blocked until {format_utc(data['until'])}"
         return f"client {data['client']} is {until or 'unblocked'}"

@@ -199,7 +199,7 @@ class Bootstrap:
             config = self._cluster.config()
             rule = (config.election if config else None) or DEFAULT_ELECTION
             await self.start_new_cluster(
-                Registry(id=new_cluster_id(), level=level or FEATURE_LEVEL, election=rule)
+                Registry(id=new_cluster_id(), feature_level=level or FEATURE_LEVEL, election=rule)
             )
         else:
             log.warning(
@@ -235,9 +235,9 @@ class Bootstrap:
     async def start_new_cluster(self, before: Registry) -> None:
         """Start a new cluster from the registry `before`, with this instance as its only member."""
         cluster, member = self._cluster, new_member_id()
-        stamp = ChangeStamp(Actor(member=cluster.name, source="group"), before.revision, cluster.wall())
+        stamp = ChangeStamp(Actor(member=cluster.name, source="cluster"), before.revision, cluster.wall())
         own_name = Member(member, cluster.name, cluster.address, voter=True, changed=stamp)
-        registry = replace(before, members={member: own_name}, removed=())
+        registry = replace(before, members={member: own_name}, removed_members=())
         await cluster.start_replica(
             await asyncio.to_thread(cluster.files.create_bootstrap_log, before.id, registry, member)
         )
@@ -377,7 +377,8 @@ class Bootstrap:
 
 def registry_for_new_cluster(registry: Registry, at: float) -> Registry:
     """Give a registry a new cluster ID, and bump its revision so that none is reused."""
-    return replace(registry, id=new_cluster_id(), revision=revision_above_any_issued(registry, at), moved="")
+    revision = revision_above_any_issued(registry, at)
+    return replace(registry, id=new_cluster_id(), revision=revision, migrated_to="")
 
 
 def choose_peer_address(registered: str, configured: str, last: str, *, reached: bool) -> str:

@@ -53,7 +53,7 @@ class ItemKind(IntEnum):
     CONF_CHANGE = 2  # A membership change.
     CLAIM_LEADER = 3  # Makes a member the leader of the next term.
     PROBE = 4  # Probes whether the leader is alive.
-    PROBE_REPLY = 5  # The leader's response to ASK.
+    PROBE_REPLY = 5  # The leader's response to PROBE.
     BATCH = 6  # A batch forwarded by another member, applied after the enclosing one.
 
 
@@ -208,11 +208,11 @@ class JournalState:
     def snapshot(self) -> JournalStateSnapshot:
         """Return an immutable copy of the state, which can be encoded in another thread."""
         header = {
-            "last": self.last_batch,
+            "last_batch": self.last_batch,
             "index": self.index,
             "term": self.term,
             "leader": self.leader,
-            "doubted": self.probe_pending,
+            "probe_pending": self.probe_pending,
             "writers": list(self._writers.items()),
         }
         return JournalStateSnapshot(self.position, header, self.registry)
@@ -224,9 +224,9 @@ class JournalState:
             line, state = data.split(b"\n", 1)
             header = orjson.loads(line)
             replay = cls(decode_state(state), position)
-            replay.last_batch = tuple(header["last"])
+            replay.last_batch = tuple(header["last_batch"])
             replay.index, replay.term, replay.leader = (header["index"], header["term"], header["leader"])
-            replay.probe_pending = header["doubted"]
+            replay.probe_pending = header["probe_pending"]
             replay._writers = dict(header["writers"])
         except (KeyError, ValueError, TypeError) as error:
             raise UnreadableSnapshotError(

@@ -67,7 +67,7 @@ class LastGoodFile:
             version, body = decode_checksummed(data)
             if version != DATA_FORMAT:
                 raise CorruptFileError(f"this version of Accord does not support file format {version}")
-            registry, self.position = registry_from_dict(body["registry"]), tuple(body["place"])
+            registry, self.position = registry_from_dict(body["registry"]), tuple(body["position"])
             self.written_at = self._path.stat().st_mtime
         except (OSError, CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:
             log.warning("cannot load %s: %s", self._path, error_reason(error))
@@ -97,7 +97,8 @@ class LastGoodFile:
             return True
         try:
             # Omit the results stored for idempotency keys; only retried writes need them.
-            body = {"registry": to_dict(replace(registry, answers=IdempotencyCache())), "place": position}
+            registry = replace(registry, idempotency_results=IdempotencyCache())
+            body = {"registry": to_dict(registry), "position": position}
             self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, body))
         except (OSError, NotDurableError) as error:
             if not self._failed:

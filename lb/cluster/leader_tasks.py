@@ -102,7 +102,7 @@ class LeaderTasks:
         registry = self._replica.registry
         for each in applied if self._is_current else ():
             command, reply = each.command, each.reply
-            if isinstance(command, PatchBackend) and command.lasts and each.changed:
+            if isinstance(command, PatchBackend) and command.duration_s and each.changed:
                 assert reply is not None
                 assert reply.backend is not None
                 self._intents.start_timer(command, reply.backend, self._loop.time())
@@ -179,7 +179,7 @@ class LeaderTasks:
             self._sync_timers_with_term()
             if (now := self._loop.time()) > before + pause + STALL_S:
                 self._timers.extend_after_stall(now, now - before)
-            if self._timers.term and not self._replica.registry.moved:
+            if self._timers.term and not self._replica.registry.migrated_to:
                 with self._suppress_proposal_errors():
                     await self._propose_due_expiries()
                 with self._suppress_proposal_errors():
@@ -252,7 +252,7 @@ class LeaderTasks:
         active = iter_overrides(self._replica.registry)
         due = self._intents.expired_overrides(active, self._loop.time(), self._wall())
         if due and (term := self._timers.term):
-            by = Actor(member=self._own_name, source="intent")
+            by = Actor(member=self._own_name, source="override")
             await self._replica.propose(EndOverrides(by=by, at=self._wall(), due=due), term)
 
     # --- Rollouts -----------------------------------------------------------------------------
@@ -270,7 +270,7 @@ class LeaderTasks:
             if (idle_s := self._seconds_since_contact(member.id)) >= ROLLOUT_VOTE_TIMEOUT_S:
                 by = Actor(member=name, source="rollout")
                 no = f"{self._own_name} has received no message from this member for {idle_s:.0f} s"
-                vote = VoteOnRollout(rollout=rollout.id, by=by, at=self._wall(), no=no)
+                vote = VoteOnRollout(rollout=rollout.id, by=by, at=self._wall(), rejection=no)
                 await replica.read_barrier()
                 await replica.propose(vote, replica.term)
                 return
@@ -288,7 +288,7 @@ class LeaderTasks:
 
     async def _promote_learner(self, learner: Member) -> None:
         await self._commit_conf_change(
-            MemberChange.PROMOTE, learner, Actor(member=self._own_name, source="group")
+            MemberChange.PROMOTE, learner, Actor(member=self._own_name, source="cluster")
         )
         log.info(
             "member %s has caught up with the cluster state and is now a voter (it counts toward the quorum)",
@@ -323,7 +323,7 @@ class LeaderTasks:
             before = find_member(self._replica.registry, member.name)
             if before is not None and before.id == member.id:
                 return  # The request is a retry after a lost response.
-            if member.id in self._replica.registry.removed:
+            if member.id in self._replica.registry.removed_members:
                 raise RefusedError(
                     "removed",
                     "this instance was removed from the cluster",
@@ -406,9 +406,9 @@ class LeaderTasks:
     def rollback_window_left_s(self) -> float:
         """Return the seconds left in which an upgrade can be rolled back."""
         registry, reports = self._replica.registry, self._reports()
-        if registry.level >= FEATURE_LEVEL:
+        if registry.feature_level >= FEATURE_LEVEL:
             return 0.0
-        new = {name: each.up_s for name, each in reports.items() if each.level > registry.level}
+        new = {name: each.up_s for name, each in reports.items() if each.level > registry.feature_level}
         new[self._own_name] = self.up_s
         # A member that has just joined has an empty registry until it catches up.
         up = min((new.get(each.name, 0.0) for each in registry.members.values()), default=0.0)
@@ -416,19 +416,19 @@ class LeaderTasks:
 
     async def _raise_feature_level(self) -> None:
         """Raise the feature level once the rollback window has passed on every member."""
-        if self._finalizable_feature_level() <= self._replica.registry.level:
+        if self._finalizable_feature_level() <= self._replica.registry.feature_level:
             return
         await self._poll_members()  # A member may have been downgraded since its last report.
-        if (level := self._finalizable_feature_level()) > self._replica.registry.level:
-            by = Actor(member=self._own_name, source="group")
+        if (level := self._finalizable_feature_level()) > self._replica.registry.feature_level:
+            by = Actor(member=self._own_name, source="cluster")
             command = RaiseFeatureLevel(by=by, at=self._wall(), level=level)
             await self._replica.propose(command, self._replica.term)
 
     def _finalizable_feature_level(self) -> int:
         """Return the feature level that can be made permanent now."""
         registry, reports = self._replica.registry, self._reports()
-        if registry.level >= FEATURE_LEVEL or self.rollback_window_left_s():
-            return registry.level
+        if registry.feature_level >= FEATURE_LEVEL or self.rollback_window_left_s():
+            return registry.feature_level
         others = [each.name for each in registry.members.values() if each.name != self._own_name]
         return common_feature_level(reports[name].level if name in reports else 0 for name in others)
 

@@ -307,7 +307,7 @@ class ClusterMember:
     @property
     def has_migrated_from_store(self) -> bool:
         """Whether the registry was migrated out of the store, so that no instance should join."""
-        return self._has_external_store and bool(self.registry.moved)
+        return self._has_external_store and bool(self.registry.migrated_to)
 
     @property
     def _has_no_configured_peers(self) -> bool:
@@ -512,7 +512,7 @@ class ClusterMember:
                 "cannot store the change: the disks of all voting cluster members are nearly full",
                 "free disk space",
             )
-        if (level := required_feature_level(command)) > replica.registry.level:
+        if (level := required_feature_level(command)) > replica.registry.feature_level:
             await self.monitor.raise_feature_level_or_refuse(level, command.by)
         return await replica.propose(command)
 
@@ -565,7 +565,7 @@ class ClusterMember:
                 f"{claim.cluster}: stop the instance that is in the wrong cluster, remove raft/ "
                 "from its data_dir, and start it again"
             )
-        if claim.member in self.active.registry.removed:
+        if claim.member in self.active.registry.removed_members:
             return f"{REMOVED} {claim.name} (member ID {claim.member:x}) is no longer in the cluster"
         return ""
 
@@ -664,7 +664,7 @@ class ClusterMember:
         self._stop_participating("halted", f"{reason}; {hint}")
 
     def _check_own_removal(self, applied: AppliedEntry) -> None:
-        if self.replica is not None and self.replica.id in applied.registry.removed:
+        if self.replica is not None and self.replica.id in applied.registry.removed_members:
             self.on_removed()
 
     def on_removed(self) -> None:

@@ -54,7 +54,7 @@ class MemberStage(Enum):
     """An instance's progress towards membership."""
 
     JOINING = "joining"  # The ID is chosen, but no log exists yet.
-    BOOTSTRAPPING = "founding"  # The log is being created, and no peer knows of the cluster yet.
+    BOOTSTRAPPING = "bootstrapping"  # The log is being created, and no peer knows of the cluster yet.
     MEMBER = "member"
 
 
@@ -110,8 +110,8 @@ class IdentityAndLogFiles:
             if data is None:
                 return None
             _, body = decode_checksummed(data)
-            stage, stopped = MemberStage(body["standing"]), str(body["stopped"])
-            return MemberIdentity(body["group"], body["member"], stage, stopped)
+            stage, halt_reason = MemberStage(body["stage"]), str(body["halt_reason"])
+            return MemberIdentity(body["cluster"], body["member"], stage, halt_reason)
         except (OSError, CorruptFileError, KeyError, TypeError, ValueError) as error:
             raise StartError(
                 f"cannot load {self._path}: {error_reason(error)}",
@@ -121,10 +121,10 @@ class IdentityAndLogFiles:
     def write(self, identity: MemberIdentity) -> None:
         """Store the identity durably, or raise StartError."""
         body = {
-            "group": identity.cluster,
+            "cluster": identity.cluster,
             "member": identity.member,
-            "standing": identity.stage.value,
-            "stopped": identity.halt_reason,
+            "stage": identity.stage.value,
+            "halt_reason": identity.halt_reason,
         }
         try:
             self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, body))
@@ -231,11 +231,11 @@ class IdentityAndLogFiles:
         if self.has_log:
             log.info(
                 "the cluster state is now in an external store, so this instance's Raft log was moved to %s",
-                self.move_log_aside("moved"),
+                self.move_log_aside("migrated"),
             )
 
     def move_log_aside(self, suffix: str) -> str:
-        """Rename the log directory with the suffix `.{why}-N`, and return its new path."""
+        """Rename the log directory with the suffix `.{suffix}-N`, and return its new path."""
         for number in range(1, 1000):
             backup_path = f"{self.log_path}.{suffix}-{number}"
             if not self._files.exists(backup_path):

@@ -202,8 +202,8 @@ class MemberMonitor:
                     "the cluster state, which is missing from the cluster log",
                     known,
                 )
-                by = Actor(member=cluster.name, source="group")
-                await cluster.propose(BumpRevision(by=by, at=cluster.wall(), told=known))
+                by = Actor(member=cluster.name, source="cluster")
+                await cluster.propose(BumpRevision(by=by, at=cluster.wall(), highest_known=known))
 
     def _highest_reported_revision(self) -> int:
         """Return the highest revision of this cluster that another member has reported."""
@@ -221,9 +221,9 @@ class MemberMonitor:
         others = {each.name for each in replica.registry.members.values()} - {cluster.name}
         named = {self.reports.get(name, {}).get("election") for name in others} | {rule}
         if rule != replica.registry.election and named == {rule}:
-            by = Actor(member=cluster.name, source="group")
+            by = Actor(member=cluster.name, source="cluster")
             with suppress(*PROPOSAL_ERRORS):  # The next round tries again.
-                await cluster.propose(SetElection(by=by, at=cluster.wall(), rule=rule))
+                await cluster.propose(SetElection(by=by, at=cluster.wall(), algorithm=rule))
 
     async def _update_own_address(self) -> None:
         """Update this member's address in the registry if the configured address differs."""
@@ -231,7 +231,7 @@ class MemberMonitor:
         own = cluster.active.registry.members.get(cluster.own_id)
         if cluster.replica is None or own is None or own.address == cluster.address:
             return
-        by = Actor(member=cluster.name, source="group")
+        by = Actor(member=cluster.name, source="cluster")
         move = MoveMember(by=by, at=cluster.wall(), member=own.id, address=cluster.address)
         with suppress(NoQuorum, WriteNotStored, UnknownOutcome):  # The next round tries again.
             await cluster.replica.propose(move)
@@ -301,7 +301,7 @@ class MemberMonitor:
             cluster.require_replica().read_barrier()
         )  # The local registry may be stale after a join or an outage.
         deadline = self._loop.time() + LEVEL_TIMEOUT_S
-        while (replica := cluster.require_replica()).registry.level < level:
+        while (replica := cluster.require_replica()).registry.feature_level < level:
             known = self._common_feature_level()
             if known >= level:
                 await self.poll_members()  # A member may have been downgraded since its last report.

@@ -41,7 +41,7 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
         RefusedError: The destination is invalid, unusable or in use, or another migration is
             pending.
     """
-    config, moved = cluster.config(), cluster.require_replica().registry.moved
+    config, moved = cluster.config(), cluster.require_replica().registry.migrated_to
     if to == (EMBEDDED_LOG if config is None or config.store is None else config.store):
         raise RefusedError("conflict", f"the cluster state is already stored in {to}")
     if moved and to not in ("", moved):  # Some instances may have switched already.
@@ -113,7 +113,7 @@ async def _require_unused_store(journal: Journal, registry: Registry, *, undo: b
     if replay.registry.id != registry.id or await journal.last_position():
         if undo:
             raise StoreError(
-                f"cannot undo the migration: an instance has already switched to {registry.moved}",
+                f"cannot undo the migration: an instance has already switched to {registry.migrated_to}",
                 "switch the other instances too; you can then migrate back with `lb store migrate "
                 "--to members`",
             )

@@ -108,7 +108,7 @@ class ClusterOperations(LeaderRpc):
             return "no-quorum", f"no cluster leader is reachable{detail and f': {detail}'}"
         copies = cluster.peers.duplicates.describe_recent() if cluster.peers else ""
         others, moved = cluster.monitor, ""
-        if cluster.registry.moved and (refusal := registry_moved_reply(cluster.registry).refusal):
+        if cluster.registry.migrated_to and (refusal := registry_moved_reply(cluster.registry).refusal):
             moved = f"{refusal.detail}, so this instance rejects changes: {refusal.hint}"
         details = (
             moved,
@@ -391,13 +391,14 @@ class ClusterOperations(LeaderRpc):
                 "forbidden", f'instance "{claim.name}" cannot join under the different name "{name}"'
             )
         now = replica.registry
-        if claim.level < now.level:
+        if claim.level < now.feature_level:
             raise RefusedError(
                 "needs-upgrade",
-                f"{name} supports feature level {claim.level}, but this cluster requires level {now.level}",
+                f"{name} supports feature level {claim.level}, "
+                f"but this cluster requires level {now.feature_level}",
                 f"upgrade {name} to the version that the other members run",
             )
-        by = Actor(member=name, source="group")
+        by = Actor(member=name, source="cluster")
         changed = replace(next(iter(now.members.values())).changed, by=by)
         await leader_tasks.add_learner(Member(id_, name, address, voter=False, changed=changed), by)
         members = replica.registry.members.values()

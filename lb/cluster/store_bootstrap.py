@@ -90,7 +90,7 @@ class StoreBootstrap(Bootstrap):
     async def _seed_store(self, journal: Journal) -> JournalState:
         """Seed an empty store, unless another instance does so first, and load its snapshot."""
         stored = await asyncio.to_thread(self._newest_local_registry)
-        registry = Registry(id=new_cluster_id(), level=FEATURE_LEVEL)
+        registry = Registry(id=new_cluster_id(), feature_level=FEATURE_LEVEL)
         if stored is not None:
             registry = registry_to_seed_store(stored, self._cluster.wall())
         await journal.save(JournalState(registry).snapshot().encode(), 0, 0)
@@ -140,7 +140,7 @@ class StoreBootstrap(Bootstrap):
                     "check cluster.store; if it is correct, stop this instance, remove "
                     "member.json and raft/ from its data_dir, and start it again",
                 )
-            if identity.member in registry.removed:
+            if identity.member in registry.removed_members:
                 self._cluster.on_removed()
                 raise StoreError("this instance was removed from the cluster")
             return identity
@@ -183,7 +183,7 @@ class StoreBootstrap(Bootstrap):
         previous = find_member(registry, cluster.name)
         if previous is not None and previous.id == identity.member:
             return
-        by = Actor(member=cluster.name, source="group")
+        by = Actor(member=cluster.name, source="cluster")
         context = encode_member_context(cluster.name, cluster.address, by, cluster.wall())
         if previous is not None:
             await self._refuse_if_name_in_use(previous)
@@ -232,6 +232,5 @@ async def read_snapshot(journal: Journal) -> JournalState | None:
 
 def registry_to_seed_store(registry: Registry, at: float) -> Registry:
     """Prepare a registry to seed a store, bumping its revision so that none is reused."""
-    return replace(
-        registry, revision=revision_above_any_issued(registry, at), members={}, removed=(), moved=""
-    )
+    revision = revision_above_any_issued(registry, at)
+    return replace(registry, revision=revision, members={}, removed_members=(), migrated_to="")

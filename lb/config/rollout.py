@@ -22,7 +22,7 @@ from typing import Any
 from lb.config.toml_positions import ScanError, scan_positions
 
 ROLLOUT_FILE = "rollout.toml"
-CANDIDATE_FILE = "rollout-offered.toml"  # the candidate during the vote
+CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote
 # The instance-local sections. `acme_dns` can run a program, and says where the DNS credentials are sent.
 LOCAL_SECTIONS = ("node", "cluster", "admin", "kubernetes", "acme_dns", "log", "access_log")
 DIGEST_LENGTH = 16
@@ -45,7 +45,7 @@ class StoredRollout:
 
     def to_bytes(self) -> bytes:
         """Serialise to the content of the rollout file."""
-        header = {"rollout": self.id, "name": self.name, "instead_of": self.replaced_digest}
+        header = {"rollout": self.id, "name": self.name, "replaced_digest": self.replaced_digest}
         return f"{HEADER_PREFIX}{json.dumps(header)}\n{self.text}".encode()
 
     @classmethod
@@ -56,7 +56,7 @@ class StoredRollout:
             raise ValueError("the saved config does not start with the header that `lb rollout apply` adds")
         header = json.loads(head.removeprefix(HEADER_PREFIX))
         try:
-            return cls(int(header["rollout"]), str(header["name"]), text, str(header["instead_of"]))
+            return cls(int(header["rollout"]), str(header["name"]), text, str(header["replaced_digest"]))
         except (KeyError, TypeError) as error:
             raise ValueError(f"the header of the saved rollout config has no {error} field") from None
 

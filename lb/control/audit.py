@@ -41,10 +41,8 @@ from lb.registry import (
     Restore,
     RolloutStage,
     SetElection,
-    SetSplit,
     SetSplits,
     affected_rollout,
-    requested_route_shares,
     to_full_dict,
 )
 from lb.registry.purges import format_purge
@@ -130,7 +128,7 @@ def _format_line_with_author(what: str, revision: str, applied: AppliedEntry) ->
     """Append the revision, time and author, truncating `what` to fit `LINE_MAX`."""
     by, at = applied.author_and_time
     when = _format_time(at) if at else ""
-    tail = f"; {revision}{when and f' at {when}'}, by {_format_author(by or Actor(source='group'))}"
+    tail = f"; {revision}{when and f' at {when}'}, by {_format_author(by or Actor(source='cluster'))}"
     room = LINE_MAX - len(tail)
     what = f"audit: {what}"
     return (what if len(what) <= room else f"{what[: room - 3]}...") + tail
@@ -151,7 +149,7 @@ def format_requester(by: Actor) -> str:
 
 
 def _format_author(by: Actor) -> str:
-    who = by.token or {"api": "local operator", "group": "the cluster"}.get(by.source, by.source)
+    who = by.token or {"api": "local operator", "cluster": "the cluster"}.get(by.source, by.source)
     note = f": {by.note[:NOTE_MAX]}" if by.note else ""
     way = f" ({by.source})" if by.token or by.source == "api" else ""
     return f"{who}{f' on {by.member}' if by.member else ''}{way}{note}"
@@ -165,13 +163,13 @@ def _describe_rollout(command: Command, reply: Reply, registry: Registry) -> str
     prefix = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
     if rollout.stage is RolloutStage.VOTING:
         prefix += f", {len(rollout.votes) - len(rollout.pending_voters)} of {len(rollout.votes)} have voted"
-    elif rollout.why:
-        prefix += f": {rollout.why}"
+    elif rollout.reason:
+        prefix += f": {rollout.reason}"
     return "; ".join([prefix, *_describe_changes(command, reply, registry)])
 
 
 MISC_COMMANDS = (
-    SetSplit, SetSplits, BlockClient, PurgeCache, MigrateRegistry, BumpRevision, SetElection,
+    SetSplits, BlockClient, PurgeCache, MigrateRegistry, BumpRevision, SetElection,
     AcquireLock, ReleaseLock, EndLocks,
 )  # fmt: skip
 
@@ -205,12 +203,16 @@ def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
     """
     Describe the effect of a command in `MISC_COMMANDS`: splits, blocks, purges, locks and so on.
     """
-    if isinstance(command, SetSplit | SetSplits):
-        for route, pairs in requested_route_shares(command):
+    if isinstance(command, SetSplits):
+        for route, pairs in command.splits:
             shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in pairs)
             yield f"traffic split of route {route} set to {shares or 'the config file values'}"
     if isinstance(command, BlockClient):
-        until = f"blocked until {_format_time(command.at + command.lasts)}" if command.lasts else "unblocked"
+        until = (
+            f"blocked until {_format_time(command.at + command.duration_s)}"
+            if command.duration_s
+            else "unblocked"
+        )
         yield f"client {command.client} is {until}"
     if isinstance(command, PurgeCache):
         yield f"cache purged: {format_purge(command)}"
@@ -219,7 +221,7 @@ def _describe_misc_command(command: Command, reply: Reply) -> Iterator[str]:
     if isinstance(command, BumpRevision):
         yield f"revision bumped to {reply.revision}"
     if isinstance(command, SetElection):
-        yield f"election algorithm set to {command.rule.title()}"
+        yield f"election algorithm set to {command.algorithm.title()}"
     for name, lock in reply.locks.items():
         if lock is None:
             yield f"lock {name} was released"
@@ -237,8 +239,8 @@ def describe_backend_change(change: BackendChange, name: str, registry: Registry
     """Describe the change to one backend of the upstream `name`."""
     upstream = registry.upstreams.get(name)
     entry = upstream.backends.get(change.key) if upstream is not None else None
-    if entry is None or change.what != "changed":
-        return f"{change.key} {change.what}"
+    if entry is None or change.action != "changed":
+        return f"{change.key} {change.action}"
     if change.fields == ("suspect",):
         return (
             f"{change.key} is "

@@ -50,7 +50,7 @@ from lb.storage.atomic_file import (
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
 
-MEMORY_FILE = "file-memory.json"
+MEMORY_FILE = "last-applied.json"
 PROPOSAL_BATCH = 256  # Upstreams proposed concurrently, so that they share disk syncs.
 LISTED_MAX = 5  # Maximum number of backends listed in one warning.
 UPSTREAMS_MAX = 10_000  # Maximum records, including upstreams no longer in the file.
@@ -60,16 +60,16 @@ FileBackends = tuple[FileBackend, ...]
 
 @dataclass(frozen=True, slots=True)
 class AppliedRecord:
-    """One upstream's last-applied backends (`said`) and last attempted proposal (`tried`)."""
+    """One upstream's last-applied backends (`declared`) and last attempted proposal (`attempted`)."""
 
-    said: FileBackends | None = None
-    tried: FileBackends | None = None
-    tried_at: float = 0.0
+    declared: FileBackends | None = None
+    attempted: FileBackends | None = None
+    attempted_at: float = 0.0
 
 
 class LastAppliedStore:
     """
-    The last-applied config, stored as `file-memory.json` in the data_dir.
+    The last-applied config, stored as `last-applied.json` in the data_dir.
 
     `warning` is set if the file was corrupt. The instance then behaves like a new one, which
     reverts nothing.
@@ -114,19 +114,19 @@ class LastAppliedStore:
         """Return the backends that this member's file last applied to an upstream, or None."""
         record = self._upstreams.get(upstream, AppliedRecord())
         entry = registry.upstreams.get(upstream)
-        if record.tried is not None and entry is not None and entry.view is not None:
-            moved = entry.view.changed
-            if moved.by.member == member and moved.at == record.tried_at:
-                return record.tried
-        return record.said
+        if record.attempted is not None and entry is not None and entry.last_applied is not None:
+            moved = entry.last_applied.changed
+            if moved.by.member == member and moved.at == record.attempted_at:
+                return record.attempted
+        return record.declared
 
-    def record_attempt(self, tried: Mapping[str, FileBackends], at: float) -> None:
+    def record_attempt(self, attempted: Mapping[str, FileBackends], at: float) -> None:
         """Persist the backends about to be proposed. `at` must be the commands' timestamp."""
         with self._writing:
             self._write(
                 {
-                    name: AppliedRecord(self._upstreams.get(name, AppliedRecord()).said, backends, at)
-                    for name, backends in tried.items()
+                    name: AppliedRecord(self._upstreams.get(name, AppliedRecord()).declared, backends, at)
+                    for name, backends in attempted.items()
                 }
             )
 
@@ -167,7 +167,7 @@ class FileUpstreams(DeclaredBackends):
                 )
                 for name, upstream in config.upstream.items()
             },
-            version=config.serial or 0,
+            serial=config.serial or 0,
             active_min={name: upstream.active_min for name, upstream in config.upstream.items()},
         )
 
@@ -221,9 +221,9 @@ def plan_apply_file_commands(
                 at=at,
                 force=force,
                 active_min=declared.active_min.get(name, 0.0),
-                remembered=last,
-                said=backends,
-                version=declared.version,
+                previous=last,
+                declared=backends,
+                serial=declared.serial,
             )
         )
     return plans
@@ -237,8 +237,8 @@ def plan_sync_file_commands(declared: FileUpstreams, *, by: Actor, at: float) ->
             by=by,
             at=at,
             active_min=declared.active_min.get(name, 0.0),
-            said=backends,
-            version=declared.version,
+            declared=backends,
+            serial=declared.serial,
         )
         for name, backends in declared.upstreams.items()
         if backends is not None
@@ -266,9 +266,9 @@ class FileSyncResult:
     warnings: list[str] = field(default_factory=list)
 
     def changed(self) -> list[dict[str, Any]]:
-        """Return the applied changes, each as `{"upstream", "backend", "what", "fields"}`."""
+        """Return the applied changes, each as `{"upstream", "backend", "action", "fields"}`."""
         return [
-            {"upstream": name, "backend": change.key, "what": change.what, "fields": list(change.fields)}
+            {"upstream": name, "backend": change.key, "action": change.action, "fields": list(change.fields)}
             for name, reply in self.replies.items()
             for change in reply.changes
         ]
@@ -312,11 +312,11 @@ async def propose_file_commands(
     The record of a refused upstream is not updated, so the next reload tries again.
     """
     outcome = FileSyncResult()
-    with_backends = {command.upstream: command for command in commands if command.said is not None}
-    tried = {name: command.said or () for name, command in with_backends.items()}
+    with_backends = {command.upstream: command for command in commands if command.declared is not None}
+    attempted = {name: command.declared or () for name, command in with_backends.items()}
     if with_backends:
         at = next(iter(with_backends.values())).at
-        await _save_record(lambda: memory.record_attempt(tried, at), outcome)
+        await _save_record(lambda: memory.record_attempt(attempted, at), outcome)
     for start in range(0, len(commands), PROPOSAL_BATCH):
         batch = commands[start : start + PROPOSAL_BATCH]
         replies = await asyncio.gather(*map(store.propose, batch), return_exceptions=True)
@@ -332,9 +332,9 @@ async def propose_file_commands(
             else:
                 raise reply
     backends = {
-        name: tried[name]
+        name: attempted[name]
         for name, reply in outcome.replies.items()
-        if name in tried and reply.outcome is not Outcome.REFUSED
+        if name in attempted and reply.outcome is not Outcome.REFUSED
     }
     if backends:
         await _save_record(lambda: memory.record_applied(backends), outcome)

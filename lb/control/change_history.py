@@ -37,7 +37,6 @@ from lb.registry import (
     RenewLease,
     Reply,
     Rollout,
-    SetSplit,
     SetSplits,
     to_full_dict,
 )
@@ -163,7 +162,7 @@ class ChangeHistory:
         """Record the changes that a rollout, or the end of one, made on this instance."""
         prefix = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
         text = f"{prefix}: {summarize_changes(changed)}"
-        self.record("rollout", text, rollout.offered.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
+        self.record("rollout", text, rollout.proposed.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
 
     def latest_changes(self, since: float, rows: int, kind: str = "") -> list[api.Change]:
         """
@@ -286,17 +285,10 @@ def _split_percentages(registry: Registry, route: str) -> JsonDict | None:
 def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
-    if isinstance(command, SetSplit):
-        shares = _split_percentages(before, command.route)
-        return (
-            "PUT" if shares else "DELETE",
-            _traffic_split_api_path(command.route),
-            shares and {"shares": shares},
-        )
     if isinstance(command, SetSplits):
         splits = {route: _split_percentages(before, route) for route, _ in command.splits}
         return "PATCH", "/v1/splits", {"splits": splits}
-    if isinstance(command, BlockClient) and command.lasts:
+    if isinstance(command, BlockClient) and command.duration_s:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
     return None if command is None else _backend_undo_request(command, applied.reply, before)
 
@@ -324,9 +316,9 @@ def _backend_undo_request(command: Command, reply: Reply | None, before: Registr
     upstream = before.upstreams.get(name)
     entry = upstream.backends.get(change.key) if upstream else None
     if entry is None:
-        return ("DELETE", path, None) if change.what == "added" else None
+        return ("DELETE", path, None) if change.action == "added" else None
     values = {key: value for key, value in to_full_dict(entry).items() if key in BACKEND_FIELDS}
-    if change.what == "removed":
+    if change.action == "removed":
         return "PUT", path, values
     fields = {key: value for key, value in values.items() if key in change.fields}
     return ("PATCH", path, fields) if fields else None

@@ -524,6 +524,6 @@ def _add_pending_upstreams(reply: api.Reload, outcome: FileSyncResult) -> None:
 def _format_backend_change(change: dict[str, Any]) -> str:
     """Describe a backend change in the same format as `config.diff`."""
     where = f"upstream.{change['upstream']}.backends"
-    if change["what"] == "changed":
+    if change["action"] == "changed":
         return f"{where} {change['backend']}: {', '.join(change['fields'])}"
-    return f"{where} {'+' if change['what'] == 'added' else '-'} {change['backend']}"
+    return f"{where} {'+' if change['action'] == 'added' else '-'} {change['backend']}"

@@ -161,23 +161,28 @@ class RolloutManager:
         rollout = self._cluster.registry.voting_rollout
         if rollout is None or rollout.id != id_:
             return
-        objection, digest, says = "", "", None
+        objection, digest, declared = "", "", None
         try:
             ready = await self._get_or_start_prepare_task(rollout.name, rollout.config)
-            declared = FileUpstreams.from_config(ready.loaded.config)
-            digest = declared.digest()
-            says = declared if rollout.offered.by.member == self._cluster.name else None
+            parsed = FileUpstreams.from_config(ready.loaded.config)
+            digest = parsed.digest()
+            declared = parsed if rollout.proposed.by.member == self._cluster.name else None
         except AccordError as error:
             objection = error.summary[:REASON_LENGTH_MAX]
         vote = VoteOnRollout(
-            rollout=id_, by=self._audit_actor(), at=self._wall_clock(), no=objection, digest=digest, says=says
+            rollout=id_,
+            by=self._audit_actor(),
+            at=self._wall_clock(),
+            rejection=objection,
+            digest=digest,
+            declared=declared,
         )
         try:
             raise_if_refused(await self._cluster.propose(vote))
         except RefusedError as error:
             # The backends are too many for one log entry or for the registry.
             objection = error.summary[:REASON_LENGTH_MAX]
-            raise_if_refused(await self._cluster.propose(replace(vote, no=objection, says=None)))
+            raise_if_refused(await self._cluster.propose(replace(vote, rejection=objection, declared=None)))
 
     async def _apply_decision(self, id_: int) -> None:
         """Apply the cluster's decision: rollout `id_`, or the local config file if it is 0."""
@@ -228,7 +233,9 @@ class RolloutManager:
         self._is_stored = False
         self._problem = None
         ended = [(each.ended.revision, each) for each in registry.rollouts if each.ended]
-        _, last = max((each for each in ended if each[1].since), default=(0, None), key=lambda each: each[0])
+        _, last = max(
+            (each for each in ended if each[1].activated), default=(0, None), key=lambda each: each[0]
+        )
         if last is not None and last.stage is RolloutStage.REVERTED:
             try:
                 reply = await self._reloader.reload(self._audit_actor())
@@ -344,9 +351,9 @@ class RolloutManager:
             )
         return self._get_rollout(id_)
 
-    async def end(self, id_: int, how: str, by: Actor, key: str) -> Rollout:
+    async def end(self, id_: int, action: str, by: Actor, key: str) -> Rollout:
         """Confirm a rollout, roll it back, or release it."""
-        command = EndRollout(rollout=id_, how=how, by=by, at=self._wall_clock(), idempotency_key=key)
+        command = EndRollout(rollout=id_, action=action, by=by, at=self._wall_clock(), idempotency_key=key)
         raise_if_refused(await self._cluster.propose(command))
         return self._get_rollout(id_)
 

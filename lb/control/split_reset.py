@@ -15,7 +15,7 @@ from lb.cluster.registry_store import RegistryStore
 from lb.config.load import LoadedConfig
 from lb.config.schema import Config
 from lb.errors import AccordError
-from lb.registry import Actor, SetSplit, SetSplits, Split, requested_route_shares
+from lb.registry import Actor, SetSplits, Split
 from lb.registry.splits import ROUTES_MAX
 
 
@@ -48,18 +48,16 @@ async def reset_superseded_splits(
             )
         else:
             routes.append(route)
-    commands: list[SetSplit | SetSplits] = [SetSplit(route=route, by=by, at=at) for route in routes]
-    # Reset the routes together, unless that would raise the feature level and so prevent a downgrade.
-    if 1 < len(routes) <= ROUTES_MAX and store.registry.level >= SetSplits.needs_level:
-        commands = [SetSplits(splits=tuple((route, ()) for route in routes), by=by, at=at)]
-    for command in commands:
+    for start in range(0, len(routes), ROUTES_MAX):
+        batch = routes[start : start + ROUTES_MAX]
+        command = SetSplits(splits=tuple((route, ()) for route in batch), by=by, at=at)
         try:
             await store.propose(command)
         except AccordError as error:
             outcome = f"keeps its runtime split, which overrides the config file: {error.summary}"
         else:
             outcome = "uses the config file again instead of the split from `lb split set`"
-        messages += [f"route {route} {outcome}" for route, _ in requested_route_shares(command)]
+        messages += [f"route {route} {outcome}" for route in batch]
     return messages
 
 

@@ -21,13 +21,13 @@ from lb.support.aligned_timers import sleep_aligned
 
 log = logging.getLogger(__name__)
 
-NAMES_FILE: Final = "names.json"
+NAMES_FILE: Final = "dns-cache.json"
 NAMES_FORMAT: Final = 1
 WRITE_INTERVAL_S: Final = 5.0
 
 
 class AddressCache:
-    """Reads and writes `names.json` in the data_dir."""
+    """Reads and writes `dns-cache.json` in the data_dir."""
 
     def __init__(self, data_dir: str | Path) -> None:
         self._path = Path(data_dir) / NAMES_FILE

@@ -105,7 +105,8 @@ def explain_endpoint_denial(
     entry: UpstreamEntry | None, backend: BackendEntry, resolved: Resolved, admins: Container[str]
 ) -> EndpointDenial:
     """Explain why endpoints of a backend that was registered through the API are not allowed."""
-    declared = entry.view.said.get(backend.key) if entry is not None and entry.view else None
+    applied = entry.last_applied if entry is not None else None
+    declared = applied.declared.get(backend.key) if applied else None
     row = make_backend_row(backend.key, backend, declared)
     endpoints = endpoints_of(row.address, resolved)
     allowed = allowed_endpoints(row, resolved, admins)
@@ -157,7 +158,7 @@ def backend_rows(
     """Return an upstream's backends from the registry, or from the file if `entry` is None."""
     tls = upstream.tls.discovered
     if entry is not None:
-        declared = {} if entry.view is None else entry.view.said
+        declared = {} if entry.last_applied is None else entry.last_applied.declared
         return [
             make_backend_row(key, backend, declared.get(key), tls) for key, backend in entry.backends.items()
         ]

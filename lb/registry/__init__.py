@@ -54,7 +54,7 @@ from lb.registry.restore import restorable_parts
 from lb.registry.revision_bump import BumpRevision, revision_above_any_issued
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict
-from lb.registry.splits import SetSplit, SetSplits, Shares, requested_route_shares
+from lb.registry.splits import SetSplits, Shares
 from lb.registry.state import Registry, registry_from_dict, state_hash
 from lb.registry.state_machine import apply
 from lb.registry.values import (
@@ -127,7 +127,6 @@ __all__ = [
     "Rollout",
     "RolloutStage",
     "SetElection",
-    "SetSplit",
     "SetSplits",
     "Shares",
     "Source",
@@ -149,7 +148,6 @@ __all__ = [
     "from_dict",
     "member_change_stamp",
     "registry_from_dict",
-    "requested_route_shares",
     "required_feature_level",
     "restorable_parts",
     "revision_above_any_issued",

@@ -19,19 +19,19 @@ _NETWORK = re.compile(r"[0-9a-f.:]{2,39}(/[0-9]{1,3})?")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlockClient(Command):
-    """Block an IP address or network for `lasts` seconds. A duration of 0 removes the block."""
+    """Block an IP address or network for `duration_s` seconds. A duration of 0 removes the block."""
 
     kind: ClassVar[str] = "block-client"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     client: str
-    lasts: float = 0.0
+    duration_s: float = 0.0
 
 
 def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Reply]:
     """Apply a `BlockClient` command and discard expired blocks."""
-    client, duration = command.client, command.lasts
+    client, duration = command.client, command.duration_s
     active = {name: each for name, each in registry.blocks.items() if each.until > command.at}
     if refusal := check_block(client, duration) or _check_against_active_blocks(active, client, duration):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)

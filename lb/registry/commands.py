@@ -107,13 +107,13 @@ class PutBackend(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PatchBackend(Command):
-    """Change the specified fields of one backend, for `lasts` seconds if that is set."""
+    """Change the specified fields of one backend, for `duration_s` seconds if that is set."""
 
     kind: ClassVar[str] = "patch-backend"
 
     key: str
     fields: BackendFields
-    lasts: float | None = None
+    duration_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,18 +137,18 @@ class PatchUpstream(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyFile(Command):
     """
-    Report that an instance's config file changed from `remembered` to `said`.
+    Report that an instance's config file changed from `previous` to `declared`.
 
-    `remembered` is None if the instance has no record of its previous file. `said` is None if the
+    `previous` is None if the instance has no record of its previous file. `declared` is None if the
     file declares the upstream without listing backends, in which case the command only creates the
     upstream. See `lb.registry.file_merge`.
     """
 
     kind: ClassVar[str] = "apply-file"
 
-    remembered: FileBackendList | None
-    said: FileBackendList | None
-    version: int = 0
+    previous: FileBackendList | None
+    declared: FileBackendList | None
+    serial: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,17 +157,17 @@ class SyncFile(Command):
 
     kind: ClassVar[str] = "sync-file"
 
-    said: FileBackendList
-    version: int = 0
+    declared: FileBackendList
+    serial: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveUpstream(Command):
-    """Remove an upstream. `named_by` lists the live members whose config still declares it."""
+    """Remove an upstream. `used_by` lists the live members whose config still declares it."""
 
     kind: ClassVar[str] = "remove-upstream"
 
-    named_by: tuple[str, ...] = ()
+    used_by: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -212,7 +212,7 @@ class EndOverrides(Command):
     `due` identifies each override as (upstream, backend key, scheduled end time).
     """
 
-    kind: ClassVar[str] = "end-intents"
+    kind: ClassVar[str] = "end-overrides"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
@@ -223,7 +223,7 @@ class EndOverrides(Command):
 class RaiseFeatureLevel(Command):
     """Raise the feature level to `level`, once every member has reported that it supports it."""
 
-    kind: ClassVar[str] = "raise-level"
+    kind: ClassVar[str] = "raise-feature-level"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
@@ -244,7 +244,7 @@ class SetElection(Command):
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
-    rule: ElectionAlgorithm
+    algorithm: ElectionAlgorithm
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -315,12 +315,12 @@ class BackendChange:
     """
     The effect of a command on one backend.
 
-    If `what` is "changed", `fields` lists the changed fields. `upstream` is set only if the command
+    If `action` is "changed", `fields` lists the changed fields. `upstream` is set only if the command
     is not about a single upstream.
     """
 
     key: str
-    what: Literal["added", "changed", "removed"]
+    action: Literal["added", "changed", "removed"]
     fields: tuple[str, ...] = ()
     upstream: str = ""
 
@@ -374,7 +374,7 @@ def required_feature_level(command: Command) -> int:
         if SINCE in each.metadata and getattr(command, each.name) != each.default
     ]
     if isinstance(command, Restore):
-        used.append(command.content.get("level", 1))
+        used.append(command.content.get("feature_level", 1))
     return max(used)
 
 
@@ -383,7 +383,7 @@ def command_digest(command: Command) -> str:
     Return a digest of the client's request, to detect reuse of an idempotency key.
 
     The digest omits values that may legitimately differ in a retry: the time, the receiving member,
-    that member's `active_min`, `named_by` and `voters`.
+    that member's `active_min`, `used_by` and `voters`.
     """
     data = command_to_dict(command)
     data["by"] = {**data.get("by", {}), "member": ""}

@@ -29,7 +29,7 @@ def force_if_deregistration(registry: Registry, command: Command) -> Command:
     if not keys:
         return command
     forced = replace(command, force=True)
-    result = registry.answers.get(command.idempotency_cache_key)
+    result = registry.idempotency_results.get(command.idempotency_cache_key)
     if result is not None:  # A retry must equal the first attempt, even after the removal.
         return forced if result.digest == command_digest(forced) else command
     upstream = registry.upstreams.get(command.upstream)

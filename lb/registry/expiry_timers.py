@@ -160,7 +160,7 @@ class LeaderTimers:
     def sync_timers(self, registry: Registry, now: float) -> None:
         """Synchronise the timers with the registry, starting timers for new items."""
         before, self._registry, self._next_scan = self._registry, registry, now + SCAN_INTERVAL_S
-        if registry.granted != before.granted or self._leases.has_due_timer(now):
+        if registry.lease_generation != before.lease_generation or self._leases.has_due_timer(now):
             for upstream, key, _ in self._leases.sync_items(_lease_timers(registry), now):
                 # Repeated registration counts as renewal.
                 self._record_renewal(upstream, registry.upstreams[upstream].backends[key].ttl, now)
@@ -244,7 +244,7 @@ class LeaderTimers:
         self._locks.mark_expiry_proposed(due, now)
         ends = tuple((name, request) for name, request, _ in due)
         by = Actor(member=member, source="lease")
-        return EndLocks(by=by, at=at, term=self.term, ends=ends) if ends else None
+        return EndLocks(by=by, at=at, term=self.term, requests=ends) if ends else None
 
     def rollout_expiry_command(self, now: float, member: str, at: float) -> ExpireRollout | None:
         """Return the command that ends a rollout that has timed out, or None."""

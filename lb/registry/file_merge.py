@@ -3,21 +3,21 @@ Three-way merge of a config file's backend list into the registry.
 
 All instances get the same file, but at different times: some late, some again after a crash, some
 from an old disk image. Each edit must nevertheless take effect only once. An instance therefore
-proposes both its previous ("remembered") list and its current list, and these are compared with the
+proposes both its previous list and its current list, and these are compared with the
 view, which is the last list applied by any instance:
 
-1. If there is no view yet, or the remembered list equals the view, this file is the newest. The
+1. If there is no view yet, or the previous list equals the view, this file is the newest. The
    whole change is applied and the current list becomes the view.
 2. Otherwise the instance was behind. If its current list equals the view or a past view, it is
-   only catching up and nothing is applied. If the remembered list was the view more recently
+   only catching up and nothing is applied. If the previous list was the view more recently
    than the current list, the differences are reported as stale. Past views are ignored if rule 3
-   merged the remembered list, because the view then holds entries that only this instance can
+   merged the previous list, because the view then holds entries that only this instance can
    remove.
 3. Otherwise each changed backend is considered separately. If the view already has the new value,
-   there is nothing to do. If the view has the remembered value, the change is applied. If it has
+   there is nothing to do. If the view has the previous value, the change is applied. If it has
    neither, the change is skipped and reported as stale.
 
-An instance with no remembered list uses the view in its place, provided that its file has a higher
+An instance with no previous list uses the view in its place, provided that its file has a higher
 serial than the files that produced the view. If not, nothing is applied and the differences are
 reported.
 """
@@ -48,7 +48,7 @@ class MergeResult:
     """The result of a merge: the changes to apply and the new view."""
 
     changes: tuple[FileChange, ...]
-    view: AppliedConfig
+    last_applied: AppliedConfig
     stale: tuple[str, ...] = ()
     differs: tuple[str, ...] = ()
 
@@ -58,7 +58,7 @@ class FileUpdate:
     """A file's current backend list for one upstream, its serial, and the stamp for changes."""
 
     backends: FileBackends
-    version: int
+    serial: int
     stamp: ChangeStamp
 
 
@@ -68,16 +68,19 @@ def merge_file(view: AppliedConfig | None, previous: FileBackends | None, update
     if view is None:
         return overwrite_applied_config(view, update)
     if previous is None:
-        if update.version <= view.version:
-            differs = tuple(key for key, _, _ in diff_backends(view.said, backends))
+        if update.serial <= view.serial:
+            differs = tuple(key for key, _, _ in diff_backends(view.declared, backends))
             return MergeResult((), view, differs=differs)
-        previous = view.said
-    if previous == view.said:
+        previous = view.declared
+    if previous == view.declared:
         return overwrite_applied_config(view, update)
-    if backends == view.said:
+    if backends == view.declared:
         return MergeResult((), view)
     # A partial merge may have added entries to the view that only this file ever contained.
-    if backends_digest(backends) in view.past and backends_digest(previous) not in view.merged:
+    if (
+        backends_digest(backends) in view.past_digests
+        and backends_digest(previous) not in view.merged_digests
+    ):
         return _skip_lagging_file(view, previous, backends)
     return _merge_per_backend(view, previous, update)
 
@@ -86,16 +89,16 @@ def _skip_lagging_file(view: AppliedConfig, previous: FileBackends, backends: Fi
     """
     Apply nothing, because other instances have already applied this change.
 
-    If the remembered list was the view more recently than the current list, the case is ambiguous.
+    If the previous list was the view more recently than the current list, the case is ambiguous.
     An old file may have come back, which must not undo anything, or this may be a change that the
     other instances never made because they skipped a version of the file. The differences are then
     reported to the operator as stale.
     """
-    latest = {digest: at for at, digest in enumerate(view.past)}
+    latest = {digest: at for at, digest in enumerate(view.past_digests)}
     if latest[backends_digest(backends)] > latest.get(backends_digest(previous), -1):
         return MergeResult((), view)
     changes = diff_backends(previous, backends)
-    return MergeResult((), view, stale=tuple(k for k, _, new in changes if view.said.get(k) != new))
+    return MergeResult((), view, stale=tuple(k for k, _, new in changes if view.declared.get(k) != new))
 
 
 def overwrite_applied_config(view: AppliedConfig | None, update: FileUpdate) -> MergeResult:
@@ -103,12 +106,12 @@ def overwrite_applied_config(view: AppliedConfig | None, update: FileUpdate) -> 
     backends = update.backends
     if view is None:
         return MergeResult(
-            tuple(diff_backends({}, backends)), AppliedConfig(backends, update.stamp, update.version)
+            tuple(diff_backends({}, backends)), AppliedConfig(backends, update.stamp, update.serial)
         )
-    if backends == view.said:
+    if backends == view.declared:
         return MergeResult((), view)
-    moved = view.with_backends(backends, update.stamp, update.version)
-    return MergeResult(tuple(diff_backends(view.said, backends)), moved)
+    moved = view.with_backends(backends, update.stamp, update.serial)
+    return MergeResult(tuple(diff_backends(view.declared, backends)), moved)
 
 
 def diff_backends(before: FileBackends, after: FileBackends) -> Iterator[FileChange]:
@@ -153,7 +156,7 @@ def apply_file_change(
 def _merge_per_backend(view: AppliedConfig, previous: FileBackends, update: FileUpdate) -> MergeResult:
     applied: list[FileChange] = []
     stale: list[str] = []
-    result = dict(view.said)
+    result = dict(view.declared)
     for key, before, new in diff_backends(previous, update.backends):
         if result.get(key) == new:
             continue
@@ -165,8 +168,8 @@ def _merge_per_backend(view: AppliedConfig, previous: FileBackends, update: File
             del result[key]
         else:
             result[key] = new
-    after = view.with_backends(result, update.stamp, update.version) if applied else view
-    if result != update.backends and (applied or backends_digest(previous) in view.merged):
-        merged = (*view.merged, backends_digest(update.backends))[-PAST_VIEWS_MAX:]
-        after = replace(after, merged=merged)
+    after = view.with_backends(result, update.stamp, update.serial) if applied else view
+    if result != update.backends and (applied or backends_digest(previous) in view.merged_digests):
+        merged = (*view.merged_digests, backends_digest(update.backends))[-PAST_VIEWS_MAX:]
+        after = replace(after, merged_digests=merged)
     return MergeResult(tuple(applied), after, stale=tuple(stale))

@@ -125,7 +125,7 @@ class IdempotencyCache(Mapping[str, RecordedResult]):
         return self._log.items[self._start : self._end]
 
     def __repr__(self) -> str:
-        return f"<{len(self)} answers>"
+        return f"<{len(self)} results>"
 
     def __getitem__(self, key: str) -> RecordedResult:
         position = self._log.positions.get(key, -1)

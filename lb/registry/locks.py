@@ -36,7 +36,7 @@ LockEnd = tuple[str, str]  # (lock name, request that stops holding or waiting)
 class AcquireLock(Command):
     """Acquire a lock, waiting up to `wait` seconds. An idempotency key is required."""
 
-    kind: ClassVar[str] = "take-lock"
+    kind: ClassVar[str] = "acquire-lock"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
@@ -77,7 +77,7 @@ class EndLocks(Command):
 
     upstream: str = ""
     by: Actor = LEASE_ACTOR
-    ends: tuple[LockEnd, ...]
+    requests: tuple[LockEnd, ...]
     term: int = 0
 
 
@@ -171,7 +171,7 @@ def _end_requests(registry: Registry, command: EndLocks, term: int) -> tuple[Reg
     if command.term not in (0, term):
         # A former leader's timer triggered this. The current leader uses its own timers.
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
-    for name, request in command.ends:
+    for name, request in command.requests:
         lock = touched[name] if name in touched else registry.locks.get(name)
         if lock is None:
             continue

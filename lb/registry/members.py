@@ -33,7 +33,7 @@ def apply_member_change(registry: Registry, action: str, member: int, context: b
         UnknownCommandError: This version does not understand the change or its context.
     """
     name, address, stamp = _decode_context(context, registry.revision + 1)
-    members, removed = dict(registry.members), registry.removed
+    members, removed = dict(registry.members), registry.removed_members
     match action:
         case "add":
             members[member] = Member(member, name, address, False, stamp)
@@ -45,7 +45,7 @@ def apply_member_change(registry: Registry, action: str, member: int, context: b
             removed = (*removed, member)[-REMOVED_MAX:]
         case _:
             raise UnknownCommandError(f'"{action}" is not a known membership change')
-    return replace(registry, revision=registry.revision + 1, members=members, removed=removed)
+    return replace(registry, revision=registry.revision + 1, members=members, removed_members=removed)
 
 
 def member_change_stamp(context: bytes) -> ChangeStamp:

@@ -16,7 +16,7 @@ LOCATION_LENGTH_MAX = 1_000
 class MigrateRegistry(Command):
     """Reject further writes because the registry has moved to `to`. An empty `to` undoes this."""
 
-    kind: ClassVar[str] = "move-registry"
+    kind: ClassVar[str] = "migrate-registry"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
@@ -28,9 +28,9 @@ def mark_registry_moved(registry: Registry, command: MigrateRegistry) -> tuple[R
     if not is_valid_text(command.to, LOCATION_LENGTH_MAX):
         refusal = Refusal(RefusalCode.INVALID, "the migration destination is not valid")
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
-    if command.to == registry.moved:
+    if command.to == registry.migrated_to:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
-    after = replace(registry, revision=registry.revision + 1, moved=command.to)
+    after = replace(registry, revision=registry.revision + 1, migrated_to=command.to)
     return after, Reply(Outcome.CHANGED, after.revision)
 
 
@@ -38,7 +38,7 @@ def registry_moved_reply(registry: Registry) -> Reply:
     """Build the reply that refuses a write to a registry that has moved."""
     refusal = Refusal(
         RefusalCode.MOVED,
-        f"the cluster state has moved to {registry.moved}",
+        f"the cluster state has moved to {registry.migrated_to}",
         "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
         "migration with `lb store migrate --undo`",
     )

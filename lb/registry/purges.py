@@ -25,7 +25,6 @@ class PurgeCache(Command):
     """Invalidate cached responses that have any of `tags` and match all other given filters."""
 
     kind: ClassVar[str] = "purge-cache"
-    needs_level: ClassVar[int] = 2
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""

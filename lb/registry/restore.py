@@ -36,7 +36,7 @@ from lb.registry.values import (
 from lb.support.fast_dataclass import replace
 
 # These fields are never restored, so they are omitted to keep the log entry small.
-NOT_RESTORED = ("answers", "locks", "purges", "removed")
+NOT_RESTORED = ("idempotency_results", "locks", "purges", "removed_members")
 
 
 def restorable_parts(backup: dict[str, Any]) -> dict[str, Any]:
@@ -58,7 +58,7 @@ def plan_restore(
     Raises:
         RefusalError: The backup is invalid or exceeds a limit.
     """
-    content = _parse_backup(command.content, registry.level)
+    content = _parse_backup(command.content, registry.feature_level)
     revision = revision_above_any_issued(content, command.at, registry.revision)
     stamp = ChangeStamp(command.by, revision + 1, command.at)
     base = replace(
@@ -66,13 +66,13 @@ def plan_restore(
         splits=_restore_splits(registry, content, stamp),
         blocks=_restore_blocks(registry, content, stamp),
         rollouts=registry.rollouts or _restorable_rollouts(content),
-        granted=max(registry.granted, content.granted),
+        lease_generation=max(registry.lease_generation, content.lease_generation),
     )
-    granted, edits = base.granted, []
+    lease_generation, edits = base.lease_generation, []
     for name, upstream in content.upstreams.items():
-        edit = UpstreamEdit(name, registry.upstreams.get(name), granted)
+        edit = UpstreamEdit(name, registry.upstreams.get(name), lease_generation)
         _restore_upstream(edit, upstream, stamp)
-        granted = edit.granted
+        lease_generation = edit.lease_generation
         edits.append(edit)
     removed = [name for name in registry.upstreams if name not in content.upstreams]
     changes = removed or base != registry or any(each.changes() for each in edits)
@@ -120,9 +120,13 @@ def _restore_upstream(edit: UpstreamEdit, content: UpstreamEntry, stamp: ChangeS
             continue
         lease = edit.next_lease_generation() if entry.ttl is not None else 0
         edit.put(key, replace(entry, changed=stamp, suspect=False, lease=lease))
-    view = content.view
-    if view is None or edit.view is None or replace(view, changed=edit.view.changed) != edit.view:
-        edit.view = view and replace(view, changed=stamp)
+    view = content.last_applied
+    if (
+        view is None
+        or edit.last_applied is None
+        or replace(view, changed=edit.last_applied.changed) != edit.last_applied
+    ):
+        edit.last_applied = view and replace(view, changed=stamp)
 
 
 def _is_same_backend(one: BackendEntry, other: BackendEntry) -> bool:
@@ -131,9 +135,9 @@ def _is_same_backend(one: BackendEntry, other: BackendEntry) -> bool:
 
 def _parse_backup(data: Any, level: int) -> Registry:
     try:
-        if data.get("level", 1) > level:
+        if data.get("feature_level", 1) > level:
             raise _invalid_backup(
-                f"it requires feature level {data['level']}, but this cluster has level {level}"
+                f"it requires feature level {data['feature_level']}, but this cluster has level {level}"
             )
         content = registry_from_dict(data)
         for name, upstream in content.upstreams.items():
@@ -142,8 +146,8 @@ def _parse_backup(data: Any, level: int) -> Registry:
             for entry in upstream.backends.values():
                 if problem := check_backend_entry(entry):
                     raise _invalid_backup(f"{name}: {problem.detail}")
-            if upstream.view is not None:
-                _check_applied_config(name, upstream.view)
+            if upstream.last_applied is not None:
+                _check_applied_config(name, upstream.last_applied)
         _check_splits_and_blocks(content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise _invalid_backup(f"a field is missing or has the wrong type ({error!r})") from error
@@ -170,15 +174,15 @@ def _check_splits_and_blocks(content: Registry) -> None:
 
 
 def _check_applied_config(name: str, view: AppliedConfig) -> None:
-    if problem := check_file_backends(view.said.values()):
+    if problem := check_file_backends(view.declared.values()):
         raise _invalid_backup(f"{name}: {problem.detail}")
-    digests = (*view.past, *view.merged)
+    digests = (*view.past_digests, *view.merged_digests)
     valid = (
-        type(view.version) is int
+        type(view.serial) is int
         and all(type(digest) is str for digest in digests)
-        and all(type(backend.backup) is bool for backend in view.said.values())
+        and all(type(backend.backup) is bool for backend in view.declared.values())
     )
-    if not valid or max(len(view.past), len(view.merged)) > PAST_VIEWS_MAX:
+    if not valid or max(len(view.past_digests), len(view.merged_digests)) > PAST_VIEWS_MAX:
         raise _invalid_backup(
             f"upstream {name}: the backup's record of the config file's backends is invalid"
         )

@@ -22,13 +22,13 @@ REVISIONS_PER_S = 1_000  # Assumed upper bound on a cluster's sustained rate of 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BumpRevision(Command):
-    """Bump the revision well past `told`, the highest one known. This invalidates all ETags."""
+    """Bump the revision well past `highest_known`, the highest one known. This invalidates all ETags."""
 
-    kind: ClassVar[str] = "renumber"
+    kind: ClassVar[str] = "bump-revision"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
-    told: int = 0
+    highest_known: int = 0
 
 
 def revision_above_any_issued(registry: Registry, at: float, highest_known: int = 0) -> int:
@@ -41,8 +41,8 @@ def _change_times(registry: Registry) -> Iterator[float]:
     """Yield the modification times in the state, which is at least as recent as the latest."""
     for upstream in registry.upstreams.values():
         yield from (entry.changed.at for entry in upstream.backends.values())
-        if upstream.view is not None:
-            yield upstream.view.changed.at
+        if upstream.last_applied is not None:
+            yield upstream.last_applied.changed.at
     yield from (lock.at for lock in registry.locks.values())
     yield from (purge.at for purge in registry.purges)
     for each in (registry.members, registry.splits, registry.blocks):
@@ -51,7 +51,7 @@ def _change_times(registry: Registry) -> Iterator[float]:
 
 def apply_revision_bump(registry: Registry, command: BumpRevision) -> tuple[Registry, Reply]:
     """Apply a `BumpRevision` command."""
-    revision = revision_above_any_issued(registry, command.at, command.told)
+    revision = revision_above_any_issued(registry, command.at, command.highest_known)
     return set_all_etag_revisions(registry, revision), Reply(Outcome.CHANGED, revision)
 
 

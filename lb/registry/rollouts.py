@@ -50,7 +50,7 @@ VOTERS_MAX = 1_000
 class ProposeRollout(Command):
     """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
-    kind: ClassVar[str] = "offer-rollout"
+    kind: ClassVar[str] = "propose-rollout"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
@@ -63,10 +63,10 @@ class ProposeRollout(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoteOnRollout(Command):
     """
-    The vote of `by.member` on a rollout. `no` is the reason for rejection, or empty for yes.
+    The vote of `by.member` on a rollout. `rejection` is the reason for rejection, or empty for yes.
 
     `digest` is the digest of the backend lists that the voter parsed from the config. The instance
-    that offered the rollout also supplies the lists themselves in `says`.
+    that offered the rollout also supplies the lists themselves in `declared`.
     """
 
     kind: ClassVar[str] = "vote-on-rollout"
@@ -74,21 +74,21 @@ class VoteOnRollout(Command):
 
     upstream: str = ""
     rollout: int
-    no: str = ""
+    rejection: str = ""
     digest: str = ""
-    says: DeclaredBackends | None = None
+    declared: DeclaredBackends | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndRollout(Command):
-    """An operator's action on a rollout. `how` is "confirm", "rollback" or "release"."""
+    """An operator's action on a rollout. `action` is "confirm", "rollback" or "detach"."""
 
     kind: ClassVar[str] = "end-rollout"
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     rollout: int
-    how: str
+    action: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,7 +144,7 @@ def _build_voting_rollout(registry: Registry, command: ProposeRollout, stamp: Ch
         )
     return Rollout(
         id=stamp.revision,
-        offered=stamp,
+        proposed=stamp,
         stage=RolloutStage.VOTING,
         name=command.name,
         config=command.config,
@@ -166,17 +166,19 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
             f"{voter} is not a voter for {describe_rollout(rollout)}: it was not asked to validate "
             "that config",
         )
-    if command.says is None and not command.no and voter == rollout.offered.by.member:
+    if command.declared is None and not command.rejection and voter == rollout.proposed.by.member:
         raise RefusalError(
             RefusalCode.INVALID,
             "the instance that proposes a rollout must report its backends (those that "
             "the new config defines)",
         )
-    votes = {**rollout.votes, voter: Vote(command.no, command.digest)}
-    rollout = replace(rollout, votes=votes, says=command.says or rollout.says)
-    if command.no:
+    votes = {**rollout.votes, voter: Vote(command.rejection, command.digest)}
+    rollout = replace(rollout, votes=votes, declared=command.declared or rollout.declared)
+    if command.rejection:
         return _store_rollout_and_edits(
-            registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.no}"), stamp
+            registry,
+            _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.rejection}"),
+            stamp,
         )
     if rollout.pending_voters:
         return _store_rollout_and_edits(registry, rollout, stamp)
@@ -191,36 +193,34 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
 
 def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) -> tuple[Registry, Reply]:
     """Activate the rollout and apply its backends. Raise `RefusalError` if that is not possible."""
-    declared = rollout.says
+    declared = rollout.declared
     assert declared is not None, "internal error: the rollout's proposer has not voted"
     digest = declared.digest()
     if others := [name for name, vote in rollout.votes.items() if vote and vote.digest != digest]:
         raise RefusalError(
             RefusalCode.INVALID,
             f"the config produces different backends on {', '.join(others)} than on "
-            f"{rollout.offered.by.member}",
+            f"{rollout.proposed.by.member}",
         )
     edits = []
     for name, backends in declared.upstreams.items():
-        edit = UpstreamEdit(name, registry.upstreams.get(name), registry.granted)
+        edit = UpstreamEdit(name, registry.upstreams.get(name), registry.lease_generation)
         if backends is not None:
-            update = file_merge.FileUpdate(backends_by_key(backends), declared.version, stamp)
-            edit.apply_merge(file_merge.overwrite_applied_config(edit.view, update), stamp)
+            update = file_merge.FileUpdate(backends_by_key(backends), declared.serial, stamp)
+            edit.apply_merge(file_merge.overwrite_applied_config(edit.last_applied, update), stamp)
         edits.append(edit)
     check_size_limits(registry, edits)
     if not rollout.force:
         for edit in edits:
             check_active_min(edit, declared.active_min.get(edit.name, 0.0))
-    before = registry.active_rollout
+    before = registry.active_rollout  # The one that was active at the proposal may have been detached since.
     rollout = replace(
         rollout,
-        over=before.id
-        if before
-        else 0,  # The rollout that was active at the offer may have been released since.
+        replaces=before.id if before else 0,
         stage=RolloutStage.UNCONFIRMED if rollout.confirm_within else RolloutStage.ACTIVE,
-        since=stamp,
-        says=None,
-        undo={edit.name: undo for edit in edits if (undo := _make_rollback_data(edit))},
+        activated=stamp,
+        declared=None,
+        rollback_data={edit.name: undo for edit in edits if (undo := _make_rollback_data(edit))},
     )
     if before is not None:
         registry = _store_rollout(
@@ -232,20 +232,20 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
 
 def _make_rollback_data(edit: UpstreamEdit) -> RollbackData | None:
     """Return the data needed to roll back a draft, or None if its view is unchanged."""
-    view = edit.before.view
-    if view is edit.view:
+    view = edit.before.last_applied
+    if view is edit.last_applied:
         return None
     backends = edit.before.backends
     entries = (backends.get(change.key) for change in edit.changes())
-    said = None if view is None else tuple(view.said.values())
-    return RollbackData(said, tuple(entry for entry in entries if entry is not None))
+    declared = None if view is None else tuple(view.declared.values())
+    return RollbackData(declared, tuple(entry for entry in entries if entry is not None))
 
 
 def _apply_operator_action(
     registry: Registry, command: EndRollout, stamp: ChangeStamp
 ) -> tuple[Registry, Reply]:
     rollout = _require_rollout(registry, command.rollout)
-    match command.how, rollout.stage:
+    match command.action, rollout.stage:
         case "confirm", RolloutStage.UNCONFIRMED:
             return _store_rollout_and_edits(registry, replace(rollout, stage=RolloutStage.ACTIVE), stamp)
         case "confirm", RolloutStage.ACTIVE:
@@ -258,12 +258,12 @@ def _apply_operator_action(
             )
         case "rollback", RolloutStage.UNCONFIRMED | RolloutStage.ACTIVE:
             return _revert(registry, rollout, stamp, "rolled back by an operator")
-        case "release", RolloutStage.ACTIVE:
+        case "detach", RolloutStage.ACTIVE:
             return _store_rollout_and_edits(
                 registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp
             )
         case _:
-            action = {"rollback": "roll back", "release": "detach"}.get(command.how, command.how)
+            action = "roll back" if command.action == "rollback" else command.action
             raise RefusalError(
                 RefusalCode.ROLLOUT_FINISHED,
                 f"cannot {action} {describe_rollout(rollout)} because its state is {rollout.stage}",
@@ -296,8 +296,8 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
     Backend changes made by this rollout are reverted. Backend states, which operators set, are
     preserved, and so is anything that was written only through the API.
     """
-    before = registry.rollout(rollout.over)
-    if rollout.over and (before is None or not before.config):
+    before = registry.rollout(rollout.replaces)
+    if rollout.replaces and (before is None or not before.config):
         raise RefusalError(
             RefusalCode.ROLLOUT_FINISHED,
             f"cannot roll back {describe_rollout(rollout)} because the previous config is no longer stored",
@@ -305,28 +305,28 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
         )
     edits = [
         _undo_upstream(registry, name, undo, stamp)
-        for name, undo in rollout.undo.items()
+        for name, undo in rollout.rollback_data.items()
         if name in registry.upstreams
     ]
     registry = _store_rollout(registry, _mark_finished(rollout, RolloutStage.REVERTED, stamp, reason))
     if before is not None:
-        restored = replace(before, stage=RolloutStage.ACTIVE, since=stamp, ended=None, why="")
+        restored = replace(before, stage=RolloutStage.ACTIVE, activated=stamp, ended=None, reason="")
         return _store_rollout_and_edits(registry, restored, stamp, edits)
     return _store_rollout_and_edits(registry, None, stamp, edits)
 
 
 def _undo_upstream(registry: Registry, name: str, undo: RollbackData, stamp: ChangeStamp) -> UpstreamEdit:
-    edit = UpstreamEdit(name, registry.upstreams[name], registry.granted)
-    update = file_merge.FileUpdate(backends_by_key(undo.said or ()), 0, stamp)
-    merge = file_merge.overwrite_applied_config(edit.view, update)
+    edit = UpstreamEdit(name, registry.upstreams[name], registry.lease_generation)
+    update = file_merge.FileUpdate(backends_by_key(undo.declared or ()), 0, stamp)
+    merge = file_merge.overwrite_applied_config(edit.last_applied, update)
     edit.apply_merge(merge, stamp)
     entries = {entry.key: entry for entry in undo.entries}
     for key, _, _ in merge.changes:
         current, old = edit.get(key), entries.get(key)
         if current is not None and old is not None:
             edit.put(key, _restore_backend(old, edit.before.backends.get(key), stamp))
-    if undo.said is None:
-        edit.view = None  # The next file that lists this upstream's backends counts as the first.
+    if undo.declared is None:
+        edit.last_applied = None  # The next file that lists this upstream's backends counts as the first.
     return edit
 
 
@@ -359,9 +359,11 @@ def _check_proposal(command: ProposeRollout) -> None:
 
 
 def _check_vote(command: VoteOnRollout) -> None:
-    fits = is_valid_text(command.no, REASON_LENGTH_MAX) and is_valid_text(command.digest, DIGEST_LENGTH)
+    fits = is_valid_text(command.rejection, REASON_LENGTH_MAX) and is_valid_text(
+        command.digest, DIGEST_LENGTH
+    )
     _require(fits, f"a reason must have at most {REASON_LENGTH_MAX} characters")
-    for name, backends in command.says.upstreams.items() if command.says else ():
+    for name, backends in command.declared.upstreams.items() if command.declared else ():
         _require(is_valid_name(name), "an upstream must have a valid name")
         if problem := check_file_backends(backends or ()):
             raise RefusalError(problem.code, problem.detail, problem.hint)
@@ -405,19 +407,19 @@ def _store_rollout(registry: Registry, rollout: Rollout) -> Registry:
 def _prune_rollouts(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
     """Drop the oldest rollouts, and the configs that are no longer needed for rollback."""
     needed = {each.id for each in rollouts if each.is_active or each.stage is RolloutStage.VOTING}
-    needed |= {each.over for each in rollouts if each.is_active}
+    needed |= {each.replaces for each in rollouts if each.is_active}
     surplus = len(rollouts) - ROLLOUTS_MAX
     old = {each.id for each in rollouts if each.id not in needed}
     dropped = set(sorted(old)[: max(surplus, 0)])
     return tuple(
-        each if each.id in needed else replace(each, config="", says=None, undo={})
+        each if each.id in needed else replace(each, config="", declared=None, rollback_data={})
         for each in rollouts
         if each.id not in dropped
     )
 
 
 def _mark_finished(rollout: Rollout, stage: RolloutStage, stamp: ChangeStamp, reason: str) -> Rollout:
-    return replace(rollout, stage=stage, ended=stamp, why=reason)
+    return replace(rollout, stage=stage, ended=stamp, reason=reason)
 
 
 def _require_rollout(registry: Registry, id_: int) -> Rollout:
@@ -458,6 +460,6 @@ def affected_rollout(command: Command, registry: Registry) -> Rollout | None:
 
 def describe_rollout(rollout: Rollout) -> str:
     """Describe a rollout for messages, with its ID, file name and author."""
-    by = rollout.offered.by
+    by = rollout.proposed.by
     author = f"{by.token} on {by.member}" if by.token else by.member
     return f"rollout {rollout.id} ({rollout.name}, by {author})"

@@ -20,41 +20,24 @@ Shares = tuple[tuple[str, float], ...]  # Pairs of an upstream and its fraction 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SetSplit(Command):
-    """Split a route's traffic among upstreams. Empty `shares` reverts to the config file."""
-
-    kind: ClassVar[str] = "set-split"
-    targets_upstream: ClassVar[bool] = False
-
-    upstream: str = ""
-    route: str
-    shares: Shares = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SetSplits(Command):
     """
-    Change the traffic splits of several routes in one revision, or change none of them.
+    Change the traffic splits of one or more routes in one revision, or change none of them.
 
-    `splits` pairs each route with its shares, as in `SetSplit`. `if_match` must hold for every route.
+    `splits` pairs each route with its shares; a route without shares reverts to the config file.
+    `if_match` must hold for every route.
     """
 
     kind: ClassVar[str] = "set-splits"
-    needs_level: ClassVar[int] = 3
     targets_upstream: ClassVar[bool] = False
 
     upstream: str = ""
     splits: tuple[tuple[str, Shares], ...]
 
 
-def requested_route_shares(command: SetSplit | SetSplits) -> tuple[tuple[str, Shares], ...]:
-    """Return the routes of a command, each with its new shares."""
-    return command.splits if isinstance(command, SetSplits) else ((command.route, command.shares),)
-
-
-def set_splits(registry: Registry, command: SetSplit | SetSplits) -> tuple[Registry, Reply]:
-    """Apply a `SetSplit` or `SetSplits` command."""
-    changes, before = requested_route_shares(command), registry.splits
+def set_splits(registry: Registry, command: SetSplits) -> tuple[Registry, Reply]:
+    """Apply a `SetSplits` command."""
+    changes, before = command.splits, registry.splits
     if refusal := _check_changes(before, changes, command.if_match):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     wanted = dict(changes)

@@ -37,20 +37,20 @@ class Registry:
         revision: Increases by one for each change to an upstream, a backend, a lock holder or the
             membership. Changes to the last-applied config, idempotency results, lease renewals and
             lock queues do not increase it.
-        removed: The IDs of the last `REMOVED_MAX` removed members, newest last.
-        level: The feature level that every member must support.
-        granted: The number of leases ever granted, used as the lease generation counter.
+        removed_members: The IDs of the last `REMOVED_MAX` removed members, newest last.
+        feature_level: The feature level that every member must support.
+        lease_generation: The number of leases ever granted, used as the lease generation counter.
         rollouts: Recent rollouts in offer order. At most one is voting and at most one is active.
     """
 
     id: str
     revision: int = 0
     upstreams: Mapping[str, UpstreamEntry] = field(default_factory=dict)
-    answers: IdempotencyCache = field(default_factory=IdempotencyCache)
+    idempotency_results: IdempotencyCache = field(default_factory=IdempotencyCache)
     members: Annotated[Mapping[int, Member], "id"] = field(default_factory=dict)
-    removed: tuple[int, ...] = ()
-    level: int = 1
-    granted: int = 0
+    removed_members: tuple[int, ...] = ()
+    feature_level: int = 1
+    lease_generation: int = 0
     locks: Mapping[str, Lock] = field(default_factory=dict)
     rollouts: tuple[Rollout, ...] = ()
     splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
@@ -58,7 +58,7 @@ class Registry:
     blocks: Mapping[str, Block] = field(default_factory=dict)
     purges: tuple[Purge, ...] = ()  # The latest purge of each scope, newest last.
     election: ElectionAlgorithm = "raft"  # Initially set when the cluster is bootstrapped.
-    moved: str = ""  # The store that the registry has moved to; see `migration`.
+    migrated_to: str = ""  # The store that the registry has moved to; see `migration`.
 
     def rollout(self, id_: int) -> Rollout | None:
         """Return the rollout with this ID, or None if it is unknown or no longer retained."""
@@ -77,7 +77,7 @@ class Registry:
 
 def registry_from_dict(data: JsonDict) -> Registry:
     """Build a registry from its JSON form. Raise ValueError if it needs a newer version."""
-    if (level := data.get("level", 1)) > FEATURE_LEVEL:
+    if (level := data.get("feature_level", 1)) > FEATURE_LEVEL:
         raise ValueError(
             f"the cluster state has feature level {level}, but this version supports up to {FEATURE_LEVEL}"
         )
@@ -98,10 +98,10 @@ def state_hash(registry: Registry) -> str:
     The JSON form is hashed in chunks, because serialising it in one call would block the process's
     other threads for the duration.
     """
-    rollouts = tuple(replace(each, why="") for each in registry.rollouts)
-    data = to_dict(replace(registry, answers=IdempotencyCache(), rollouts=rollouts))
-    if registry.answers:
-        data["answers"] = registry.answers
+    rollouts = tuple(replace(each, reason="") for each in registry.rollouts)
+    data = to_dict(replace(registry, idempotency_results=IdempotencyCache(), rollouts=rollouts))
+    if registry.idempotency_results:
+        data["idempotency_results"] = registry.idempotency_results
     return digest_chunks(_json_chunks(data, CHUNK_DEPTH))
 
 

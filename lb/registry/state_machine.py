@@ -54,7 +54,7 @@ from lb.registry.rollouts import (
     apply_rollout_command,
 )
 from lb.registry.serialize import from_dict, to_dict
-from lb.registry.splits import SetSplit, SetSplits, set_splits
+from lb.registry.splits import SetSplits, set_splits
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import RefusalError, UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import LABELS_MAX, check_command, is_valid_name
@@ -72,12 +72,12 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
     its result is recorded, even if it is a refusal. Otherwise a late duplicate of a refused command
     could succeed after its sender had given up.
     """
-    if registry.moved and not isinstance(command, MigrateRegistry):
+    if registry.migrated_to and not isinstance(command, MigrateRegistry):
         return registry, registry_moved_reply(registry)  # Not recorded: it may be retried in the new store.
     if command.idempotency_key is None:
         return _apply_command(registry, command, term)
     key = command.idempotency_cache_key
-    result = registry.answers.get(key)
+    result = registry.idempotency_results.get(key)
     if result is not None:
         return registry, _replay_idempotent_result(registry, command, result)
     after, reply = _apply_command(registry, command, term)
@@ -86,8 +86,8 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
             after,
             reply,
         )  # Not recorded: a retry is refused again anyway, and the key itself may be invalid.
-    results = registry.answers.with_result(key, _make_recorded_result(command, reply))
-    return replace(after, answers=results), reply
+    results = registry.idempotency_results.with_result(key, _make_recorded_result(command, reply))
+    return replace(after, idempotency_results=results), reply
 
 
 def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Registry, Reply]:
@@ -125,13 +125,13 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
     upstream = registry.upstreams.get(command.upstream)
     if upstream is None and not isinstance(command, ApplyFile | SyncFile):
         raise _unknown_upstream_error(command)
-    edit = UpstreamEdit(command.upstream, upstream, registry.granted)
+    edit = UpstreamEdit(command.upstream, upstream, registry.lease_generation)
     match command:
         case PutBackend():
             _put_backend(edit, command, stamp)
         case PatchBackend():
             _check_if_match(command, edit.before, command.key)
-            _patch_or_remove_backend(edit, command.key, command.fields, command.at, command.lasts)
+            _patch_or_remove_backend(edit, command.key, command.fields, command.at, command.duration_s)
             edit.backend_key = command.key
         case RemoveBackend():
             _check_if_match(command, edit.before, command.key)
@@ -146,8 +146,8 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
         case ApplyFile():
             _merge_config_file_backends(edit, command, stamp)
         case SyncFile():
-            update = file_merge.FileUpdate(backends_by_key(command.said), command.version, stamp)
-            edit.apply_merge(file_merge.overwrite_applied_config(edit.view, update), stamp)
+            update = file_merge.FileUpdate(backends_by_key(command.declared), command.serial, stamp)
+            edit.apply_merge(file_merge.overwrite_applied_config(edit.last_applied, update), stamp)
         case _:
             raise AssertionError(
                 f"internal error: the backend registry has no handler for the command {command.kind}"
@@ -179,7 +179,7 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
     )
     if before is not None and fields.state is None:
         # A temporary override of the state continues. The other fields become permanent.
-        entry = replace(entry, until=before.until, back=before.back)
+        entry = replace(entry, until=before.until, revert_to=before.revert_to)
         entry = timed_changes.make_permanent(entry, ("weight", "backup"))
     edit.put(key, _with_new_or_no_lease(edit, entry, fields.ttl or 0.0))
     edit.backend_key = key
@@ -267,11 +267,11 @@ def _check_key_matches_address(key: str, address: str) -> None:
 
 
 def _merge_config_file_backends(edit: UpstreamEdit, command: ApplyFile, stamp: ChangeStamp) -> None:
-    if command.said is None:
+    if command.declared is None:
         return  # The file declares the upstream without listing backends.
-    previous = None if command.remembered is None else backends_by_key(command.remembered)
-    update = file_merge.FileUpdate(backends_by_key(command.said), command.version, stamp)
-    edit.apply_merge(file_merge.merge_file(edit.view, previous, update), stamp)
+    previous = None if command.previous is None else backends_by_key(command.previous)
+    update = file_merge.FileUpdate(backends_by_key(command.declared), command.serial, stamp)
+    edit.apply_merge(file_merge.merge_file(edit.last_applied, previous, update), stamp)
 
 
 def _expire_leases(registry: Registry, command: ExpireLeases, term: int) -> list[UpstreamEdit]:
@@ -288,7 +288,7 @@ def _expire_leases(registry: Registry, command: ExpireLeases, term: int) -> list
             continue
         witnessed = {key for key, _ in leases if (name, key) in others_renewed}
         decision = decide_expiry(upstream, leases, command.at, witnessed)
-        edit = UpstreamEdit(name, upstream, registry.granted)
+        edit = UpstreamEdit(name, upstream, registry.lease_generation)
         for key in decision.suspect:
             edit.put(key, replace(upstream.backends[key], suspect=True))
         for key in decision.removed:
@@ -306,7 +306,7 @@ def _end_overrides(registry: Registry, command: EndOverrides) -> Iterator[Upstre
     for name, ends in due.items():
         if name not in registry.upstreams:
             continue
-        edit = UpstreamEdit(name, registry.upstreams[name], registry.granted)
+        edit = UpstreamEdit(name, registry.upstreams[name], registry.lease_generation)
         for key, until in ends:
             entry = edit.before.backends.get(key)
             if entry is not None and entry.until == until:
@@ -314,7 +314,7 @@ def _end_overrides(registry: Registry, command: EndOverrides) -> Iterator[Upstre
                 if (
                     not any(edit.active_backends()) and edit.reduces_active_backends()
                 ):  # `any` usually stops early.
-                    edit.put(key, timed_changes.make_permanent(entry, entry.back))
+                    edit.put(key, timed_changes.make_permanent(entry, entry.revert_to))
         yield edit
 
 
@@ -352,8 +352,12 @@ def _commit_edits(
         upstreams = {**registry.upstreams, **after}
         for name in removed:
             del upstreams[name]
-        granted = max(edit.granted for edit in edits) if edits else registry.granted
-        registry = replace(registry, revision=revision, upstreams=upstreams, granted=granted)
+        lease_generation = (
+            max(edit.lease_generation for edit in edits) if edits else registry.lease_generation
+        )
+        registry = replace(
+            registry, revision=revision, upstreams=upstreams, lease_generation=lease_generation
+        )
     all_changes = tuple(
         change if command.upstream else replace(change, upstream=name)
         for name, each in changes.items()
@@ -381,7 +385,7 @@ def _classify_outcome(command: Command, new: bool, changes: tuple[BackendChange,
         return Outcome.CREATED
     if not changes:
         return Outcome.UNCHANGED
-    if isinstance(command, PutBackend) and changes[0].what == "added":
+    if isinstance(command, PutBackend) and changes[0].action == "added":
         return Outcome.CREATED
     return Outcome.CHANGED
 
@@ -412,15 +416,15 @@ def _check_if_match(command: Command, upstream: UpstreamEntry, key: str | None) 
 
 
 def _raise_feature_level(registry: Registry, command: RaiseFeatureLevel) -> tuple[Registry, Reply]:
-    if command.level <= registry.level:
+    if command.level <= registry.feature_level:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
-    return replace(registry, level=command.level), Reply(Outcome.CHANGED, registry.revision)
+    return replace(registry, feature_level=command.level), Reply(Outcome.CHANGED, registry.revision)
 
 
 def _set_election_algorithm(registry: Registry, command: SetElection) -> tuple[Registry, Reply]:
-    if command.rule == registry.election:
+    if command.algorithm == registry.election:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
-    after = replace(registry, revision=registry.revision + 1, election=command.rule)
+    after = replace(registry, revision=registry.revision + 1, election=command.algorithm)
     return after, Reply(Outcome.CHANGED, after.revision)
 
 
@@ -441,10 +445,10 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
     upstream = registry.upstreams.get(command.upstream)
     if upstream is None:
         raise _unknown_upstream_error(command)
-    if command.named_by:
+    if command.used_by:
         raise RefusalError(
             RefusalCode.UPSTREAM_IN_USE,
-            f"upstream {command.upstream} is still used by the config of {', '.join(command.named_by)}",
+            f"upstream {command.upstream} is still used by the config of {', '.join(command.used_by)}",
             "remove the upstream from the config file of each listed instance, and reload first",
         )
     _check_if_match(command, upstream, None)
@@ -517,6 +521,5 @@ HANDLERS: Final[Mapping[type[Command], Callable[[Registry, Any], tuple[Registry,
     BumpRevision: apply_revision_bump,
     Restore: _restore,
     SetElection: _set_election_algorithm,
-    SetSplit: set_splits,
     SetSplits: set_splits,
 }

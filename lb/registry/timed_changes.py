@@ -1,5 +1,5 @@
 """
-Temporary backend overrides ("intents"), which revert automatically under any leader.
+Temporary backend overrides, which revert automatically under any leader.
 
 A permanent write to an overridden field cancels that field's override. A second override of the
 same field reverts to the value from before both. All overrides of one backend share a single end
@@ -36,25 +36,25 @@ def begin_override(
     """Return `after` with the fields in `fields` set to revert at wall-clock time `until`."""
     names = _specified_fields(fields)
     previous = {name: _to_json_value(getattr(before, name)) for name in names}
-    if before.until is not None and set(before.back) - set(names):
+    if before.until is not None and set(before.revert_to) - set(names):
         until = max(until, before.until)
-    return replace(after, until=until, back=previous | dict(before.back))
+    return replace(after, until=until, revert_to=previous | dict(before.revert_to))
 
 
 def make_permanent(entry: BackendEntry, names: Iterable[str]) -> BackendEntry:
     """Return the backend with the named fields made permanent."""
     if entry.until is None:
         return entry
-    previous = {name: value for name, value in entry.back.items() if name not in names}
-    return replace(entry, until=entry.until if previous else None, back=previous)
+    previous = {name: value for name, value in entry.revert_to.items() if name not in names}
+    return replace(entry, until=entry.until if previous else None, revert_to=previous)
 
 
 def revert_override(entry: BackendEntry) -> BackendEntry:
     """Return the backend with its overrides reverted. Permanent changes are preserved."""
-    previous = dict(entry.back)
+    previous = dict(entry.revert_to)
     if "state" in previous:
         previous["state"] = State(previous["state"])
-    return replace(entry, until=None, back={}, **previous)
+    return replace(entry, until=None, revert_to={}, **previous)
 
 
 def iter_overrides(registry: Registry) -> Iterator[Override]:
@@ -81,10 +81,10 @@ class OverrideTimers:
 
     def start_timer(self, command: PatchBackend, after: BackendEntry, now: float) -> None:
         """Start the timer for an override that was just applied and resulted in `after`."""
-        assert command.lasts is not None, "internal error: a temporary backend change has no expiry"
-        name, end = (command.upstream, command.key), now + command.lasts
+        assert command.duration_s is not None, "internal error: a temporary backend change has no expiry"
+        name, end = (command.upstream, command.key), now + command.duration_s
         known = self._deadlines.pop(name, None)
-        if set(after.back) - set(
+        if set(after.revert_to) - set(
             _specified_fields(command.fields)
         ):  # An earlier override shares the end time.
             if known is None:

@@ -44,7 +44,7 @@ class UpstreamEdit:
     """
     The pending changes to one upstream, whose original state is `before`.
 
-    `granted` is the lease generation counter, carried across all drafts of one command.
+    `lease_generation` is the lease generation counter, carried across all drafts of one command.
     `backend_key` is the key of the backend to include in the reply.
     """
 
@@ -54,20 +54,20 @@ class UpstreamEdit:
         "before",
         "differs",
         "expired",
-        "granted",
         "is_new",
+        "last_applied",
+        "lease_generation",
         "name",
         "stale",
-        "view",
     )
 
-    def __init__(self, name: str, upstream: UpstreamEntry | None, granted: int) -> None:
+    def __init__(self, name: str, upstream: UpstreamEntry | None, lease_generation: int) -> None:
         self.name = name
         self.is_new = upstream is None
         self.before = upstream or UpstreamEntry(0)
-        self.view: AppliedConfig | None = self.before.view
+        self.last_applied: AppliedConfig | None = self.before.last_applied
         self.expired: tuple[ExpiryRecord, ...] = self.before.expired
-        self.granted = granted
+        self.lease_generation = lease_generation
         self.backend_key: str | None = None
         self.stale: tuple[str, ...] = ()
         self.differs: tuple[str, ...] = ()
@@ -90,14 +90,14 @@ class UpstreamEdit:
                 names = (f for f in OVERRIDE_FIELDS if getattr(before, f) != getattr(after, f))
                 after = make_permanent(after, tuple(names))
             self.put(key, after)
-        self.view = merge.view
+        self.last_applied = merge.last_applied
         self.stale = merge.stale
         self.differs = merge.differs
 
     def next_lease_generation(self) -> int:
         """Allocate a new lease generation."""
-        self.granted += 1
-        return self.granted
+        self.lease_generation += 1
+        return self.lease_generation
 
     @property
     def size(self) -> int:
@@ -127,8 +127,8 @@ class UpstreamEdit:
     def changes(self) -> tuple[BackendChange, ...]:
         """Return the visible changes, removals first. A lease renewal is not a visible change."""
         seen = [self._diff_backend(key, entry) for key, entry in self._touched.items()]
-        removed = [change for change in seen if change and change.what == "removed"]
-        return (*removed, *(change for change in seen if change and change.what != "removed"))
+        removed = [change for change in seen if change and change.action == "removed"]
+        return (*removed, *(change for change in seen if change and change.action != "removed"))
 
     def _diff_backend(self, key: str, entry: BackendEntry | None) -> BackendChange | None:
         old = self.before.backends.get(key)
@@ -141,7 +141,7 @@ class UpstreamEdit:
 
     def build(self, changes: tuple[BackendChange, ...], stamp: ChangeStamp) -> UpstreamEntry:
         """Build the new upstream with `stamp` on its changes. Return `before` if there are none."""
-        before, view = self.before, self.view
+        before, view = self.before, self.last_applied
         touched = {key: entry for key, entry in self._touched.items() if entry != before.backends.get(key)}
         for change in changes:
             entry = touched[change.key]
@@ -150,7 +150,7 @@ class UpstreamEdit:
         if view is not None and view.changed.revision > stamp.revision:
             # Nothing that affects routing has changed, so the next revision is not consumed.
             view = replace(view, changed=stamp)
-        if not (self.is_new or touched or view != before.view):
+        if not (self.is_new or touched or view != before.last_applied):
             return before
         revision = stamp.revision if self.is_new or changes else before.revision
         return UpstreamEntry(revision, self._merge_backends(touched), view, self.expired)

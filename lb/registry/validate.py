@@ -74,7 +74,7 @@ def check_command(command: Command) -> Refusal | None:
         case PatchUpstream():
             return _check_edits(command.edits)
         case ApplyFile() | SyncFile():
-            return check_file_backends(command.said or ())
+            return check_file_backends(command.declared or ())
         case _:
             return None
 
@@ -110,7 +110,7 @@ def check_backend_entry(entry: BackendEntry) -> Refusal | None:
 
 def _check_override(entry: BackendEntry) -> Refusal | None:
     """Validate a temporary override now, since all members will later apply its expiry."""
-    previous, until = entry.back, entry.until
+    previous, until = entry.revert_to, entry.until
     valid = (
         (type(until) in (int, float) or (until is None and not previous))
         and set(previous) <= {*OVERRIDE_FIELDS}
@@ -239,7 +239,7 @@ def _check_fields(fields: BackendFields) -> Refusal | None:
 
 
 def _check_temporary_patch(command: PatchBackend) -> Refusal | None:
-    duration, fields = command.lasts, command.fields
+    duration, fields = command.duration_s, command.fields
     if duration is None:
         return None
     if type(duration) not in (int, float) or not OVERRIDE_MIN_S <= duration <= OVERRIDE_MAX_S:

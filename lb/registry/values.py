@@ -27,9 +27,7 @@ REMOVED_MAX = 1_000  # IDs of removed members, retained to tell such a member th
 ROLLOUTS_MAX = 30  # Recent rollouts retained, most of them without their config.
 # The highest feature level that this version supports. If you add something that an older version
 # cannot apply, increment this, list the feature here and set `Command.needs_level`.
-# Level 2: cache purges.
-# Level 3: changing the traffic splits of several routes in one command.
-FEATURE_LEVEL = 3
+FEATURE_LEVEL = 1
 DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
 
 
@@ -71,7 +69,7 @@ class BackendEntry:
         lease: The lease generation, which is never reused. An expiry names the generation, so it
             cannot end a newer lease.
         until: The wall-clock time at which a temporary override ends.
-        back: The field values to restore at `until`.
+        revert_to: The field values to restore at `until`.
         networks: The networks that its endpoints must be in, if it was added with a register token.
             See `ipc.dial_policy`.
     """
@@ -88,7 +86,7 @@ class BackendEntry:
     suspect: bool = False
     lease: int = 0
     until: float | None = None
-    back: Mapping[str, Any] = field(default_factory=dict)
+    revert_to: Mapping[str, Any] = field(default_factory=dict)
     networks: tuple[str, ...] | None = None
 
     @property
@@ -143,23 +141,23 @@ class AppliedConfig:
     Attributes:
         changed: The write that last updated the view. An instance uses it after a crash to
             recognise its own write.
-        version: The highest top-level `serial` of the files that updated it, or 0 if none had one.
-        past: Digests of up to `PAST_VIEWS_MAX` previous views, newest last.
-        merged: Digests of up to `PAST_VIEWS_MAX` lists that were only partly applied.
+        serial: The highest top-level `serial` of the files that updated it, or 0 if none had one.
+        past_digests: Digests of up to `PAST_VIEWS_MAX` previous views, newest last.
+        merged_digests: Digests of up to `PAST_VIEWS_MAX` lists that were only partly applied.
     """
 
-    said: Annotated[Mapping[str, FileBackend], "key"]
+    declared: Annotated[Mapping[str, FileBackend], "key"]
     changed: ChangeStamp
-    version: int = 0
-    past: tuple[str, ...] = ()
-    merged: tuple[str, ...] = ()
+    serial: int = 0
+    past_digests: tuple[str, ...] = ()
+    merged_digests: tuple[str, ...] = ()
 
     def with_backends(
-        self, backends: Mapping[str, FileBackend], changed: ChangeStamp, version: int
+        self, backends: Mapping[str, FileBackend], changed: ChangeStamp, serial: int
     ) -> AppliedConfig:
-        """Return the view with a new backend list, adding the current list to `past`."""
-        past = (*self.past, backends_digest(self.said))[-PAST_VIEWS_MAX:]
-        return AppliedConfig(backends, changed, max(self.version, version), past, self.merged)
+        """Return the view with a new backend list, adding the current list to `past_digests`."""
+        past = (*self.past_digests, backends_digest(self.declared))[-PAST_VIEWS_MAX:]
+        return AppliedConfig(backends, changed, max(self.serial, serial), past, self.merged_digests)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +179,7 @@ class UpstreamEntry:
 
     revision: int
     backends: Annotated[Mapping[str, BackendEntry], "key"] = field(default_factory=dict)
-    view: AppliedConfig | None = None
+    last_applied: AppliedConfig | None = None
     expired: tuple[ExpiryRecord, ...] = ()
 
 
@@ -275,7 +273,7 @@ class DeclaredBackends:
     """
 
     upstreams: Mapping[str, FileBackendList | None]
-    version: int = 0
+    serial: int = 0
     active_min: Mapping[str, float] = field(default_factory=dict)
 
     def digest(self) -> str:
@@ -305,9 +303,9 @@ ACTIVE_STAGES = (RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A rollout vote. `no` is the reason (empty for yes); `digest` covers the backend lists."""
+    """A rollout vote. `rejection` is the reason (empty for yes); `digest` covers the backend lists."""
 
-    no: str = ""
+    rejection: str = ""
     digest: str = ""
 
 
@@ -316,10 +314,10 @@ class RollbackData:
     """
     The rollback data of one upstream: its previous view and the previous backend entries.
 
-    `said` is None if the upstream had no view before the rollout.
+    `declared` is None if the upstream had no view before the rollout.
     """
 
-    said: FileBackendList | None
+    declared: FileBackendList | None
     entries: tuple[BackendEntry, ...] = ()
 
 
@@ -328,32 +326,32 @@ class Rollout:
     """
     A config that is offered to all instances.
 
-    `config`, `says` and `undo` are retained only while they may still be needed.
+    `config`, `declared` and `rollback_data` are retained only while they may still be needed.
 
     Attributes:
         id: The revision of the offer.
-        offered: The write that offered it.
+        proposed: The write that offered it.
         votes: Every instance that must agree, with None until it has voted.
-        over: The ID of the rollout that this one replaced, or 0 for the instances' own files.
-        since: The write that activated it.
+        replaces: The ID of the rollout that this one replaced, or 0 for the instances' own files.
+        activated: The write that activated it.
         ended: The write that ended it.
-        why: The reason why it ended. It is only for display; see `state_hash`.
+        reason: The reason why it ended. It is only for display; see `state_hash`.
     """
 
     id: int
-    offered: ChangeStamp
+    proposed: ChangeStamp
     stage: RolloutStage
     name: str
     config: str
     votes: Mapping[str, Vote | None]
     confirm_within: float = 0.0
     force: bool = False
-    over: int = 0
-    since: ChangeStamp | None = None
+    replaces: int = 0
+    activated: ChangeStamp | None = None
     ended: ChangeStamp | None = None
-    why: str = ""
-    says: DeclaredBackends | None = None
-    undo: Mapping[str, RollbackData] = field(default_factory=dict)
+    reason: str = ""
+    declared: DeclaredBackends | None = None
+    rollback_data: Mapping[str, RollbackData] = field(default_factory=dict)
 
     @property
     def is_active(self) -> bool:

@@ -15,7 +15,7 @@ In each of these sequences, a step is durable before the next one begins:
 
 A disk error is fatal: every later call raises the same error, and the process must exit. A failed
 sync may have discarded its data even though the next sync would succeed. The directory is therefore
-also marked as "condemned", because data that can be read from it may not be on disk.
+also marked with the file `sync-failed`, because data that can be read from it may not be on disk.
 
 A full disk is handled in advance, by preallocating the next segment and a reserve file. If either
 allocation fails, `full` is set. Proposals are then rejected, while votes and entries from the

@@ -20,7 +20,7 @@ LOG_DIRECTORY = "raft"  # Relative to the data_dir.
 SEGMENT_PREFIX = "wal-"
 BROKEN_SUFFIX = ".broken"
 TEMP_SUFFIX = ".tmp"
-SYNC_FAILURE_FILE = "condemned"  # Marks a failed fsync: readable data may not be durable.
+SYNC_FAILURE_FILE = "sync-failed"  # Marks a failed fsync: readable data may not be durable.
 RESERVE_FILE = "reserve"
 
 
@@ -57,12 +57,12 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
     """
     Read a member's log and its snapshot.
 
-    A log that is marked as condemned after a failed fsync is read only if `ignore_sync_failure` is
+    A log that is marked with `SYNC_FAILURE_FILE` is read only if `ignore_sync_failure` is
     true.
 
     Raises:
         NoLogError: The directory has no log.
-        CorruptLog: Data that should be durable is missing or corrupt, or the log is condemned.
+        CorruptLog: Data that should be durable is missing or corrupt, or an fsync has failed.
     """
     names = files.list_directory(path)
     if not ignore_sync_failure:

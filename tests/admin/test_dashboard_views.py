@@ -475,11 +475,11 @@ def with_upstream(upstream: JsonDict) -> JsonDict:
 
 
 def test_events_are_shown_newest_first_and_resume(view: View, fake: SampleAdmin) -> None:
-    added = {"upstream": "app", "key": "x:1", "what": "added", "backend": {"weight": 1}}
+    added = {"upstream": "app", "key": "x:1", "action": "added", "backend": {"weight": 1}}
     changed = {
         "upstream": "app",
         "key": "<b>x:1</b>",
-        "what": "changed",
+        "action": "changed",
         "fields": ["weight"],
         "backend": {"weight": 3},
     }
@@ -487,13 +487,13 @@ def test_events_are_shown_newest_first_and_resume(view: View, fake: SampleAdmin)
     fake.answers["GET", "/v1/events"] = [
         (200, first_event_frame(8) + event(8, added, by=by)),
         (200, first_event_frame(9) + event(9, changed) + event(10, kind="member-add", member="e")),
-        (200, first_event_frame(11) + event(11, kind="raise-level")),
+        (200, first_event_frame(11) + event(11, kind="raise-feature-level")),
         (200, first_event_frame(12)),
     ]
 
     view.open("changes")
 
-    view.expect_text("#events li >> nth=0", "raise-level")
+    view.expect_text("#events li >> nth=0", "raise-feature-level")
     view.expect_text("#events li >> nth=1", "member-add e")
     view.expect_text("#events li >> nth=2", "app: <b>x:1</b> changed: weight 3")
     view.expect_text("#events li >> nth=3", "app: x:1 added (ops through b: more)")
@@ -567,7 +567,7 @@ def test_signing_out_ends_the_session(view: View, fake: SampleAdmin) -> None:
 def test_untrusted_text_is_rendered_as_plain_text(view: View, fake: SampleAdmin) -> None:
     """It is not parsed as HTML and cannot change the direction of adjacent text."""
     evil = "<b>x</b>\u202e\u2066\x1b[2J"
-    change = {"upstream": "app", "key": evil, "what": "added", "backend": {}}
+    change = {"upstream": "app", "key": evil, "action": "added", "backend": {}}
     fake.says("GET /v1/events", first_event_frame(1) + event(2, change, by={"token": "a", "note": evil}))
     fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "name": evil})
 

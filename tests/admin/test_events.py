@@ -122,7 +122,7 @@ def test_event_has_the_change_time_author_and_new_state(admin_api: AdminHarness)
     assert plain["at"] == pytest.approx(admin_api.backend("127.0.0.1:9001")["changed"]["at"])
     [change] = plain["changes"]
     assert (change["upstream"], change["key"]) == ("app", "127.0.0.1:9001")
-    assert (change["what"], change["fields"]) == ("changed", ["weight"])
+    assert (change["action"], change["fields"]) == ("changed", ["weight"])
     assert change["backend"]["weight"] == 5
     assert "changed" not in change["backend"]
 
@@ -135,10 +135,10 @@ def test_one_revision_is_one_event(admin_api: AdminHarness) -> None:
         assert admin_api.ask("PATCH", APP, body).status == 200
         added, both = stream.event(), stream.event()
 
-    assert [change["what"] for change in added.plain["changes"]] == ["added"]
+    assert [change["action"] for change in added.plain["changes"]] == ["added"]
     assert added.plain["changes"][0]["backend"]["address"] == "127.0.0.1:9009"
     assert both.id == 4
-    assert {(each["key"], each["what"]) for each in both.plain["changes"]} == {
+    assert {(each["key"], each["action"]) for each in both.plain["changes"]} == {
         ("127.0.0.1:9001", "removed"),
         ("127.0.0.1:9009", "removed"),
     }
@@ -353,7 +353,7 @@ def test_slow_reader_is_disconnected_and_can_resume(
     monkeypatch.setattr(events, "CLOSE_TIMEOUT_S", 0.05)
     keys = [f"10.0.{number // 250}.{number % 250 + 1}:80" for number in range(1000)]
     said = tuple(FileBackend(key) for key in keys)
-    admin_api.propose(SyncFile(upstream="app", by=Actor(), at=1.0, said=said))
+    admin_api.propose(SyncFile(upstream="app", by=Actor(), at=1.0, declared=said))
     with clogged(admin_api) as slow, Stream(admin_api) as quick:
         quick.event()
         written = 3

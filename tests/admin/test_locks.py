@@ -175,7 +175,7 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(admin_api: 
 
     async def ends_first(name: str, held: int) -> None:
         missed.append(held)
-        await admin_api.instance.store.propose(EndLocks(ends=(("nightly", request),), at=1.0))
+        await admin_api.instance.store.propose(EndLocks(requests=(("nightly", request),), at=1.0))
         await renew(name, held)
 
     admin_api.instance.cluster.renew_lock = ends_first  # type: ignore[assignment]
@@ -200,7 +200,7 @@ def test_queued_client_retrying_without_a_wait_is_rejected(admin_api: AdminHarne
         assert admin_api.propose(taken).refusal is None
     store = admin_api.instance.memory_store
     # As if many later writes had evicted the cached reply.
-    store.registry = replace(store.registry, answers=IdempotencyCache())
+    store.registry = replace(store.registry, idempotency_results=IdempotencyCache())
 
     assert take(admin_api, "second", Idempotency_Key="second").code == "lock-held"
 

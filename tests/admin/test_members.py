@@ -331,7 +331,7 @@ def test_unreachable_member_may_still_use_the_upstream(admin_api: AdminHarness) 
 
     assert refused.code == "upstream-in-use"
     assert isinstance(named, RemoveUpstream)
-    assert [each.split()[0] for each in named.named_by] == ["c", "d"]
+    assert [each.split()[0] for each in named.used_by] == ["c", "d"]
     assert forced.status == 200
     assert admin_api.get("/v1/upstreams/images").status == 404
 

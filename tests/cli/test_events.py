@@ -31,7 +31,7 @@ def run(fake: FakeAdmin, *words: str) -> Result:
 def frame(number: int, *said: str, **plain: Any) -> str:
     """Return the event of one revision: `x:1 added`, or any other fields."""
     changes = [
-        {"upstream": "app", "key": key, "what": what}
+        {"upstream": "app", "key": key, "action": what}
         for key, _, what in (each.partition(" ") for each in said)
     ]
     whole = {"revision": number, "kind": "put-backend", "changes": changes, **plain}
@@ -79,28 +79,22 @@ def test_event_history_is_printed_up_to_now(fake: FakeAdmin) -> None:
     ("plain", "says"),
     [
         (
-            {"changes": [{"upstream": "app", "key": "x:1", "what": "changed"}
+            {"changes": [{"upstream": "app", "key": "x:1", "action": "changed"}
                          | {"fields": ["weight", "state"]}
                          | {"backend": {"weight": 3, "state": "draining"}}]},
             "app: x:1 changed: weight 3, state draining",
         ),
         (
-            {"changes": [{"upstream": "app", "key": "x:1", "what": "added"}
+            {"changes": [{"upstream": "app", "key": "x:1", "action": "added"}
                          | {"backend": {"weight": 3}}]},
             "app: x:1 added: weight 3",
         ),
         (
-            {"changes": [{"upstream": "app", "key": "x:1", "what": "changed"}
+            {"changes": [{"upstream": "app", "key": "x:1", "action": "changed"}
                          | {"fields": ["until", "labels"]}
                          | {"backend": {"until": None, "labels": {"zone": "b"}}}]},
             "app: x:1 changed: until further notice, labels zone=b",
         ),
-        (
-            {"kind": "set-split", "route": "api", "shares": {"app": 0.99, "canary": 0.01}},
-            "route api is split 99% to app, 1% to canary",
-        ),
-        ({"kind": "set-split", "route": "api", "shares": {}},
-         "route api is split as in the config file"),
         ({"kind": "set-splits", "splits": {"api": {"app": 1.0}, "shop": {}}},
          "route api is split 100% to app; route shop is split as in the config file"),
         ({"kind": "block-client", "client": "192.0.2.1", "until": None},

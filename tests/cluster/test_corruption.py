@@ -103,7 +103,7 @@ async def test_data_synced_before_a_failed_sync_outlives_the_log(
             for address in addresses[1:]:
                 await group.propose(put(address))
     if not told:
-        (tmp_path / "d" / "raft" / "condemned").write_text("a sync failed")
+        (tmp_path / "d" / "raft" / "sync-failed").write_text("a sync failed")
     async with alone(tmp_path / "d", told) as group:
         assert ClusterOperations(group).status().state == "damaged"
         assert backends(group) == set(addresses)

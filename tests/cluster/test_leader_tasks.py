@@ -51,7 +51,7 @@ OWN = Member(1, "a", "a:1", voter=True, changed=STAMP)
 def leased(ttl: float = 5.0) -> Registry:
     entry = BackendEntry("10.0.0.1:80", STAMP, ttl=ttl, lease=1)
     upstreams = {"app": UpstreamEntry(1, {entry.key: entry})}
-    return Registry("g", 1, upstreams, members={1: OWN}, granted=1)
+    return Registry("g", 1, upstreams, members={1: OWN}, lease_generation=1)
 
 
 class Clock:
@@ -155,7 +155,7 @@ def test_external_store_needs_no_polling_to_promote_learners() -> None:
 
 def drain(at: float) -> PatchBackend:
     return PatchBackend(
-        upstream="app", key="10.0.0.1:80", fields=BackendFields(state=State.DRAINING), lasts=10.0,
+        upstream="app", key="10.0.0.1:80", fields=BackendFields(state=State.DRAINING), duration_s=10.0,
         by=BY, at=at, force=True,
     )  # fmt: skip
 
@@ -192,7 +192,7 @@ def test_drain_started_during_an_absence_does_not_restart() -> None:
 
 def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
     async def work() -> None:
-        fake_leader = FakeLeader(replace(leased(), level=FEATURE_LEVEL))
+        fake_leader = FakeLeader(replace(leased(), feature_level=FEATURE_LEVEL))
         learner(fake_leader)
         other = MemberReport(False, FEATURE_LEVEL, up_s=1e6)  # On the previous version.
         async with leader_tasks(fake_leader, lambda: {"b": other}) as (made, clock):
@@ -349,19 +349,19 @@ async def test_lock_released_on_another_member_is_not_renewed() -> None:
 
 
 async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None:
-    fake_leader = FakeLeader(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
+    fake_leader = FakeLeader(replace(leased(ttl=0.1), migrated_to="etcd://10.0.0.9"))
     async with leader_tasks(fake_leader) as (made, clock):
         await async_until(
             lambda: min(made._timers._leases.deadlines.values(), default=math.inf) + 1.3 < clock.time()
         )
         assert not fake_leader.proposed
-        fake_leader.registry = replace(fake_leader.registry, moved="")
+        fake_leader.registry = replace(fake_leader.registry, migrated_to="")
         await async_until(lambda: bool(fake_leader.proposed))
 
 
 def test_quiet_sole_member_checks_rarely_but_expires_a_new_lease_on_time() -> None:
     async def wait_and_lifetime(quiet_s: float) -> tuple[float, float]:
-        fake_leader = FakeLeader(replace(leased(), upstreams={}, granted=0))
+        fake_leader = FakeLeader(replace(leased(), upstreams={}, lease_generation=0))
         async with leader_tasks(fake_leader) as (tasks, clock):
             await pass_time(quiet_s)
             wait = await tasks._wait_for_next_check(busy=False)

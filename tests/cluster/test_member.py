@@ -86,7 +86,7 @@ async def test_failing_subscriber_does_not_block_registry_updates(tmp_path: Path
 
 def file(*addresses: str) -> ApplyFile:
     said = tuple(FileBackend(address) for address in addresses)
-    return ApplyFile(upstream="app", by=BY, at=1.0, remembered=None, said=said)
+    return ApplyFile(upstream="app", by=BY, at=1.0, previous=None, declared=said)
 
 
 def put(address: str, weight: int = 2) -> PutBackend:
@@ -118,9 +118,9 @@ async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path:
     async with alone(tmp_path / "d") as group:
         with next_version():
             await group.propose(file("10.0.0.1:80"))
-            assert group.registry.level == FEATURE_LEVEL, "the previous version could still take over"
+            assert group.registry.feature_level == FEATURE_LEVEL, "the previous version could still take over"
             assert (await group.propose(lock("x"))).refusal is None
-            assert group.registry.level == NEXT
+            assert group.registry.feature_level == NEXT
 
 
 async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
@@ -141,7 +141,7 @@ async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
         asyncio.get_running_loop().call_later(0.2, group.monitor.reports.update, said)
         with next_version():
             assert (await group.propose(lock("x"))).refusal is None
-            assert group.registry.level == NEXT
+            assert group.registry.feature_level == NEXT
 
 
 async def test_restart_without_a_quorum_is_logged(

@@ -117,7 +117,7 @@ def put(key: str, weight: int = 1) -> Command:
 
 def file(*addresses: str) -> Command:
     said = tuple(FileBackend(address) for address in addresses)
-    return ApplyFile(upstream="app", by=Actor(), at=1.0, remembered=None, said=said)
+    return ApplyFile(upstream="app", by=Actor(), at=1.0, previous=None, declared=said)
 
 
 def backends(replica: RaftReplica) -> set[str]:

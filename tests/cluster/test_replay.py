@@ -24,7 +24,7 @@ BY = Actor(member="a", source="api")
 
 
 def upstream(name: str, term: int = 0) -> BatchItem:
-    command = ApplyFile(upstream=name, by=BY, at=1.0, remembered=None, said=())
+    command = ApplyFile(upstream=name, by=BY, at=1.0, previous=None, declared=())
     return BatchItem(ItemKind.COMMAND, encode_command(command), term)
 
 

@@ -42,7 +42,6 @@ from lb.registry import (
     RenewLease,
     Restore,
     SetElection,
-    SetSplit,
     SetSplits,
     SyncFile,
     VoteOnRollout,
@@ -68,7 +67,7 @@ class Log:
         self.machine = StateMachine(Registry(id="0" * 32))
         self.index = 0
         if knows_app:
-            self.write(ApplyFile(**common(by=FILE, remembered=None, said=None)))
+            self.write(ApplyFile(**common(by=FILE, previous=None, declared=None)))
 
     def entry(self, kind: EntryKind, data: bytes) -> AppliedEntry:
         self.index += 1
@@ -99,23 +98,22 @@ def test_line_has_the_change_revision_author_and_reason() -> None:
 
 def _over(log: Log) -> EndOverrides:
     """End a temporary drain."""
-    log.write(PatchBackend(**common(key="c:1", fields=BackendFields(state=State.DRAINING), lasts=9.0)))
+    log.write(PatchBackend(**common(key="c:1", fields=BackendFields(state=State.DRAINING), duration_s=9.0)))
     return EndOverrides(by=OPS, at=AT + 9, due=intents_due(log.machine.registry, AT + 9))
 
 
 def _without_backends(log: Log) -> dict[str, str]:
     """Apply the writes that concern locks and routes."""
     own: dict[str, Any] = {"lock": "nightly", "by": OPS, "at": AT}
-    lines = {"take-lock": log.write(AcquireLock(owner="db1", ttl=30, idempotency_key="k", **own))}
+    lines = {"acquire-lock": log.write(AcquireLock(owner="db1", ttl=30, idempotency_key="k", **own))}
     token = log.machine.registry.locks["nightly"].token
     lines["release-lock"] = log.write(ReleaseLock(token=token, **own))
     log.write(AcquireLock(owner="db1", ttl=30, idempotency_key="l", **own))
-    lines["end-locks"] = log.write(EndLocks(at=AT, ends=(("nightly", f"{OPS.token}/l"),)))
+    lines["end-locks"] = log.write(EndLocks(at=AT, requests=(("nightly", f"{OPS.token}/l"),)))
     shares = (("api", 0.99), ("canary", 0.01))
-    lines["set-split"] = log.write(SetSplit(route="shop", shares=shares, by=OPS, at=AT))
     lines["set-splits"] = log.write(SetSplits(splits=(("shop", ()), ("api", shares)), by=OPS, at=AT))
     assert "shop set to the config file values; traffic split of route api set to 99%" in lines["set-splits"]
-    lines["block-client"] = log.write(BlockClient(client="192.0.2.1", lasts=60, by=OPS, at=AT))
+    lines["block-client"] = log.write(BlockClient(client="192.0.2.1", duration_s=60, by=OPS, at=AT))
     purge = PurgeCache(tags=("a", "b"), path="/x", route="shop", by=OPS, at=AT)
     lines["purge-cache"] = log.write(purge)
     return lines
@@ -125,13 +123,13 @@ def test_every_kind_of_write_has_a_message() -> None:
     log = Log(knows_app=False)
     said = (FileBackend("a:1", None, 1, False),)
     lines = {
-        "apply-file": log.write(ApplyFile(**common(by=FILE, remembered=(), said=said))),
-        "sync-file": log.write(SyncFile(**common(by=FILE, said=(*said, FileBackend("b:1", "n", 2))))),
+        "apply-file": log.write(ApplyFile(**common(by=FILE, previous=(), declared=said))),
+        "sync-file": log.write(SyncFile(**common(by=FILE, declared=(*said, FileBackend("b:1", "n", 2))))),
         "put-backend": log.write(PutBackend(**common(key="c:1", fields=BackendFields(ttl=15.0)))),
         "patch-backend": log.write(
             PatchBackend(**common(key="a:1", fields=BackendFields(state=State.DRAINING)))
         ),
-        "end-intents": log.write(_over(log)),
+        "end-overrides": log.write(_over(log)),
         "patch-upstream": log.write(
             PatchUpstream(
                 **common(edits=(("a:1", BackendFields(weight=2)), ("c:1", BackendFields(weight=4))))
@@ -149,11 +147,11 @@ def test_every_kind_of_write_has_a_message() -> None:
     lines["remove-upstream"] = log.write(RemoveUpstream(**common(force=True)))
     lines["restore"] = log.write(Restore(by=OPS, at=AT, content=saved))
     lines |= _without_backends(log)
-    lines["renumber"] = log.write(BumpRevision(by=OPS, at=AT))
-    lines["set-election"] = log.write(SetElection(rule="paxos", by=OPS, at=AT))
-    lines["move-registry"] = log.write(MigrateRegistry(to="etcd://10.0.0.9", by=OPS, at=AT))
+    lines["bump-revision"] = log.write(BumpRevision(by=OPS, at=AT))
+    lines["set-election"] = log.write(SetElection(algorithm="paxos", by=OPS, at=AT))
+    lines["migrate-registry"] = log.write(MigrateRegistry(to="etcd://10.0.0.9", by=OPS, at=AT))
 
-    assert set(lines) | {"raise-level"} | OF_ROLLOUTS == set(COMMANDS)
+    assert set(lines) | {"raise-feature-level"} | OF_ROLLOUTS == set(COMMANDS)
     starts = {
         "apply-file": "a:1 added; revision 1 ",
         "sync-file": "n added; ",
@@ -171,31 +169,28 @@ def test_every_kind_of_write_has_a_message() -> None:
     assert lines["expire-leases"].endswith("by lease")
     assert lines["move-member"].startswith("audit: member c changed its address to 10.0.0.4:9901; ")
     assert lines["restore"].startswith("audit: restored from a backup: app ")
-    assert lines["end-intents"].startswith("audit: temporary change expired: app c:1 now has state active")
-    assert lines["set-split"].startswith(
-        "audit: traffic split of route shop set to 99% to api, 1% to canary; "
-    )
+    assert lines["end-overrides"].startswith("audit: temporary change expired: app c:1 now has state active")
     assert lines["block-client"].startswith("audit: client 192.0.2.1 is blocked until ")
     assert "cache purged: tag a or b, path /x, route shop; " in lines["purge-cache"]
-    assert lines["move-registry"].startswith("audit: registry migrated to etcd://10.0.0.9; ")
-    assert lines["take-lock"].startswith("audit: lock nightly is held by db1 with fencing token ")
+    assert lines["migrate-registry"].startswith("audit: registry migrated to etcd://10.0.0.9; ")
+    assert lines["acquire-lock"].startswith("audit: lock nightly is held by db1 with fencing token ")
     assert lines["release-lock"].startswith("audit: lock nightly was released; ")
     assert lines["end-locks"].startswith("audit: lock nightly was released; ")
 
 
-OF_ROLLOUTS = {"offer-rollout", "vote-on-rollout", "end-rollout", "expire-rollout"}
+OF_ROLLOUTS = {"propose-rollout", "vote-on-rollout", "end-rollout", "expire-rollout"}
 
 
 def test_rollouts_are_logged() -> None:
     log, lines = Log(), dict[str, str]()
     offer = ProposeRollout(name="x.toml", config="x = 1", voters=("a",), by=Actor(member="a"), at=AT)
-    lines["offer-rollout"] = log.write(offer)
+    lines["propose-rollout"] = log.write(offer)
     of: dict[str, Any] = {"rollout": log.machine.registry.revision, "by": Actor(member="a"), "at": AT}
     says = DeclaredBackends({"web": (FileBackend("d:1"),)})
-    lines["vote-on-rollout"] = log.write(VoteOnRollout(digest=says.digest(), says=says, **of))
-    lines["end-rollout"] = log.write(EndRollout(how="rollback", **of))
+    lines["vote-on-rollout"] = log.write(VoteOnRollout(digest=says.digest(), declared=says, **of))
+    lines["end-rollout"] = log.write(EndRollout(action="rollback", **of))
     rollout = f"audit: rollout {of['rollout']} (x.toml) is"
-    assert lines["offer-rollout"].startswith(f"{rollout} voting, 0 of 1 have voted; ")
+    assert lines["propose-rollout"].startswith(f"{rollout} voting, 0 of 1 have voted; ")
     assert lines["vote-on-rollout"].startswith(f"{rollout} active; web d:1 added; ")
     assert lines["end-rollout"].startswith(f"{rollout} reverted: rolled back by an operator; ")
 
@@ -221,7 +216,7 @@ def test_local_caller_is_logged_as_local() -> None:
 
 def test_feature_level_change_is_logged() -> None:
     registry = Registry(id="0" * 32)
-    command = RaiseFeatureLevel(by=Actor(source="group"), at=0.0, level=1)
+    command = RaiseFeatureLevel(by=Actor(source="cluster"), at=0.0, level=1)
 
     line = format_audit_line(AppliedEntry(1, 1, registry, True, command, _reply()))
 
@@ -240,7 +235,7 @@ def test_line_length_is_limited() -> None:
     said = tuple(FileBackend(f"a:{number}", None, 1, False) for number in range(1, 101))
     labels = {f"{index:02}" + "k" * 60: "v" * 250 for index in range(8)}
 
-    added = log.write(ApplyFile(**common(remembered=(), said=said)))
+    added = log.write(ApplyFile(**common(previous=(), declared=said)))
     edits = tuple((each.address, BackendFields(labels=labels)) for each in said)
     line = log.write(PatchUpstream(**common(edits=edits)))
     by = Actor(token="t", member="a", note="n" * 10_000)
@@ -258,7 +253,7 @@ def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixt
     log = Log(knows_app=False)
     said = (FileBackend("a:1"),)
     commands = [
-        ApplyFile(**common(upstream=f"u{number}", by=FILE, remembered=None, said=said))
+        ApplyFile(**common(upstream=f"u{number}", by=FILE, previous=None, declared=said))
         for number in range(BATCH_THRESHOLD + 1)
     ]
     news = [log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands]
@@ -280,7 +275,7 @@ def test_many_upstreams_are_logged_separately_for_each_author(caplog: pytest.Log
     log = Log(knows_app=False)
     others = Actor(source="file", member="b")
     commands = [
-        ApplyFile(**common(upstream=f"u{number}", by=by, remembered=None, said=(FileBackend("a:1"),)))
+        ApplyFile(**common(upstream=f"u{number}", by=by, previous=None, declared=(FileBackend("a:1"),)))
         for number, by in enumerate([FILE, others] * (BATCH_THRESHOLD + 1))
     ]
     write_audit_lines([log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands])

@@ -163,7 +163,7 @@ def test_config_is_converted_to_registry_input() -> None:
         "none": (),
         "silent": None,
     }
-    assert file.version == 7
+    assert file.serial == 7
     assert file.active_min["app"] == 0.2
 
 
@@ -184,7 +184,9 @@ def test_memory_is_kept_when_an_upstream_leaves_the_file(
     synced_instance.reload(says(web="x", app=None))
     outcome = synced_instance.reload(says(web="x", app="a b=2"))
 
-    assert outcome.changed() == [{"upstream": "app", "backend": "b", "what": "changed", "fields": ["weight"]}]
+    assert outcome.changed() == [
+        {"upstream": "app", "backend": "b", "action": "changed", "fields": ["weight"]}
+    ]
     assert group.holds() == "a=9 b=2"
 
 
@@ -248,7 +250,7 @@ def test_dry_run_gives_the_same_result_and_changes_nothing(
 
 def test_a_dry_run_after_an_upgrade_refuses_nothing_that_is_new() -> None:
     services = (FileBackend("srv://_http._tcp.example.org"),)
-    command = ApplyFile(upstream="app", by=BY, at=1.0, remembered=None, said=services)
+    command = ApplyFile(upstream="app", by=BY, at=1.0, previous=None, declared=services)
     outcome, _ = dry_run_file_commands(NEW, [command])
     assert not outcome.refused()
 
@@ -371,7 +373,7 @@ def test_edit_after_a_lost_response_is_not_stale(group: SharedStore, synced_inst
         b"",
         b"{",
         encode_checksummed(1, [1]),
-        encode_checksummed(1, {"app": {"said": 1}}),
+        encode_checksummed(1, {"app": {"declared": 1}}),
         encode_checksummed(9, {}),
     ],
 )

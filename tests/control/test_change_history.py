@@ -24,7 +24,6 @@ from lb.registry import (
     PutBackend,
     Registry,
     RemoveBackend,
-    SetSplit,
     SetSplits,
     UpstreamEntry,
     apply,
@@ -70,8 +69,8 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: RegistryWith
             upstream="app", key=KEY, by=OPS, at=AT, force=True, fields=BackendFields(state=State.DRAINING)
         )
     )
-    group.do(SetSplit(route="r", shares=(("app", 0.9), ("new", 0.1)), by=OPS, at=AT))
-    group.do(BlockClient(client="192.0.2.1", lasts=60.0, by=OPS, at=AT))
+    group.do(SetSplits(splits=(("r", (("app", 0.9), ("new", 0.1))),), by=OPS, at=AT))
+    group.do(BlockClient(client="192.0.2.1", duration_s=60.0, by=OPS, at=AT))
     group.do(RemoveBackend(upstream="app", key=KEY, by=OPS, at=AT, force=True))
 
     texts = [each["text"] for each in group.told()]
@@ -81,7 +80,7 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: RegistryWith
     assert group.told()[0]["by"]["token"] == "ops"
     undo = [each["undo"] for each in group.told()]
     assert undo[:2] == [None, None], "what came later about the same backend would be lost"
-    assert undo[2] == ["DELETE", "/v1/splits/r", None]
+    assert undo[2] == ["PATCH", "/v1/splits", {"splits": {"r": None}}]
     assert undo[3] == ["DELETE", "/v1/clients/192.0.2.1/block", None]
     assert undo[4][:2] == ["PUT", PATH]
     assert undo[4][2]["weight"] == 3
@@ -89,16 +88,16 @@ def test_change_is_recorded_with_its_author_and_undo_request(group: RegistryWith
 
 def test_undo_of_several_splits_lasts_until_one_of_them_changes(group: RegistryWithHistory) -> None:
     new = (("new", 1.0),)
-    group.do(SetSplit(route="r", shares=(("app", 1.0),), by=OPS, at=AT))
+    group.do(SetSplits(splits=(("r", (("app", 1.0),)),), by=OPS, at=AT))
     group.do(SetSplits(splits=(("r", new), ("s", new)), by=OPS, at=AT))
     group.do(SetSplits(splits=(("t", new), ("u", new)), by=OPS, at=AT))
-    group.do(SetSplit(route="u", by=OPS, at=AT))
+    group.do(SetSplits(splits=(("u", ()),), by=OPS, at=AT))
 
     assert [each["undo"] for each in group.told()] == [
         None,
         ["PATCH", "/v1/splits", {"splits": {"r": {"app": "100%"}, "s": None}}],
         None,
-        ["PUT", "/v1/splits/u", {"shares": {"new": "100%"}}],
+        ["PATCH", "/v1/splits", {"splits": {"u": {"new": "100%"}}}],
     ]
 
 

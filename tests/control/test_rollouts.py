@@ -78,7 +78,7 @@ async def offer_too_much(workdir: Path) -> None:
 
     await asyncio.wait_for(reloader.letting_go.wait(), WAIT_TIMEOUT_S)
     [rollout] = group.registry.rollouts
-    assert rollout.why == f"a: an upstream can have at most {BACKENDS_MAX} backends"
+    assert rollout.reason == f"a: an upstream can have at most {BACKENDS_MAX} backends"
 
     running.cancel()
     await asyncio.wait({running}, timeout=WAIT_TIMEOUT_S)

@@ -10,7 +10,7 @@ from admin_harness import MemoryStore
 
 from config.harness import ConfigDir
 from lb.control.split_reset import latest_mtime, reset_superseded_splits
-from lb.registry import Actor, RaiseFeatureLevel, SetSplit
+from lb.registry import Actor, SetSplits
 
 FILE = """
 [listener.web]
@@ -45,7 +45,7 @@ async def test_reload_ends_a_split_only_if_its_route_changed(
     workdir: ConfigDir, before: str, after: str, written: float, stays: bool, says: str
 ) -> None:
     store = MemoryStore()
-    split = SetSplit(route="r", shares=(("new", 1.0),), by=BY, at=100.0)
+    split = SetSplits(splits=(("r", (("new", 1.0),)),), by=BY, at=100.0)
     assert (await store.propose(split)).refusal is None
 
     running = workdir.load(before).config
@@ -56,14 +56,14 @@ async def test_reload_ends_a_split_only_if_its_route_changed(
     assert bool(told) is bool(says)
 
 
-@pytest.mark.parametrize(("level", "writes"), [(2, 2), (3, 1)])
-async def test_reload_resets_routes_together_if_the_cluster_supports_it(
-    workdir: ConfigDir, level: int, writes: int
+@pytest.mark.parametrize(("routes_max", "writes"), [(1, 2), (2, 1)])
+async def test_reload_resets_as_many_routes_together_as_one_command_allows(
+    workdir: ConfigDir, routes_max: int, writes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("lb.control.split_reset.ROUTES_MAX", routes_max)
     store = MemoryStore()
-    await store.propose(RaiseFeatureLevel(level=level, by=BY, at=100.0))
     for route in "st":
-        await store.propose(SetSplit(route=route, shares=(("new", 1.0),), by=BY, at=100.0))
+        await store.propose(SetSplits(splits=((route, (("new", 1.0),)),), by=BY, at=100.0))
     running = workdir.load(
         OLD + "".join(f"[route.{each}]\npath = '/{each}'\nupstream = 'new'\n" for each in "st")
     )

@@ -158,7 +158,7 @@ def test_backup_is_restored_and_events_start_with_the_current_controller(three: 
     with events(first, f"?from={back}") as stream:
         event = next_of(stream, "message")
     assert (event["kind"], event["revision"]) == ("restore", back)
-    assert {change["what"] for change in event["changes"]} == {"removed"}
+    assert {change["action"] for change in event["changes"]} == {"removed"}
 
     first.stop()
     first.launch()

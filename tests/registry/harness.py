@@ -51,7 +51,7 @@ def edit(edits: Mapping[str, BackendFields | None], **more: Any) -> PatchUpstrea
 
 def first_file(*addresses: str, **more: Any) -> ApplyFile:
     said = tuple(map(FileBackend, addresses))
-    return ApplyFile(remembered=None, said=said, **BASE | more)
+    return ApplyFile(previous=None, declared=said, **BASE | more)
 
 
 def with_backends(*addresses: str) -> Registry:

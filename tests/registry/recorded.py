@@ -22,7 +22,7 @@ from lb.registry import (
     BlockClient,
     Command,
     Registry,
-    SetSplit,
+    SetSplits,
     apply,
     command_from_dict,
     command_to_dict,
@@ -40,10 +40,10 @@ COURSE: tuple[Command, ...] = (
     first_file(A, B),
     put("web-1", BackendFields(address="web-1.example:80", ttl=15.0), idempotency_key="first"),
     patch(A, BackendFields(weight=3, labels={"zone": "é"})),
-    patch(B, BackendFields(backup=True), lasts=60.0),
+    patch(B, BackendFields(backup=True), duration_s=60.0),
     remove(A),
-    SetSplit(route="r", shares=(("app", 0.25), ("next", 0.75)), **ABOUT),
-    BlockClient(client="203.0.113.7", lasts=600.0, **ABOUT),
+    SetSplits(splits=(("r", (("app", 0.25), ("next", 0.75))),), **ABOUT),
+    BlockClient(client="203.0.113.7", duration_s=600.0, **ABOUT),
     AcquireLock(lock="x", owner="o", ttl=30.0, idempotency_key="l", **ABOUT),
 )
 

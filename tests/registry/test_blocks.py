@@ -13,7 +13,7 @@ BY = Actor(token="ops", member="a", note="scraper")
 
 
 def block(client: str, lasts: float, at: float = 1000.0) -> BlockClient:
-    return BlockClient(client=client, lasts=lasts, by=BY, at=at)
+    return BlockClient(client=client, duration_s=lasts, by=BY, at=at)
 
 
 def expiry_times(registry: Registry) -> dict[str, float]:

@@ -45,8 +45,8 @@ COMMANDS: list[Command] = [
     remove(A, force=True),
     edit({A: BackendFields(), B: None}),
     first_file(A, B),
-    SyncFile(said=(FileBackend(A, name="x"),), version=3, **BASE),
-    RemoveUpstream(named_by=("a", "b"), **BASE),
+    SyncFile(declared=(FileBackend(A, name="x"),), serial=3, **BASE),
+    RemoveUpstream(used_by=("a", "b"), **BASE),
     RenewLease(key=A, **BASE),
     ExpireLeases(term=3, due=(("app", A, 7),), at=5.0),
     RaiseFeatureLevel(level=1, by=BY, at=5.0),
@@ -54,7 +54,7 @@ COMMANDS: list[Command] = [
     AcquireLock(lock="x", owner="é", ttl=5, wait=3.0, by=BY, at=5.0, idempotency_key="k"),
     SetSplits(splits=(("r", (("a", 0.5), ("b", 0.5))), ("s", ())), by=BY, at=5.0),
     ReleaseLock(lock="x", token=7, by=BY, at=5.0),
-    EndLocks(ends=(("x", "ops/k"),), term=3, at=5.0),
+    EndLocks(requests=(("x", "ops/k"),), term=3, at=5.0),
     PurgeCache(tags=("a", "b"), host="x", path="/", route="r", by=BY, at=5.0),
 ]
 
@@ -130,7 +130,7 @@ def as_json(**fields: object) -> bytes:
         b"\x02" + zlib.compress(b"{}") + b"more",
         as_json(kind="take-over"),
         as_json(colour="red"),
-        as_json(kind="raise-level", level=99),
+        as_json(kind="raise-feature-level", level=99),
         as_json(kind="put-backend", fields={"state": "resting"}),
     ],
 )

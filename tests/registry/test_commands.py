@@ -108,9 +108,9 @@ def test_service_names_are_accepted_as_addresses() -> None:
         PatchUpstream(edits=((A, BackendFields()), (A, None)), **BASE),
         first_file(A, A),
         first_file("nowhere"),
-        ApplyFile(remembered=None, said=(FileBackend(A, name="a b"),), **BASE),
-        ApplyFile(remembered=None, said=(FileBackend(A, weight=9_999),), **BASE),
-        SyncFile(said=(FileBackend(A), FileBackend(B, name="x"), FileBackend(C, name="x")), **BASE),
+        ApplyFile(previous=None, declared=(FileBackend(A, name="a b"),), **BASE),
+        ApplyFile(previous=None, declared=(FileBackend(A, weight=9_999),), **BASE),
+        SyncFile(declared=(FileBackend(A), FileBackend(B, name="x"), FileBackend(C, name="x")), **BASE),
     ],
 )
 def test_invalid_command_is_refused(command: Command) -> None:
@@ -143,9 +143,9 @@ def test_state_hash_differs_for_different_states() -> None:
     others = [
         replace(registry, id="1" * 32),
         replace(registry, revision=7),
-        replace(registry, answers=IdempotencyCache()),
+        replace(registry, idempotency_results=IdempotencyCache()),
         apply_accepted(registry, patch(A, BackendFields(weight=3))),
-        apply_accepted(registry, SyncFile(said=(FileBackend(A),), **BASE)),
+        apply_accepted(registry, SyncFile(declared=(FileBackend(A),), **BASE)),
     ]
 
     assert len({state_hash(each) for each in (registry, *others)}) == 6
@@ -155,7 +155,7 @@ def with_recorded_refusal(**changes: str) -> Registry:
     """Return a registry loaded from a snapshot in which a recorded refusal was changed."""
     registry, _ = apply(with_backends(A), patch(B, BackendFields(weight=2), idempotency_key="k1"))
     plain = to_dict(registry)
-    [answer] = plain["answers"].values()
+    [answer] = plain["idempotency_results"].values()
     assert {"code", "detail", "hint"} <= set(answer)
     answer.update(changes)
     return registry_from_dict(plain)

@@ -46,8 +46,8 @@ def says(text: str) -> tuple[FileBackend, ...]:
 def file(before: str | None, now: str | None, **more: Any) -> ApplyFile:
     """Build a file change; `before` is None if the instance has no record of its previous file."""
     return ApplyFile(
-        remembered=None if before is None else says(before),
-        said=None if now is None else says(now),
+        previous=None if before is None else says(before),
+        declared=None if now is None else says(now),
         **BASE | more,
     )
 
@@ -59,8 +59,8 @@ def holds(registry: Registry) -> str:
 
 def view(registry: Registry) -> str:
     """Return the last-applied backend list in the notation of `says`."""
-    kept = app(registry).view
-    return "nothing" if kept is None else written(kept.said)
+    kept = app(registry).last_applied
+    return "nothing" if kept is None else written(kept.declared)
 
 
 def written(backends: Mapping[str, Any]) -> str:
@@ -74,7 +74,7 @@ def test_a_new_upstream_is_taken_from_the_file() -> None:
     registry, reply = run(NEW, file(None, "a=1 b=3+"))
 
     assert reply.outcome is Outcome.CREATED
-    assert [(change.key, change.what) for change in reply.changes] == [("a", "added"), ("b", "added")]
+    assert [(change.key, change.action) for change in reply.changes] == [("a", "added"), ("b", "added")]
     assert holds(registry) == view(registry) == "a=1 b=3+"
     assert {each.source for each in app(registry).backends.values()} == {Source.FILE}
 
@@ -227,7 +227,7 @@ def test_lagging_instance_is_merged_backend_by_backend() -> None:
     registry, reply = run(registry, file("a b c d e", "a b=3 c=3 e=5 f"))
 
     assert reply.stale == ("b",)
-    assert [(change.key, change.what) for change in reply.changes] == [
+    assert [(change.key, change.action) for change in reply.changes] == [
         ("d", "removed"),
         ("c", "changed"),
         ("f", "added"),
@@ -305,7 +305,7 @@ def test_changing_only_the_view_creates_no_revision() -> None:
     assert view(after) == "b=1"
     assert (reply.outcome, reply.revision) == (Outcome.UNCHANGED, registry.revision)
     assert app(after).revision == app(registry).revision
-    kept = app(after).view
+    kept = app(after).last_applied
     assert kept
     assert kept.changed.revision == registry.revision
 
@@ -346,7 +346,7 @@ def test_file_can_change_the_address_of_a_named_backend() -> None:
     registry = apply_accepted(NEW, file(None, "a b"))
     moved = (FileBackend("c:80", "a"), *says("b"))
 
-    registry, reply = run(registry, replace(file("a b", ""), said=moved))
+    registry, reply = run(registry, replace(file("a b", ""), declared=moved))
 
     assert reply.changes == (BackendChange("a", "changed", ("address",)),)
 
@@ -385,9 +385,9 @@ def test_a_file_keeps_active_min() -> None:
 
 @pytest.mark.parametrize("version", [0, 2, 3])
 def test_new_instance_changes_nothing_and_reports_differences(version: int) -> None:
-    registry = apply_accepted(NEW, file(None, "a b c", version=3))
+    registry = apply_accepted(NEW, file(None, "a b c", serial=3))
 
-    after, reply = run(registry, file(None, "a=2 b d", version=version))
+    after, reply = run(registry, file(None, "a=2 b d", serial=version))
 
     assert after is registry
     assert (reply.outcome, reply.differs) == (Outcome.UNCHANGED, ("c", "a", "d"))
@@ -402,21 +402,21 @@ def test_new_instance_with_the_same_file_reports_no_differences() -> None:
 
 
 def test_new_instance_with_a_higher_version_is_diffed_against_the_view() -> None:
-    registry = apply_accepted(NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A))
+    registry = apply_accepted(NEW, file(None, "a b", serial=3), patch("b", BackendFields(weight=9)), put(A))
 
-    registry, reply = run(registry, file(None, "a=2 b c", version=4))
+    registry, reply = run(registry, file(None, "a=2 b c", serial=4))
 
     assert reply.differs == ()
     assert holds(registry) == f"{A}=1 a=2 b=9 c=1"
     assert view(registry) == "a=2 b=1 c=1"
-    after, _ = run(registry, file(None, "a b", version=4))
+    after, _ = run(registry, file(None, "a b", serial=4))
     assert after is registry
 
 
 def test_file_version_never_decreases() -> None:
-    registry = apply_accepted(NEW, file(None, "a", version=5), file("a", "a=2", version=2))
+    registry = apply_accepted(NEW, file(None, "a", serial=5), file("a", "a=2", serial=2))
 
-    after, reply = run(registry, file(None, "a=3", version=5))
+    after, reply = run(registry, file(None, "a=3", serial=5))
 
     assert (after, reply.differs) == (registry, ("a",))
 
@@ -425,9 +425,9 @@ def test_file_version_never_decreases() -> None:
 
 
 def test_sync_sets_the_view_to_the_given_file() -> None:
-    registry = apply_accepted(NEW, file(None, "a b", version=3), patch("b", BackendFields(weight=9)), put(A))
+    registry = apply_accepted(NEW, file(None, "a b", serial=3), patch("b", BackendFields(weight=9)), put(A))
 
-    registry, reply = run(registry, SyncFile(said=says("a=2 b c"), **BASE))
+    registry, reply = run(registry, SyncFile(declared=says("a=2 b c"), **BASE))
 
     assert view(registry) == "a=2 b=1 c=1"
     assert holds(registry) == f"{A}=1 a=2 b=9 c=1"
@@ -437,17 +437,17 @@ def test_sync_sets_the_view_to_the_given_file() -> None:
 def test_sync_refuses_to_empty_an_upstream() -> None:
     registry = apply_accepted(NEW, file(None, "a b"))
 
-    assert refusal_code(registry, SyncFile(said=(), **BASE)) is RefusalCode.WOULD_EMPTY
+    assert refusal_code(registry, SyncFile(declared=(), **BASE)) is RefusalCode.WOULD_EMPTY
 
 
 def test_sync_creates_an_unknown_upstream() -> None:
-    registry = apply_accepted(NEW, SyncFile(said=says("a"), **BASE))
+    registry = apply_accepted(NEW, SyncFile(declared=says("a"), **BASE))
 
     assert holds(registry) == "a=1"
 
 
 def test_files_of_other_instances_are_outdated_after_a_sync() -> None:
-    registry = apply_accepted(NEW, file(None, "a b"), SyncFile(said=says("a=2 b"), **BASE))
+    registry = apply_accepted(NEW, file(None, "a b"), SyncFile(declared=says("a=2 b"), **BASE))
 
     after, reply = run(registry, file("a=3 b", "a b"))
 

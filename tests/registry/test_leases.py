@@ -153,7 +153,7 @@ def test_lease_numbers_are_never_reused() -> None:
 
 
 def test_a_file_neither_grants_nor_ends_a_lease() -> None:
-    said = first_file(A, keys(1)[0], version=2)
+    said = first_file(A, keys(1)[0], serial=2)
 
     registry = apply_accepted(with_leased(1, A), said)
 

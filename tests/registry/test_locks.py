@@ -42,7 +42,7 @@ def release(token: int, lock: str = "nightly", **more: Any) -> ReleaseLock:
 
 
 def end(*keys: str, term: int = 0) -> EndLocks:
-    return EndLocks(ends=tuple(("nightly", f"ops/{key}") for key in keys), at=5.0, term=term)
+    return EndLocks(requests=tuple(("nightly", f"ops/{key}") for key in keys), at=5.0, term=term)
 
 
 def owner(registry: Registry) -> str:
@@ -131,7 +131,7 @@ def test_repeated_request_returns_the_current_lock_status() -> None:
 def test_repeated_request_returns_lock_status_after_key_eviction() -> None:
     registry = apply_accepted(EMPTY, take("a"), take("b", wait=30.0))
     # Simulate eviction by ten thousand other writes.
-    registry = replace(registry, answers=IdempotencyCache())
+    registry = replace(registry, idempotency_results=IdempotencyCache())
 
     after, holds = run(registry, take("a"))
     _, waits = run(registry, take("b", wait=30.0))
@@ -184,7 +184,7 @@ STEPS = st.one_of(
     st.builds(release, st.integers(8, 20), st.sampled_from(["x", "y"]), force=st.booleans()),
     st.builds(
         EndLocks,
-        ends=st.lists(st.tuples(st.sampled_from("xy"), KEYS.map("ops/{}".format))).map(tuple),
+        requests=st.lists(st.tuples(st.sampled_from("xy"), KEYS.map("ops/{}".format))).map(tuple),
         at=st.just(1.0),
     ),
 )
@@ -213,7 +213,7 @@ class Leader:
 
     def due(self, now: float) -> list[str]:
         ends = self.clocks.expiry_commands(self.registry, now, "a", now)
-        return [request for each in ends if isinstance(each, EndLocks) for _, request in each.ends]
+        return [request for each in ends if isinstance(each, EndLocks) for _, request in each.requests]
 
     def renew(self, token: int, now: float) -> bool:
         return self.clocks.renew_lock(self.registry, "nightly", token, now)

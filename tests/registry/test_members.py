@@ -39,7 +39,7 @@ def test_a_member_is_added_promoted_and_removed() -> None:
     assert registry.members == {7: Member(7, "a", ADDRESS, True, ChangeStamp(BY, 3, 2_000.0))}
 
     registry = apply_member_change(registry, "remove", 7, context())
-    assert (registry.members, registry.removed, registry.revision) == ({}, (7,), 4)
+    assert (registry.members, registry.removed_members, registry.revision) == ({}, (7,), 4)
 
 
 def test_duplicate_name_resolves_to_the_newer_member() -> None:
@@ -57,7 +57,7 @@ def test_list_of_removed_member_ids_is_limited() -> None:
     for number in range(1, REMOVED_MAX + 3):
         registry = apply_member_change(registry, "remove", number, context())
 
-    assert registry.removed == tuple(range(3, REMOVED_MAX + 3))
+    assert registry.removed_members == tuple(range(3, REMOVED_MAX + 3))
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_members_are_part_of_the_plain_form_and_of_the_hash() -> None:
 
 def test_a_registry_of_a_newer_level_is_not_read() -> None:
     with pytest.raises(ValueError, match="feature level 99"):
-        registry_from_dict(to_dict(with_backends(A)) | {"level": 99})
+        registry_from_dict(to_dict(with_backends(A)) | {"feature_level": 99})
 
 
 def test_a_member_that_moved_is_found_at_its_new_address() -> None:

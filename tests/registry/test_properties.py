@@ -40,7 +40,6 @@ from lb.registry import (
     RenewLease,
     Restore,
     RolloutStage,
-    SetSplit,
     SetSplits,
     SyncFile,
     UpstreamEntry,
@@ -92,7 +91,7 @@ SAYS = DeclaredBackends({"app": (FileBackend(B),), "web": None})
 DUE = st.tuples(st.sampled_from(["app", "web"]), KEYS, st.integers(0, 5))
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(PutBackend, key=KEYS, fields=FIELDS, if_none_match=st.booleans(), **COMMON),
-    st.builds(PatchBackend, key=KEYS, fields=FIELDS, lasts=st.none() | st.just(5.0), **COMMON),
+    st.builds(PatchBackend, key=KEYS, fields=FIELDS, duration_s=st.none() | st.just(5.0), **COMMON),
     st.builds(
         EndOverrides,
         due=st.lists(st.tuples(st.just("app"), KEYS, st.just(5.0))).map(tuple),
@@ -103,10 +102,10 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         PatchUpstream, edits=st.lists(st.tuples(KEYS, st.none() | FIELDS), max_size=3).map(tuple), **COMMON
     ),
     st.builds(
-        ApplyFile, remembered=st.none() | SAID, said=st.none() | SAID, version=st.integers(0, 2), **COMMON
+        ApplyFile, previous=st.none() | SAID, declared=st.none() | SAID, serial=st.integers(0, 2), **COMMON
     ),
-    st.builds(SyncFile, said=SAID, version=st.integers(0, 2), **COMMON),
-    st.builds(RemoveUpstream, named_by=st.just(()) | st.just(("a",)), **COMMON),
+    st.builds(SyncFile, declared=SAID, serial=st.integers(0, 2), **COMMON),
+    st.builds(RemoveUpstream, used_by=st.just(()) | st.just(("a",)), **COMMON),
     st.builds(RenewLease, key=KEYS, **COMMON),
     st.builds(ExpireLeases, term=st.integers(1, 2), due=st.lists(DUE, max_size=4).map(tuple), **ABOUT_NONE),
     st.builds(RaiseFeatureLevel, level=st.integers(0, FEATURE_LEVEL), **ABOUT_NONE),
@@ -122,15 +121,15 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(
         VoteOnRollout,
         rollout=ROLLOUTS,
-        no=st.sampled_from(["", "", "", "no"]),
+        rejection=st.sampled_from(["", "", "", "no"]),
         digest=st.just(SAYS.digest()),
-        says=st.just(SAYS),
+        declared=st.just(SAYS),
         **ABOUT_NONE,
     ),
     st.builds(
         EndRollout,
         rollout=ROLLOUTS,
-        how=st.sampled_from(["confirm", "rollback", "release", "x"]),
+        action=st.sampled_from(["confirm", "rollback", "detach", "x"]),
         **ABOUT_NONE,
     ),
     st.builds(
@@ -149,12 +148,6 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         **ABOUT_NONE,
     ),
     st.builds(
-        SetSplit,
-        route=st.sampled_from(["r", "s"]),
-        shares=st.sampled_from([(), (("a", 1.0),), (("a", 0.99), ("b", 0.01)), (("a", 0.5),)]),
-        **ABOUT_NONE,
-    ),
-    st.builds(
         SetSplits,
         splits=st.lists(
             st.tuples(st.sampled_from("rst"), st.sampled_from([(), (("a", 1.0),), (("a", 0.5),)])), max_size=3
@@ -164,7 +157,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(
         BlockClient,
         client=st.sampled_from(["192.0.2.1", "2001:db8::/64", "x"]),
-        lasts=st.sampled_from([0, 1.5, 1e9]),
+        duration_s=st.sampled_from([0, 1.5, 1e9]),
         **ABOUT_NONE,
     ),
     st.builds(
@@ -177,7 +170,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(ReleaseLock, lock=st.just("x"), token=st.integers(0, 9), **ABOUT_NONE),
     st.builds(
         EndLocks,
-        ends=st.lists(st.sampled_from([("x", "/k1"), ("y", "ops/k2")])).map(tuple),
+        requests=st.lists(st.sampled_from([("x", "/k1"), ("y", "ops/k2")])).map(tuple),
         term=st.integers(0, 2),
         **ABOUT_NONE,
     ),
@@ -242,7 +235,7 @@ def test_membership_and_contents_are_independent(steps: list[Any]) -> None:
 
     assert both.revision == contents.revision + members.revision
     assert both.members.keys() == members.members.keys()
-    assert both.removed == members.removed
+    assert both.removed_members == members.removed_members
     assert both.upstreams.keys() == contents.upstreams.keys()
     assert registry_from_dict(json_round_trip(to_dict(both))) == both
 

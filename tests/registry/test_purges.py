@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from lb.model import PURGES_MAX
-from lb.registry import Actor, PurgeCache, Registry, Restore, required_feature_level, to_dict
+from lb.registry import Actor, PurgeCache, Registry, Restore, to_dict
 from lb.registry.commands import RefusalCode
 from lb.registry.purges import TAG_LENGTH_MAX, TAGS_MAX
 from lb.registry.restore import restorable_parts
@@ -68,14 +68,10 @@ def test_tags_per_purge_are_limited() -> None:
 
 def test_restore_neither_adds_nor_removes_purges() -> None:
     """Purges concern the responses that instances currently cache."""
-    then = apply_accepted(Registry("g", level=2), purge("a"))
+    then = apply_accepted(Registry("g"), purge("a"))
     now = apply_accepted(then, purge("b"))
     content = restorable_parts(to_dict(then))
 
     after = apply_accepted(now, Restore(content=content, by=BY, at=2000.0))
 
     assert after.purges == now.purges
-
-
-def test_purges_require_feature_level_2() -> None:
-    assert required_feature_level(purge("a")) == 2

@@ -31,7 +31,7 @@ from lb.registry import (
     Rollout,
     RolloutStage,
     SetElection,
-    SetSplit,
+    SetSplits,
     SyncFile,
     apply,
     apply_member_change,
@@ -74,7 +74,7 @@ def contents(registry: Registry) -> Any:
     """Return the data that a restore covers, without change metadata."""
     plain = backup(registry)["upstreams"]
     for upstream in plain.values():
-        for each in (*upstream["backends"], upstream["view"], upstream):
+        for each in (*upstream["backends"], upstream["last_applied"], upstream):
             for name in ("changed", "revision", "lease"):
                 each.pop(name, None)
         upstream["backends"].sort(key=lambda backend: backend["address"])
@@ -93,7 +93,7 @@ def test_restore_makes_contents_equal_to_the_file_in_one_new_revision() -> None:
         remove(B),
         patch(A, BackendFields(weight=7)),
         put("10.0.0.9:80"),
-        SyncFile(said=(), force=True, **BASE),
+        SyncFile(declared=(), force=True, **BASE),
         RemoveUpstream(upstream="web", by=BY, at=1.0),
         first_file(A, upstream="new"),
     )
@@ -124,7 +124,7 @@ def test_restore_keeps_id_members_level_and_answers() -> None:
 
     restored = apply_accepted(later, restore(backup(saved) | {"id": "f" * 32}))
 
-    assert (restored.id, restored.members, restored.level) == (later.id, later.members, 1)
+    assert (restored.id, restored.members, restored.feature_level) == (later.id, later.members, 1)
     assert run(restored, put(B, idempotency_key="k"))[1].repeated
 
 
@@ -171,11 +171,11 @@ def test_restore_must_not_empty_an_upstream_without_force() -> None:
 STAY = {  # Fields that a restore leaves unchanged, with reasons.
     "id": "it is another group's, or this one's already",
     "members": "they are who is there now",
-    "removed": "ids of members belong to their group",
-    "level": "members agree on it, by what they know",
+    "removed_members": "ids of members belong to their group",
+    "feature_level": "members agree on it, by what they know",
     "election": "members agree on it, by their files",
-    "moved": "a backup is put back where the registry is now",
-    "answers": "they are to writes of this group",
+    "migrated_to": "a backup is put back where the registry is now",
+    "idempotency_results": "they are to writes of this group",
     "purges": "they are about answers that instances hold now",
     "locks": "holders learn that their locks are lost and must acquire them again",
 }
@@ -185,12 +185,12 @@ def full() -> Registry:
     """Return a registry with data of every kind. Extend it when a kind is added."""
     rolled_out = Rollout(2, ChangeStamp(BY, 2, 2_000.0), RolloutStage.ACTIVE, "new", "config", {"a": Vote()})
     member = encode_member_context("a", "10.0.0.1:9901", BY, 1.0)
-    before = replace(with_backends(A), rollouts=(rolled_out,), removed=(9,))
+    before = replace(with_backends(A), rollouts=(rolled_out,), removed_members=(9,))
     return apply_accepted(
-        replace(apply_member_change(before, "add", 7, member), moved="", election="paxos"),
+        replace(apply_member_change(before, "add", 7, member), migrated_to="", election="paxos"),
         put(B, BackendFields(ttl=15.0), idempotency_key="k"),
-        SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
-        BlockClient(client="203.0.113.7", lasts=7_200.0, by=BY, at=2_000.0),
+        SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0),
+        BlockClient(client="203.0.113.7", duration_s=7_200.0, by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
         AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
         MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
@@ -199,7 +199,7 @@ def full() -> Registry:
 
 def test_a_restore_brings_back_every_kind_of_data_that_a_backup_has() -> None:
     with next_version():
-        saved, empty = replace(full(), level=NEXT), Registry("f" * 32, level=NEXT)
+        saved, empty = replace(full(), feature_level=NEXT), Registry("f" * 32, feature_level=NEXT)
         restored = apply_accepted(empty, restore(backup(saved)))
 
     def plain(registry: Registry, kind: str) -> Any:
@@ -209,8 +209,8 @@ def test_a_restore_brings_back_every_kind_of_data_that_a_backup_has() -> None:
         assert getattr(saved, kind) != getattr(Registry(""), kind), f"`full` has no {kind}"
         if kind in STAY:
             assert plain(restored, kind) == plain(empty, kind), kind
-        elif kind == "granted":
-            assert restored.granted > saved.granted  # Leases restart.
+        elif kind == "lease_generation":
+            assert restored.lease_generation > saved.lease_generation  # Leases restart.
         elif kind == "revision":
             assert restored.revision > saved.revision + REVISION_BUMP
         elif kind == "upstreams":
@@ -226,7 +226,7 @@ def without_stamps(plain: Any) -> Any:
 
 
 def test_restore_applies_if_only_a_split_or_the_revision_differs() -> None:
-    saved = apply_accepted(with_backends(A), SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0))
+    saved = apply_accepted(with_backends(A), SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0))
     fresh = replace(with_backends(A), id="f" * 32)
 
     split, reply = run(replace(saved, splits={}), restore(backup(saved)))
@@ -245,7 +245,7 @@ def test_restore_applies_if_only_a_split_or_the_revision_differs() -> None:
 
 def test_client_blocked_after_the_backup_stays_blocked() -> None:
     def block(client: str, at: float) -> BlockClient:
-        return BlockClient(client=client, lasts=600.0, by=BY, at=at)
+        return BlockClient(client=client, duration_s=600.0, by=BY, at=at)
 
     saved = apply_accepted(with_backends(A), block("10.1.1.1", 2_000.0))
     later = apply_accepted(replace(saved, blocks={}), block("10.1.1.2", 2_500.0))
@@ -267,9 +267,9 @@ def test_two_restores_of_one_backup_never_give_the_same_revision() -> None:
 
 def test_renumbering_invalidates_all_earlier_revisions() -> None:
     before = apply_accepted(
-        with_backends(A, B), SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0)
+        with_backends(A, B), SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0)
     )
-    after = apply_accepted(before, BumpRevision(told=70, by=BY, at=2_000.0))
+    after = apply_accepted(before, BumpRevision(highest_known=70, by=BY, at=2_000.0))
 
     assert after.revision >= 70 + REVISION_BUMP
     assert contents(after) == contents(before)
@@ -282,9 +282,9 @@ def test_renumbering_invalidates_all_earlier_revisions() -> None:
 
 
 def test_election_algorithm_is_stored_in_the_registry() -> None:
-    registry = apply_accepted(with_backends(A), SetElection(rule="paxos", by=BY, at=1.0))
+    registry = apply_accepted(with_backends(A), SetElection(algorithm="paxos", by=BY, at=1.0))
     assert registry.election == "paxos"
-    assert run(registry, SetElection(rule="paxos", by=BY, at=1.0))[1].outcome is Outcome.UNCHANGED
+    assert run(registry, SetElection(algorithm="paxos", by=BY, at=1.0))[1].outcome is Outcome.UNCHANGED
 
 
 CHANGED = to_dict(ChangeStamp(BY, 1, 1.0))
@@ -309,9 +309,9 @@ def spoilt(path: str, value: Any) -> Any:
         {},
         {"upstreams": []},
         {"upstreams": {"app": None}},
-        spoilt("level", 2),
-        spoilt("level", "new"),
-        spoilt("upstreams/a b", {"revision": 1, "backends": [], "view": None}),
+        spoilt("feature_level", 2),
+        spoilt("feature_level", "new"),
+        spoilt("upstreams/a b", {"revision": 1, "backends": [], "last_applied": None}),
         spoilt("backend/address", "nowhere"),
         spoilt("backend/address", ["10.0.0.1:80"]),
         spoilt("backend/name", "a b"),
@@ -327,13 +327,13 @@ def spoilt(path: str, value: Any) -> Any:
         spoilt("backend/ttl", 1),
         spoilt("backend/ttl", "15s"),
         spoilt("backend/until", "soon"),
-        spoilt("backend/back", {"heaven": 1}),
-        spoilt("backend/back", {"state": "active"}),
-        spoilt("upstreams/app/view/said", [{"address": "nowhere"}]),
-        spoilt("upstreams/app/view/said", [{"address": A, "backup": "yes"}]),
-        spoilt("upstreams/app/view/past", [1]),
-        spoilt("upstreams/app/view/past", ["x"] * (PAST_VIEWS_MAX + 1)),
-        spoilt("upstreams/app/view/version", "2"),
+        spoilt("backend/revert_to", {"heaven": 1}),
+        spoilt("backend/revert_to", {"state": "active"}),
+        spoilt("upstreams/app/last_applied/declared", [{"address": "nowhere"}]),
+        spoilt("upstreams/app/last_applied/declared", [{"address": A, "backup": "yes"}]),
+        spoilt("upstreams/app/last_applied/past_digests", [1]),
+        spoilt("upstreams/app/last_applied/past_digests", ["x"] * (PAST_VIEWS_MAX + 1)),
+        spoilt("upstreams/app/last_applied/serial", "2"),
         spoilt("splits", {"r": {"shares": [["app", 0.5]], "changed": CHANGED}}),
         spoilt("blocks", {"all": {"until": 9.0, "changed": CHANGED}}),
     ],
@@ -343,7 +343,9 @@ def test_invalid_backup_is_refused(content: Any) -> None:
 
 
 def test_temporary_override_is_restored_and_expires() -> None:
-    saved = apply_accepted(with_backends(A, B), patch(A, BackendFields(state=State.DRAINING), lasts=60.0))
+    saved = apply_accepted(
+        with_backends(A, B), patch(A, BackendFields(state=State.DRAINING), duration_s=60.0)
+    )
 
     registry = apply_accepted(with_backends(A, B), restore(backup(saved)))
 
@@ -360,7 +362,7 @@ def test_the_level_is_raised_and_never_lowered() -> None:
 
     registry, reply = run(registry, RaiseFeatureLevel(level=1, by=BY, at=1.0))
 
-    assert (registry.level, reply.outcome) == (1, Outcome.UNCHANGED)
+    assert (registry.feature_level, reply.outcome) == (1, Outcome.UNCHANGED)
 
 
 def test_a_raised_level_takes_no_revision() -> None:
@@ -369,7 +371,7 @@ def test_a_raised_level_takes_no_revision() -> None:
     with next_version():
         after, reply = apply(before, RaiseFeatureLevel(level=NEXT, by=BY, at=1.0))
 
-    assert (after.level, after.revision, reply.outcome) == (NEXT, before.revision, Outcome.CHANGED)
+    assert (after.feature_level, after.revision, reply.outcome) == (NEXT, before.revision, Outcome.CHANGED)
     assert apply(after, RaiseFeatureLevel(level=1, by=BY, at=1.0))[0] is after
 
 
@@ -462,7 +464,7 @@ def test_each_idempotency_key_is_stored() -> None:
         command: PutBackend = put(B, BackendFields(weight=number), idempotency_key=f"k{number}")
         registry = apply_accepted(registry, command)
 
-    assert list(registry.answers) == ["ops/k0", "ops/k1", "ops/k2"]
+    assert list(registry.idempotency_results) == ["ops/k0", "ops/k1", "ops/k2"]
 
 
 @pytest.mark.parametrize("labels", [{}, {"long": "x" * 250}])

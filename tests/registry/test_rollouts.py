@@ -62,7 +62,7 @@ def offer(member: str = "a", **more: Any) -> ProposeRollout:
 def yes(registry: Registry, member: str, what: DeclaredBackends | None = None) -> VoteOnRollout:
     what = what or says(A, B)
     told = what if member == "a" else None
-    return vote(registry, member, digest=what.digest(), says=told)
+    return vote(registry, member, digest=what.digest(), declared=told)
 
 
 def vote(registry: Registry, member: str, **more: Any) -> VoteOnRollout:
@@ -72,7 +72,7 @@ def vote(registry: Registry, member: str, **more: Any) -> VoteOnRollout:
 
 
 def end(registry: Registry, how: str) -> EndRollout:
-    return EndRollout(rollout=registry.rollouts[-1].id, how=how, by=Actor("ops", "b"), at=11.0)
+    return EndRollout(rollout=registry.rollouts[-1].id, action=how, by=Actor("ops", "b"), at=11.0)
 
 
 def expire(registry: Registry, stage: RolloutStage, term: int = TERM) -> ExpireRollout:
@@ -92,7 +92,7 @@ def play(registry: Registry, script: str, what: DeclaredBackends | None = None) 
             case "a" | "b" | "c" | "d":
                 command = yes(registry, bare, what)
             case "-a" | "-b" | "-c":
-                command = vote(registry, bare[1], no="no certificate")
+                command = vote(registry, bare[1], rejection="no certificate")
             case "late-vote":
                 command = expire(registry, RolloutStage.VOTING)
             case "unconfirmed":
@@ -128,7 +128,7 @@ def play(registry: Registry, script: str, what: DeclaredBackends | None = None) 
         ("trial a b c", RolloutStage.UNCONFIRMED, ""),
         ("trial a b c late-vote", RolloutStage.UNCONFIRMED, ""),  # The timeout was for an earlier stage.
         ("trial a b c offer!", RolloutStage.UNCONFIRMED, ""),
-        ("trial a b c release!", RolloutStage.UNCONFIRMED, ""),
+        ("trial a b c detach!", RolloutStage.UNCONFIRMED, ""),
         ("trial a b c confirm confirm unconfirmed", RolloutStage.ACTIVE, ""),
         ("trial a b c unconfirmed", RolloutStage.REVERTED, "the rollout was not confirmed within 60 s"),
         (
@@ -138,14 +138,14 @@ def play(registry: Registry, script: str, what: DeclaredBackends | None = None) 
         ),
         ("offer a b c rollback", RolloutStage.REVERTED, "rolled back by an operator"),
         ("offer a b c rollback rollback!", RolloutStage.REVERTED, "rolled back by an operator"),
-        ("offer a b c release", RolloutStage.DETACHED, ""),
-        ("offer a b c release rollback!", RolloutStage.DETACHED, ""),
+        ("offer a b c detach", RolloutStage.DETACHED, ""),
+        ("offer a b c detach rollback!", RolloutStage.DETACHED, ""),
     ],
 )
 def test_vote_sequence_leads_to_the_expected_stage(script: str, stage: RolloutStage, why: str) -> None:
     registry = play(with_backends(A), script)
     rollout = registry.rollouts[-1]
-    assert (rollout.stage, rollout.why) == (stage, why)
+    assert (rollout.stage, rollout.reason) == (stage, why)
     assert (rollout.ended is None) == (rollout.is_active or stage is RolloutStage.VOTING)
     kept = stage in (RolloutStage.VOTING, RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)
     assert bool(rollout.config) == kept, "a config that no instance uses is not stored"
@@ -157,19 +157,19 @@ def test_rollout_activates_and_updates_the_view_in_one_revision() -> None:
     assert after.revision == before.revision + 1
     assert set(app(before).backends) == {A, C}
     assert set(app(after).backends) == {A, B}
-    view = app(after).view
+    view = app(after).last_applied
     assert view is not None
-    assert set(view.said) == {A, B}
+    assert set(view.declared) == {A, B}
     assert after.active_rollout is not None
-    assert after.active_rollout.since is not None
-    assert after.active_rollout.since.revision == after.revision == app(after).revision
+    assert after.active_rollout.activated is not None
+    assert after.active_rollout.activated.revision == after.revision == app(after).revision
 
 
 def test_rollout_that_would_empty_an_upstream_is_aborted() -> None:
     start = apply_accepted(with_backends(A, B), patch(A, BackendFields(state=State.DISABLED)))
     registry = play(start, "offer a b c", says(A))
     assert registry.rollouts[-1].stage is RolloutStage.ABORTED
-    assert registry.rollouts[-1].why == "app would be left without an active backend"
+    assert registry.rollouts[-1].reason == "app would be left without an active backend"
     assert registry.upstreams == start.upstreams
     forced, _ = apply(start, offer(force=True))
     assert play(forced, "a b c", says(A)).active_rollout is not None
@@ -177,13 +177,13 @@ def test_rollout_that_would_empty_an_upstream_is_aborted() -> None:
 
 def test_active_min_is_taken_from_the_new_config() -> None:
     registry = play(with_backends(A, B, C), "offer a b c", says(A, active_min={"app": 0.9}))
-    assert "below active_min = 0.9" in registry.rollouts[-1].why
+    assert "below active_min = 0.9" in registry.rollouts[-1].reason
 
 
 def test_abort_reason_names_the_instance_with_different_backends() -> None:
     registry = play(with_backends(A), "offer a b")
     registry, _ = apply(registry, vote(registry, "c", digest=says(C).digest()))
-    assert registry.rollouts[-1].why == "the config produces different backends on c than on a"
+    assert registry.rollouts[-1].reason == "the config produces different backends on c than on a"
 
 
 def test_proposer_must_supply_the_backend_lists() -> None:
@@ -231,7 +231,7 @@ def test_backends_are_as_they_were_after_a_revert() -> None:
 def test_revert_restores_an_upstream_that_had_no_file_backends() -> None:
     """Otherwise reverted backends would keep serving and the next file would look outdated."""
     back = play(Registry("0" * 32), "offer a b c rollback", says(C))
-    assert (app(back).backends, app(back).view) == ({}, None)
+    assert (app(back).backends, app(back).last_applied) == ({}, None)
     assert set(app(apply_accepted(back, first_file(A))).backends) == {A}
 
 
@@ -250,15 +250,15 @@ def test_revert_is_limited_to_retained_rollouts() -> None:
     registry = play(registry, "rollback")
     assert registry.active_rollout is not None
     assert registry.active_rollout.id == second.id
-    gone = EndRollout(rollout=second.id, how="rollback", by=Actor("ops", "a"), at=1.0)
+    gone = EndRollout(rollout=second.id, action="rollback", by=Actor("ops", "a"), at=1.0)
     assert refusal_code(registry, gone) is RefusalCode.ROLLOUT_FINISHED
 
 
 def test_revert_targets_the_rollout_active_at_commit_time() -> None:
     registry = play(with_backends(A), "offer a b c trial")
     first, second = registry.rollouts
-    release = EndRollout(rollout=first.id, how="release", by=Actor("ops", "a"), at=1.0)
-    registry = play(apply_accepted(registry, release), "a b c unconfirmed")
+    detach = EndRollout(rollout=first.id, action="detach", by=Actor("ops", "a"), at=1.0)
+    registry = play(apply_accepted(registry, detach), "a b c unconfirmed")
     assert registry.rollouts[-1].id == second.id
     assert registry.rollouts[-1].stage is RolloutStage.REVERTED
     assert registry.active_rollout is None
@@ -298,7 +298,7 @@ def test_timeouts_use_the_leaders_clock() -> None:
 
 VOTES = ("a", "b", "c", "-a", "-b", "-c")
 TIMES = ("late-vote", "unconfirmed")
-WORDS = st.sampled_from(["offer", "trial", *VOTES, *TIMES, "confirm", "rollback", "release"])
+WORDS = st.sampled_from(["offer", "trial", *VOTES, *TIMES, "confirm", "rollback", "detach"])
 
 
 @given(st.lists(WORDS, max_size=25))
@@ -311,24 +311,24 @@ def test_rollout_invariants_hold_in_any_order(words: list[str]) -> None:
         except AssertionError:
             registry = play(registry, word + "!")
         for rollout in registry.rollouts:
-            if rollout.since is not None:
-                assert all(vote is not None and not vote.no for vote in rollout.votes.values())
+            if rollout.activated is not None:
+                assert all(vote is not None and not vote.rejection for vote in rollout.votes.values())
         if (active_rollout := registry.active_rollout) is not None:
             assert_kept(registry, active_rollout)
 
 
 def assert_kept(registry: Registry, rollout: Rollout) -> None:
     assert rollout.config
-    before = [each for each in registry.rollouts if each.id == rollout.over]
+    before = [each for each in registry.rollouts if each.id == rollout.replaces]
     assert all(each.stage is not RolloutStage.ABORTED for each in before)
 
 
 def test_the_state_hash_covers_the_stage_of_a_rollout_but_not_the_wording_of_its_reason() -> None:
     registry = play(with_backends(A), "offer a b late-vote")
     [rollout] = registry.rollouts
-    assert rollout.why
+    assert rollout.reason
 
-    reworded = replace(registry, rollouts=(replace(rollout, why="old wording"),))
+    reworded = replace(registry, rollouts=(replace(rollout, reason="old wording"),))
     reverted = replace(registry, rollouts=(replace(rollout, stage=RolloutStage.REVERTED),))
 
     assert state_hash(reworded) == state_hash(registry) != state_hash(reverted)

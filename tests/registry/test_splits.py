@@ -10,11 +10,9 @@ from lb.registry import (
     Actor,
     Outcome,
     Registry,
-    SetSplit,
     SetSplits,
     Shares,
     apply,
-    required_feature_level,
     splits,
 )
 from lb.registry.commands import RefusalCode
@@ -22,7 +20,7 @@ from registry.harness import apply_accepted, refusal_code
 
 BY = Actor(token="deploy", member="a")
 BLUE, GREEN = (("blue", 1.0),), (("green", 1.0),)
-EMPTY = Registry("0" * 32, level=3)
+EMPTY = Registry("0" * 32)
 
 
 def switch(*changes: tuple[str, Shares], **more: Any) -> SetSplits:
@@ -62,8 +60,3 @@ def test_one_refused_route_refuses_all(
 
     assert refusal_code(before, command) is code
     assert apply(before, command)[0] is before
-
-
-def test_only_the_command_for_several_routes_needs_feature_level_3() -> None:
-    assert required_feature_level(switch(("a", GREEN))) == 3
-    assert required_feature_level(SetSplit(route="a", shares=GREEN, by=BY, at=1.0)) == 1

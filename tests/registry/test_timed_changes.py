@@ -40,7 +40,7 @@ def of(registry: Registry, key: str = A) -> BackendEntry:
 
 
 def test_temporary_drain_expires() -> None:
-    registry = apply_accepted(with_backends(A, B), patch(A, DRAINING, lasts=60.0))
+    registry = apply_accepted(with_backends(A, B), patch(A, DRAINING, duration_s=60.0))
     assert of(registry).state is State.DRAINING
     assert of(registry).until == AT + 60
 
@@ -70,7 +70,7 @@ class ObservedRegistry:
 @pytest.mark.parametrize("apart", [3_600.0, 0.0, -3_600.0])
 def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -> None:
     watched = ObservedRegistry()
-    watched.say(patch(A, DRAINING, lasts=10.0, at=AT + 5 + apart), now=5.0)
+    watched.say(patch(A, DRAINING, duration_s=10.0, at=AT + 5 + apart), now=5.0)
 
     assert not watched.due(14.9)
     assert watched.due(15.0)
@@ -79,8 +79,8 @@ def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -
 @pytest.mark.parametrize("apart", [7_200.0, -7_200.0])
 def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: float) -> None:
     watched = ObservedRegistry()
-    watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
-    watched.say(patch(A, BackendFields(weight=5), lasts=60.0, at=AT + 9 + apart), now=9.0)
+    watched.say(patch(A, DRAINING, duration_s=3_600.0), now=0.0)
+    watched.say(patch(A, BackendFields(weight=5), duration_s=60.0, at=AT + 9 + apart), now=9.0)
 
     assert not watched.due(3_599.0)
     assert watched.due(3_600.0)
@@ -88,8 +88,8 @@ def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: flo
 
 def test_repeated_drain_may_shorten_the_duration() -> None:
     watched = ObservedRegistry()
-    watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
-    watched.say(patch(A, DRAINING, lasts=60.0, at=AT + 9), now=9.0)
+    watched.say(patch(A, DRAINING, duration_s=3_600.0), now=0.0)
+    watched.say(patch(A, DRAINING, duration_s=60.0, at=AT + 9), now=9.0)
 
     assert watched.due(69.0)
 
@@ -97,8 +97,8 @@ def test_repeated_drain_may_shorten_the_duration() -> None:
 def test_stacked_overrides_restore_the_original_values() -> None:
     registry = apply_accepted(
         with_backends(A, B),
-        patch(A, DRAINING, lasts=60.0),
-        patch(A, BackendFields(state=State.DISABLED, weight=5), lasts=10.0),
+        patch(A, DRAINING, duration_s=60.0),
+        patch(A, BackendFields(state=State.DISABLED, weight=5), duration_s=10.0),
     )
 
     after = of(over(registry, AT + 10))
@@ -108,7 +108,9 @@ def test_stacked_overrides_restore_the_original_values() -> None:
 
 def test_a_drain_is_not_aborted_by_another_weight() -> None:
     registry = apply_accepted(
-        with_backends(A, B), patch(A, DRAINING, lasts=3_600.0), patch(A, BackendFields(weight=5), lasts=60.0)
+        with_backends(A, B),
+        patch(A, DRAINING, duration_s=3_600.0),
+        patch(A, BackendFields(weight=5), duration_s=60.0),
     )
 
     assert intents_due(registry, AT + 60) == ()
@@ -119,7 +121,7 @@ def test_a_drain_is_not_aborted_by_another_weight() -> None:
 def test_overrides_expired_per_command_are_limited() -> None:
     keys = [f"h{n}:80" for n in range(DUE_MAX + 1)]
     start = with_backends(A, *keys)
-    drained = {key: replace(app(start).backends[key], until=1.0, back={"weight": 2}) for key in keys}
+    drained = {key: replace(app(start).backends[key], until=1.0, revert_to={"weight": 2}) for key in keys}
     upstream = replace(app(start), backends={**app(start).backends, **drained})
     registry = replace(start, upstreams={"app": upstream})
 
@@ -138,7 +140,7 @@ def test_overrides_expired_per_command_are_limited() -> None:
     ],
 )
 def test_permanent_change_survives_expiry_of_an_override(meanwhile: Any, state: State, weight: int) -> None:
-    begun = patch(A, BackendFields(state=State.DRAINING, weight=3), lasts=60.0)
+    begun = patch(A, BackendFields(state=State.DRAINING, weight=3), duration_s=60.0)
     registry = apply_accepted(with_backends(A, B), begun, meanwhile)
 
     after = of(over(registry, AT + 60))
@@ -148,10 +150,10 @@ def test_permanent_change_survives_expiry_of_an_override(meanwhile: Any, state: 
 
 def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
     said = of(with_backends(A, B))
-    registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=3), lasts=60.0))
-    view = app(registry).view
+    registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=3), duration_s=60.0))
+    view = app(registry).last_applied
     assert view is not None
-    before = tuple(view.said.values())
+    before = tuple(view.declared.values())
     after = tuple(type(each)(each.address, weight=9) for each in before)
     registry = apply_accepted(registry, first_file().__class__(**_file(before, after)))
 
@@ -161,14 +163,14 @@ def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
 
 def _file(before: Any, after: Any) -> dict[str, Any]:
     plain = first_file()
-    return {"upstream": "app", "by": plain.by, "at": AT, "remembered": before, "said": after}
+    return {"upstream": "app", "by": plain.by, "at": AT, "previous": before, "declared": after}
 
 
 def test_override_expiry_never_leaves_an_upstream_without_backends() -> None:
     registry = apply_accepted(
         with_backends(A, B),
         patch(A, DRAINING),
-        patch(A, BackendFields(state=State.ACTIVE), lasts=60.0),
+        patch(A, BackendFields(state=State.ACTIVE), duration_s=60.0),
         remove(B),
     )
 
@@ -188,4 +190,4 @@ def test_override_expiry_never_leaves_an_upstream_without_backends() -> None:
     ],
 )
 def test_invalid_temporary_override_is_refused(fields: BackendFields, lasts: float) -> None:
-    assert refusal_code(with_backends(A, B), patch(A, fields, lasts=lasts)) is RefusalCode.INVALID
+    assert refusal_code(with_backends(A, B), patch(A, fields, duration_s=lasts)) is RefusalCode.INVALID

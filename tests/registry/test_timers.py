@@ -44,7 +44,7 @@ class Leader:
         for command in self.clocks.expiry_commands(self.registry, now, "a", now):
             after, reply = apply(self.registry, command, 1)
             self.follow(after, now)
-            gone += [change.key for change in reply.changes if change.what == "removed"]
+            gone += [change.key for change in reply.changes if change.action == "removed"]
         return gone
 
 

@@ -216,7 +216,7 @@ def test_several_backends_change_in_one_revision() -> None:
 
     assert after.revision == 2
     assert reply.backend is None
-    assert [(change.key, change.what) for change in reply.changes] == [
+    assert [(change.key, change.action) for change in reply.changes] == [
         (B, "removed"),
         (A, "changed"),
         (C, "changed"),
@@ -364,22 +364,22 @@ def test_storing_a_response_creates_no_revision() -> None:
 
 def test_the_last_ten_thousand_keys_are_kept() -> None:
     registry = with_backends(A)
-    answer, answers = registry_with_answer(registry), registry.answers
+    answer, answers = registry_with_answer(registry), registry.idempotency_results
     for number in range(RESULTS_MAX):
         answers = answers.with_result(f"/k{number}", answer)
-    registry = replace(registry, answers=answers)
+    registry = replace(registry, idempotency_results=answers)
 
     registry, _ = apply(registry, put(B, idempotency_key="new"))
 
-    assert len(registry.answers) == RESULTS_MAX == 10_000
-    assert "/k0" not in registry.answers
-    assert "/k1" in registry.answers
-    assert "ops/new" in registry.answers
+    assert len(registry.idempotency_results) == RESULTS_MAX == 10_000
+    assert "/k0" not in registry.idempotency_results
+    assert "/k1" in registry.idempotency_results
+    assert "ops/new" in registry.idempotency_results
 
 
 def registry_with_answer(registry: Registry) -> RecordedResult:
     after, _ = apply(registry, put(B, idempotency_key="x"))
-    return after.answers["ops/x"]
+    return after.idempotency_results["ops/x"]
 
 
 # --- Minimum of active backends ---------------------------------------------------------------
@@ -465,6 +465,6 @@ def test_an_upstream_that_no_config_names_can_be_removed() -> None:
 
 
 def test_an_upstream_that_a_config_names_stays() -> None:
-    command = RemoveUpstream(named_by=("a", "c"), **BASE)
+    command = RemoveUpstream(used_by=("a", "c"), **BASE)
 
     assert refusal_code(with_backends(A), command) is RefusalCode.UPSTREAM_IN_USE

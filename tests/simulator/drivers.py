@@ -242,15 +242,15 @@ class Group:
             raise ViolationError("one registry", "they differ")
         if self.broken:
             raise ViolationError("nobody stops", "; ".join(self.broken))
-        answers = {key.partition("/")[2]: each for key, each in registries[0].answers.items()}
+        answers = {key.partition("/")[2]: each for key, each in registries[0].idempotency_results.items()}
         for key, revision in self.answered.items():
             if key not in answers or answers[key].revision != revision:
                 raise ViolationError("replies are truthful", f"{key} was done at {revision}")
         if wrong := self.denied & set(answers):
             raise ViolationError("replies are truthful", f"reported as not applied: {wrong}")
         sure, perhaps = self.granted
-        if not sure <= registries[0].granted <= sure + perhaps:
-            raise ViolationError("once", f"{registries[0].granted} leases of {self.granted}")
+        if not sure <= registries[0].lease_generation <= sure + perhaps:
+            raise ViolationError("once", f"{registries[0].lease_generation} leases of {self.granted}")
 
     def _replicas(self) -> list[RaftReplica]:
         return [

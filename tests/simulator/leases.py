@@ -142,13 +142,13 @@ class Leases:
             return
         seen = self._world.tally.seen
         for change in reply.changes:
-            seen["leases expired" if change.what == "removed" else "leases suspect"] += 1
+            seen["leases expired" if change.action == "removed" else "leases suspect"] += 1
             self._fell_at[change.key] = now = self._world.event_queue.now
             early = self._until.get(change.key, 0) - now
             if early > 0:
                 raise ViolationError("leases last", f"{change.key} at {index}, {early} early")
         backends = before.upstreams[UPSTREAM].backends if reply.changes else {}
-        ended = {change.key for change in reply.changes if change.what == "removed"}
+        ended = {change.key for change in reply.changes if change.action == "removed"}
         active = {key for key, entry in backends.items() if entry.is_active}
         if active and active <= ended:
             raise ViolationError("the last active one stays", f"at {index}: {sorted(ended)}")

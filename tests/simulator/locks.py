@@ -112,7 +112,7 @@ class LockTimerDriver:
             return b""
         self._next = self.now() + AGAIN
         self._world.locks.ask_late(command)
-        self._world.tally.seen["locks ended"] += len(command.ends)
+        self._world.tally.seen["locks ended"] += len(command.requests)
         return encode_for_registry(command)
 
 
@@ -158,14 +158,14 @@ class Locks:
         inside = leader.shadow.log.last.conf.members
         levels = [each.level for each in world.members if each.number in inside]
         level = feature_level.common_feature_level(levels)
-        if level > leader.machine.registry.level:
+        if level > leader.machine.registry.feature_level:
             command = RaiseFeatureLevel(level=level, by=Actor(), at=leader.wall)
             leader.write(None, 0, 0, encode_for_registry(command))
 
     def ask_late(self, command: EndLocks) -> None:
         """Make the holders of expiring locks request a renewal at this very moment."""
         for holder in () if self._world.calm else self.holders:
-            for name, _ in command.ends:
+            for name, _ in command.requests:
                 self._world.event_queue.after(1, holder.ask_late, name)
 
     def believe(self, name: str, token: int, until: int) -> None:
@@ -266,7 +266,7 @@ class Holder:
             self._later(TTL * self._rng.random(), self._take)
         elif running:
             member = self._rng.choice(running)
-            if member.machine.registry.level < required_feature_level(self._command):
+            if member.machine.registry.feature_level < required_feature_level(self._command):
                 self._tries = 0  # No request was sent.
             else:
                 member.write(self, self._attempt, 0, encode_for_registry(self._command))
@@ -380,9 +380,9 @@ class StaleHolder(Holder):
 
     def _end_late(self) -> None:
         running = [member for member in self._world.members if member.running]
-        level = required_feature_level(EndLocks(ends=(), at=0.0))
-        if running and running[0].machine.registry.level >= level:
-            command = EndLocks(ends=((self._lock, self._request),), at=0.0)
+        level = required_feature_level(EndLocks(requests=(), at=0.0))
+        if running and running[0].machine.registry.feature_level >= level:
+            command = EndLocks(requests=((self._lock, self._request),), at=0.0)
             self._rng.choice(running).write(None, 0, 0, encode_for_registry(command))
 
     def renewed(self, attempt: int, *, held: bool) -> None:

@@ -398,7 +398,7 @@ MUTANTS = (
     Mutant(
         "the registry's dedupe table is left out of snapshots",
         "simulator.machine:Machine.load",
-        (('plain["registry"]', 'plain["registry"] | {"answers": {}}'),),
+        (('plain["registry"]', 'plain["registry"] | {"idempotency_results": {}}'),),
         (SAFETY,),
         first=10,
     ),
@@ -412,7 +412,7 @@ MUTANTS = (
     Mutant(
         "a rejection is ignored",
         f"{ROLLOUTS}:_record_vote",
-        (("if command.no:", "if False:"),),
+        (("if command.rejection:", "if False:"),),
         (ALL_OR_NONE,),
         first=ROLLOUT_SEEDS[0],
     ),

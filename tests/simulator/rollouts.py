@@ -107,7 +107,7 @@ class Voter:
         if not no:
             self._world.rollouts.agreed[voting.id].add(name)
         says = SAYS[voting.id % 2]
-        more: dict[str, Any] = {"no": no, "digest": says.digest(), "says": says}
+        more: dict[str, Any] = {"rejection": no, "digest": says.digest(), "declared": says}
         return VoteOnRollout(rollout=voting.id, by=Actor(member=name), at=0.0, **more)
 
     def _expire(self, registry: Registry) -> None:
@@ -183,10 +183,10 @@ class Rollouts:
                 at=0.0,
             )
         elif active is not None and active.stage is RolloutStage.UNCONFIRMED and self._rng.random() < 0.4:
-            command = EndRollout(rollout=active.id, how="confirm", by=by, at=0.0)
+            command = EndRollout(rollout=active.id, action="confirm", by=by, at=0.0)
         elif active is not None and self._rng.random() < 0.2:
-            how = self._rng.choice(("rollback", "release"))
-            command = EndRollout(rollout=active.id, how=how, by=by, at=0.0)
+            how = self._rng.choice(("rollback", "detach"))
+            command = EndRollout(rollout=active.id, action=how, by=by, at=0.0)
         else:
             command = ProposeRollout(
                 name="new.toml",
@@ -235,14 +235,14 @@ class Rollouts:
         since = self._since.get((rollout.id, waited), now)
         confirmed = (rollout.id, RolloutStage.ACTIVE) in self._since
         if confirmed or now < since + int(seconds * self._world.plan.lease_second):
-            raise ViolationError("a rollout has its time", f"{rollout.id}: {rollout.why}")
+            raise ViolationError("a rollout has its time", f"{rollout.id}: {rollout.reason}")
 
     def _kill(self, rollout: Rollout) -> None:
         """Possibly kill the leader or the rollout's proposer at this moment."""
         if self._world.calm or self._rng.random() >= KILLS:
             return
         by_leader = self._rng.random() < 0.7
-        offerer = rollout.offered.by.member
+        offerer = rollout.proposed.by.member
         victim = self._world.leader()
         if not by_leader:
             victim = next((m for m in self._world.members if f"m{m.number}" == offerer), None)

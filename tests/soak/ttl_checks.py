@@ -96,7 +96,7 @@ class ExpiryRecorder(Watcher):
         if data.get("kind") == "expire-leases":
             seen = time.monotonic()
             for change in data["changes"]:
-                if change["what"] == "removed":
+                if change["action"] == "removed":
                     key = f"{change['upstream']}/{change['key']}"
                     self.ends.append(LeaseExpiry(key, data["revision"], seen))
 

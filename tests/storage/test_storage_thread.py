@@ -262,7 +262,7 @@ def test_an_error_of_a_sync_ends_the_process(tmp_path: Path) -> None:
     assert done.returncode == EXIT_DISK_FAILED
     assert done.stdout == ""
     assert "the disk said no" in done.stderr
-    assert (tmp_path / "raft" / "condemned").exists()
+    assert (tmp_path / "raft" / "sync-failed").exists()
 
 
 def test_bug_ends_the_process_without_marking_the_disk_as_failed(tmp_path: Path) -> None:

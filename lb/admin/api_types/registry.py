@@ -303,12 +303,12 @@ class Changes(TypedDict):
 
 
 class StoredBackend(BackendRecord):
-    """A backend as the registry stores it. `back` has the values that return at `until`."""
+    """A backend as the registry stores it. `revert_to` has the values that return at `until`."""
 
     name: str | None
     labels: dict[str, str]
     lease: int
-    back: JsonDict
+    revert_to: JsonDict
     networks: list[str] | None
 
 
@@ -317,7 +317,7 @@ class BackendChange(TypedDict):
 
     upstream: str
     key: str
-    what: str
+    action: str
     fields: NotRequired[list[str]]
     backend: NotRequired[StoredBackend]
 
@@ -357,8 +357,6 @@ class Event(Revision, total=False):
     changes: Required[list[BackendChange]]
     member: str
     locks: list[LockChange]
-    route: str
-    shares: dict[str, float]
     splits: dict[str, dict[str, float]]
     client: str
     until: UnixTime | None

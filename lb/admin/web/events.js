@@ -88,7 +88,7 @@ function lines(plain) {
   if (!plain.changes?.length) return [`${plain.kind} ${about}`];
   return plain.changes.map((change) => {
     const now = (change.fields ?? []).map((field) => `${field} ${said(change.backend?.[field])}`);
-    const words = `${change.upstream}: ${change.key} ${change.what}`;
+    const words = `${change.upstream}: ${change.key} ${change.action}`;
     return now.length ? `${words}: ${now.join(", ")}` : words;
   });
 }

@@ -79,7 +79,7 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
             assert write(b, weight).status == 200
             before = compare_states(b)
         assert a.ask("POST", "/v1/store/migrate", {"to": "members"}).status == 200
-        until(lambda: b.group.registry.moved, "both members know of the move")
+        until(lambda: b.group.registry.migrated_to, "both members know of the move")
         addresses = {"a": a.config.listen, "b": b.config.listen}
         for node in (a, b):
             settings = {"members": addresses, "voter": node is a}
