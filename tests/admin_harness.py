@@ -385,10 +385,10 @@ class FakeInstance:
         changes = diff(self.config, loaded.config)
         if not dry_run:
             self.config = loaded.config
-        return {"generation": 2, **changes.to_dict(), "refused": [], "stale": []}
+        return {"generation": 2, **changes.to_dict(), "refused": [], "warnings": [], "stale": []}
 
     async def sync(self, by: Actor, *, dry_run: bool) -> Any:
-        return {"changed": [], "refused": [], "dry_run": dry_run}
+        return {"changed": [], "refused": [], "warnings": [], "dry_run": dry_run}
 
     async def stop(self, drain: float | None) -> None:
         self.stopped_with.append(drain)

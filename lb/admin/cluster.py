@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import tomllib
 from collections.abc import Awaitable
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, cast
 
@@ -233,7 +234,7 @@ def cluster_status_dict(status: ClusterStatus) -> api.ClusterDetails:
         "failure_tolerance": status.failure_tolerance,
         "store": status.store,
         "downgrade_window_s": round(status.rollback_window_s),
-        "members": status.members,
+        "members": [cast("api.Member", asdict(each)) for each in status.members],
         "non_members": dict(status.non_members),
     }
 

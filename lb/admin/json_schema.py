@@ -7,7 +7,6 @@ from inspect import cleandoc
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin, get_type_hints
 
-from lb.cluster.status import MemberStatus
 from lb.config import diagnostics
 from lb.support.json_types import JsonDict
 
@@ -20,7 +19,7 @@ SCALARS: dict[object, JsonDict] = {
     Any: {},
 }
 # The schema names of the dataclasses that the API returns with all of their fields.
-DATACLASSES = {MemberStatus: "Member", diagnostics.Problem: "ConfigError"}
+DATACLASSES = {diagnostics.Problem: "ConfigError"}
 
 
 class SchemaKeywords:

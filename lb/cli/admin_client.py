@@ -13,12 +13,14 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
 from urllib.parse import quote, urlencode, urlsplit
 
 import click
 
 from lb import __version__
+from lb.admin import api_types as api
 from lb.cli.admin_address import DEFAULT_ADMIN, AdminEndpoint, find_admin_endpoint
 from lb.cli.options import QUERY_META_KEY, get_option
 from lb.errors import ExitCode, OperatorError, UsageError
@@ -36,7 +38,9 @@ REQUEST_TIMEOUT_S = 15.0  # Response timeout. A reload, or a write without a quo
 RESPONSE_BYTES_MAX = 64 * 1024 * 1024
 TOKEN_BYTES_MAX = 4096
 
+Body = Mapping[str, object]
 Query = Mapping[str, object]  # False, empty and None values are omitted.
+T = TypeVar("T")  # A response type from `api_types`.
 
 
 class UnreachableError(OperatorError):
@@ -48,13 +52,16 @@ class UnreachableError(OperatorError):
 class ApiProblemError(OperatorError):
     """An RFC 9457 problem response from the admin API, with the matching `exit_status`."""
 
-    def __init__(self, status: int, problem: dict[str, Any]) -> None:
-        detail = sanitize(str(problem.get("detail") or f"the admin API returned status {status}"))
+    def __init__(self, status: int, body: object) -> None:
+        # A proxy in front of the admin API can send an error in any other format.
+        defaults = {"code": "", "detail": f"the admin API returned status {status}", "hint": ""}
+        problem = cast("api.Problem", defaults | (body if isinstance(body, dict) else {}))
         # Only config errors have the multi-line `text` field.
-        super().__init__(problem.get("text") or detail, sanitize(str(problem.get("hint") or "")))
+        message = problem.get("text") or sanitize(str(problem["detail"]))
+        super().__init__(message, sanitize(str(problem["hint"])))
         self.status = status
         self.problem = problem
-        self.code = str(problem.get("code", ""))
+        self.code = problem["code"]
         self.exit_status = ExitCode.LOCK_HELD if self.code == "lock-held" else exit_code_for_status(status)
 
 
@@ -64,16 +71,18 @@ class UnknownOutcomeError(OperatorError):
     exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
-class RequiredFieldsDict(dict[str, Any]):
+class RequiredFieldsDict(dict[str, object]):
     """
     A JSON response object in which a missing key raises UnreachableError.
 
     A missing key means that the server runs another version, or is not Accord.
     """
 
-    address = ""
+    def __init__(self, address: str, fields: dict[str, object]) -> None:
+        super().__init__(fields)
+        self.address = address
 
-    def __missing__(self, name: str) -> Any:
+    def __missing__(self, name: str) -> object:
         raise UnreachableError(
             f'the response from {self.address} has no field "{name}"',
             "check the address; if the instance runs another version of Accord, use that version's `lb`",
@@ -81,11 +90,11 @@ class RequiredFieldsDict(dict[str, Any]):
 
 
 @dataclass(frozen=True, slots=True)
-class ApiResponse:
+class ApiResponse(Generic[T]):
     """A successful admin API response: its status and parsed JSON body."""
 
     status: int
-    data: Any
+    data: T
 
 
 def exit_code_for_status(status: int) -> ExitCode:
@@ -121,21 +130,26 @@ class AdminClient:
     ca: str = ""
     base_path: str = ""  # Path prefix, if the API is behind a proxy.
 
-    def get(self, path: str, **query: object) -> ApiResponse:
-        return self.request("GET", path, query=query)
+    def get(self, returns: type[T], path: str, **query: object) -> T:
+        """Send a GET request, and return the response body. See `request`."""
+        return self.request(returns, "GET", path, query=query).data
 
     def request(
         self,
+        returns: type[T],
         method: str,
         path: str,
-        body: dict[str, Any] | None = None,
+        body: Body | None = None,
         *,
         query: Query | None = None,
         headers: dict[str, str] | None = None,
         timeout_s: float = REQUEST_TIMEOUT_S,
-    ) -> ApiResponse:
+    ) -> ApiResponse[T]:
         """
-        Send one request and return the response. `timeout_s` is the socket timeout.
+        Send one request and return the response.
+
+        `returns` is the type that the operation declares for its response, such as `api.Status`.
+        `timeout_s` is the socket timeout.
 
         Raises:
             ApiProblemError: The response has an error status.
@@ -146,17 +160,16 @@ class AdminClient:
         target = _path_with_query(path, query or {})
         status, parsed = self._send_request(method, target, body, headers or {}, timeout_s)
         if status >= 400:
-            problem = parsed if isinstance(parsed, dict) else {}
-            raise ApiProblemError(status, problem)
-        return ApiResponse(status, parsed)
+            raise ApiProblemError(status, parsed)
+        return ApiResponse(status, cast("T", parsed))
 
     def check_ready(self, timeout_s: float = REQUEST_TIMEOUT_S) -> tuple[bool, str]:
         """Return whether the instance is ready and, if not, the reason."""
         status, parsed = self._send_request("GET", "/readyz", None, {}, timeout_s)
         if status in (401, 403, 429):  # Waiting would not fix an access error.
-            raise ApiProblemError(status, parsed if isinstance(parsed, dict) else {})
-        reason = parsed.get("reason", "") if isinstance(parsed, dict) else ""
-        return status == 200, str(reason)
+            raise ApiProblemError(status, parsed)
+        readiness = cast("api.Readiness", parsed if isinstance(parsed, dict) else {})
+        return status == 200, readiness.get("reason", "")
 
     @contextmanager
     def open_stream(
@@ -170,12 +183,17 @@ class AdminClient:
                 response = connection.getresponse()
                 if response.status >= 400:
                     parsed = _parse_json(_read_body(response), self.address)
-                    raise ApiProblemError(response.status, parsed if isinstance(parsed, dict) else {})
+                    raise ApiProblemError(response.status, parsed)
             yield response
 
     def _send_request(
-        self, method: str, target: str, body: dict[str, Any] | None, headers: dict[str, str], timeout_s: float
-    ) -> tuple[int, Any]:
+        self,
+        method: str,
+        target: str,
+        body: Body | None,
+        headers: dict[str, str],
+        timeout_s: float,
+    ) -> tuple[int, object]:
         all_headers = {**_default_headers(), "Accept": "application/json", **headers}
         data = None
         if body is not None:
@@ -189,13 +207,9 @@ class AdminClient:
                 connection.sock = connection.sock or self._connect_socket(timeout_s)  # A proxy may close it.
             status, raw = self._round_trip(connection, method, target, data, all_headers)
         parsed = _parse_json(raw, self.address)
-        if status >= 400:
-            return status, parsed
-        if not isinstance(parsed, dict):
+        if status < 400 and not isinstance(parsed, dict):
             raise _not_admin_api_error(self.address)  # For example, a redirect to a login page.
-        result = RequiredFieldsDict(parsed)
-        result.address = self.address
-        return status, result
+        return status, parsed
 
     def _round_trip(
         self,
@@ -359,9 +373,9 @@ def make_tls_context(pinned_cert: str, ca: str) -> ssl.SSLContext:
     return context
 
 
-def _parse_json(raw: bytes, address: str) -> Any:
+def _parse_json(raw: bytes, address: str) -> object:
     try:
-        return json.loads(raw) if raw else None
+        return json.loads(raw, object_hook=partial(RequiredFieldsDict, address)) if raw else None
     except ValueError:
         raise _not_admin_api_error(address) from None
 
@@ -450,22 +464,23 @@ def normalize_admin_address(text: str) -> str:
 
 
 def send_write_request(
+    returns: type[T],
     method: str,
     path: str,
-    body: dict[str, Any] | None = None,
+    body: Body | None = None,
     *,
     headers: Mapping[str, str] | None = None,
     timeout_s: float = REQUEST_TIMEOUT_S,
     **params: object,
-) -> ApiResponse:
+) -> ApiResponse[T]:
     """Send a write to the selected instance, adding the current command's `query` options."""
     query = {**click.get_current_context().meta.get(QUERY_META_KEY, {}), **params}
     option_headers = {
         header: value for name, header in OPTION_HEADERS.items() if (value := query.pop(name, None))
     }
-    instance = resolve_admin_client()
-    return instance.request(
-        method, path, body, query=query, headers={**option_headers, **(headers or {})}, timeout_s=timeout_s
+    all_headers = {**option_headers, **(headers or {})}
+    return resolve_admin_client().request(
+        returns, method, path, body, query=query, headers=all_headers, timeout_s=timeout_s
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from math import inf
 from time import monotonic
 from typing import Any, ClassVar, Final
@@ -157,7 +158,7 @@ def list_upstreams() -> None:
     Examples:
       lb upstream list
     """
-    data = resolve_admin_client().get("/v1/upstreams").data
+    data = resolve_admin_client().get(api.Upstreams, "/v1/upstreams")
     rows = []
     for each in data["upstreams"]:
         backends = each["backends"]
@@ -184,9 +185,15 @@ def show(upstream: str | None, consistent: bool, view: str | None) -> None:
       lb backend list
       lb backend list app --view cluster
     """
-    path = api_path("v1", "upstreams", *([upstream] if upstream else []))
-    data = resolve_admin_client().get(path, consistent=consistent, view=view).data
-    print_result(data, lambda: (_print_upstream if upstream else _print_upstreams)(data, view))
+    instance = resolve_admin_client()
+    if upstream:
+        one = instance.get(
+            api.Upstream, api_path("v1", "upstreams", upstream), consistent=consistent, view=view
+        )
+        print_result(one, lambda: _print_upstream(one, view))
+    else:
+        data = instance.get(api.Upstreams, "/v1/upstreams", consistent=consistent, view=view)
+        print_result(data, lambda: _print_upstreams(data, view))
 
 
 backend.add_command(show, "list")
@@ -207,7 +214,7 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
         width = len(HEADERS) - (not any(each["reason"] for each in data["backends"]))
         print_table(HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]])
     for each in data["backends"]:
-        if each.get("changed") and (each["state"] != "active" or each.get("until")):
+        if each["changed"] and (each["state"] != "active" or each["until"]):
             echo_err(f"{each['name'] or each['address']}: {format_admin_state(each)}")
     for removed in data["leaving"]:
         echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
@@ -226,10 +233,10 @@ def export(upstream: str) -> None:
     Examples:
       lb upstream export app
     """
-    data = resolve_admin_client().get(api_path("v1", "upstreams", upstream)).data
+    data = resolve_admin_client().get(api.Upstream, api_path("v1", "upstreams", upstream))
     entries = []
     for each in data["backends"]:
-        entry: dict[str, Any] = {"address": each["address"]}
+        entry: dict[str, object] = {"address": each["address"]}
         entry |= {"name": each["name"]} if each["name"] else {}
         entry |= {"weight": each["weight"]} if each["weight"] != 1 else {}
         entry |= {"backup": True} if each["backup"] else {}
@@ -258,9 +265,8 @@ def remove_upstream(upstream: str) -> None:
     Examples:
       lb upstream remove old-app
     """
-    print_write_result(
-        send_write_request("DELETE", api_path("v1", "upstreams", upstream)), f"removed upstream {upstream}"
-    )
+    response = send_write_request(api.WriteResult, "DELETE", api_path("v1", "upstreams", upstream))
+    print_write_result(response, f"removed upstream {upstream}")
 
 
 @backend.command()
@@ -312,7 +318,9 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
     if name:
         body["address"] = address
     headers = {"If-None-Match": "*"} if new else {}
-    response = send_write_request("PUT", _backend_path(upstream, name or address), body, headers=headers)
+    response = send_write_request(
+        api.WriteResult, "PUT", _backend_path(upstream, name or address), body, headers=headers
+    )
     message = "added" if response.status == 201 else "updated existing backend"
     print_write_result(response, f"{message} {name or address}")
 
@@ -359,9 +367,8 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
             "nothing to set: no backend setting was given",
             "add --weight, --backup, --address, --ttl or --label",
         )
-    print_write_result(
-        send_write_request("PATCH", _backend_path(upstream, address), body), f"changed {address}"
-    )
+    response = send_write_request(api.WriteResult, "PATCH", _backend_path(upstream, address), body)
+    print_write_result(response, f"changed {address}")
 
 
 @backend.command()
@@ -450,7 +457,8 @@ def remove(upstream: str, address: str) -> None:
     Examples:
       lb backend remove app 10.0.0.4:8080
     """
-    print_write_result(send_write_request("DELETE", _backend_path(upstream, address)), f"removed {address}")
+    response = send_write_request(api.WriteResult, "DELETE", _backend_path(upstream, address))
+    print_write_result(response, f"removed {address}")
 
 
 @backend.command()
@@ -471,7 +479,9 @@ def force(to: str, upstream: str, address: str) -> None:
       lb backend force down app 10.0.0.4:8080
       lb backend force auto app 10.0.0.4:8080
     """
-    data = send_write_request("POST", f"{_backend_path(upstream, address)}/force", {"to": to}).data
+    data = send_write_request(
+        api.ForceResult, "POST", f"{_backend_path(upstream, address)}/force", {"to": to}
+    ).data
     where = f"on instance {data['member']} only"
     message = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
     if to == "auto":
@@ -479,9 +489,11 @@ def force(to: str, upstream: str, address: str) -> None:
     print_result(data, message)
 
 
-def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiResponse:
+def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiResponse[api.WriteResult]:
     try:
-        return send_write_request("PATCH", _backend_path(upstream, address), {"state": state}, **params)
+        return send_write_request(
+            api.WriteResult, "PATCH", _backend_path(upstream, address), {"state": state}, **params
+        )
     except ApiProblemError as error:
         if error.code == "no-quorum":
             to = "up" if state == "active" else "down"
@@ -490,7 +502,7 @@ def _set_state(upstream: str, address: str, state: str, **params: Any) -> ApiRes
         raise
 
 
-def print_write_result(response: ApiResponse, message: str) -> None:
+def print_write_result(response: ApiResponse[api.WriteResult], message: str) -> None:
     """Print the result of a write, and report instances that have not applied it yet."""
     data = response.data
     print_result(data, f"{message} (revision {data['revision']})", lambda: _warn_if_not_applied(data))
@@ -543,11 +555,12 @@ def _wait_drained(
 
 def _in_flight_by_member(instance: AdminClient, upstream: str, address: str, revision: int) -> dict[str, str]:
     """Describe a backend's remaining requests by instance. One behind `revision` may send more."""
-    data = instance.get(_backend_path(upstream, address), view="cluster").data
-    remaining, standalone = {}, {**data, "revision": revision}
+    data = instance.get(api.Backend, _backend_path(upstream, address), view="cluster")
+    standalone: api.BackendView = {"in_flight": data["in_flight"], "revision": revision}
+    remaining = {}
     for name, each in (data.get("members") or {"this instance": standalone}).items():
         if each.get("in_flight"):
-            remaining[name] = _format_request_count(int(each["in_flight"]))
+            remaining[name] = _format_request_count(each["in_flight"])
         elif "in_flight" not in each:
             remaining[name] = NO_RESPONSE
         elif each["revision"] < revision:
@@ -563,7 +576,7 @@ def _backend_path(upstream: str, address: str) -> str:
     return api_path("v1", "upstreams", upstream, "backends", address)
 
 
-def _fields_from_options(options: dict[str, Any]) -> dict[str, Any]:
+def _fields_from_options(options: Mapping[str, Any]) -> dict[str, object]:
     """Return the backend fields that the options set, omitting options that were not given."""
     fields = ("weight", "backup", "state")
     body = {name: options[name] for name in fields if options.get(name) is not None}
@@ -573,9 +586,9 @@ def _fields_from_options(options: dict[str, Any]) -> dict[str, Any]:
 
 def format_health(entry: api.Backend) -> str:
     """Return a backend's health for display. Being forced or ejected takes precedence."""
-    if entry.get("forced"):
+    if entry["forced"]:
         return f"forced {entry['forced']}"
-    return "ejected" if entry.get("ejected") else str(entry["health"])
+    return "ejected" if entry["ejected"] else entry["health"]
 
 
 def _backend_row(entry: api.Backend) -> tuple[str, ...]:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import send_write_request
 from lb.cli.backends import print_write_result
 from lb.cli.completion import route_names
@@ -61,7 +60,7 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
       lb cache purge --tag product-17 --wait all
       lb cache purge --route shop --path /catalogue/
     """
-    given: dict[str, Any] = {"tag": [*tag], "host": host, "path": path, "route": route}
+    given = {"tag": [*tag], "host": host, "path": path, "route": route}
     filters = {name: value for name, value in given.items() if value}
     if not filters:
         raise UsageError(
@@ -69,7 +68,7 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
             "give --tag, --host, --path or --route; to purge everything, use --path /",
         )
     summary = ", ".join(f"{key} {' or '.join(tag) if key == 'tag' else filters[key]}" for key in filters)
-    response = send_write_request("POST", "/v1/cache/purges", filters)
+    response = send_write_request(api.WriteResult, "POST", "/v1/cache/purges", filters)
     print_write_result(response, f"purged: {summary}")
     if response.data.get("behind") or response.data.get("unreachable"):
         click.get_current_context().exit(1)  # Scripts must notice an incomplete purge.

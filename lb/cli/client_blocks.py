@@ -39,7 +39,7 @@ def list_clients() -> None:
     Examples:
       lb client list
     """
-    data = resolve_admin_client().get("/v1/clients").data
+    data = resolve_admin_client().get(api.Clients, "/v1/clients")
     print_result(data, lambda: _print_clients(data))
 
 
@@ -49,7 +49,7 @@ def _print_clients(data: api.Clients) -> None:
             entry["client"],
             f"{entry['requests_per_s']:.1f}",
             f"{entry['failures_per_s']:.1f}",
-            str(entry.get("connections", "-")),
+            str(entry["connections"]),
             _format_block_expiry_and_author(entry["blocked"]),
         )
         for entry in data["clients"]
@@ -57,9 +57,7 @@ def _print_clients(data: api.Clients) -> None:
     print_table(("CLIENT", "REQ/S", "FAIL/S", "CONNECTIONS", "BLOCKED"), rows)
     if data["unreachable"]:
         unreachable = ", ".join(data["unreachable"])
-        echo_err(
-            f"these instances are not counted because they are unreachable or not upgraded yet: {unreachable}"
-        )
+        echo_err(f"these instances are not counted because they are unreachable: {unreachable}")
 
 
 @client.command()
@@ -76,7 +74,8 @@ def block(client_: str) -> None:
     Examples:
       lb client block 203.0.113.7 --for 30m --note "aggressive crawler"
     """
-    print_write_result(send_write_request("PUT", _client_block_api_path(client_)), f"{client_} is blocked")
+    response = send_write_request(api.WriteResult, "PUT", _client_block_api_path(client_))
+    print_write_result(response, f"{client_} is blocked")
 
 
 @client.command()
@@ -91,9 +90,8 @@ def unblock(client_: str) -> None:
     Examples:
       lb client unblock 203.0.113.7
     """
-    print_write_result(
-        send_write_request("DELETE", _client_block_api_path(client_)), f"{client_} is unblocked"
-    )
+    response = send_write_request(api.WriteResult, "DELETE", _client_block_api_path(client_))
+    print_write_result(response, f"{client_} is unblocked")
 
 
 def _client_block_api_path(client: str) -> str:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import click
 
-from lb.cli.admin_client import api_path, resolve_admin_client, send_write_request
-from lb.cli.cluster_status import describe_cluster, list_members
+from lb.admin import api_types as api
+from lb.cli.admin_client import T, api_path, resolve_admin_client, send_write_request
+from lb.cli.cluster_status import describe_cluster
 from lb.cli.completion import member_names
 from lb.cli.options import admin_options, note_option, output_option, query_param_option, yes_option
 from lb.cli.output import colourize_state, confirm, echo, format_short_duration, print_result, print_table
@@ -71,7 +72,7 @@ def status() -> None:
       lb cluster status
       lb cluster status -o json | jq -r .leader
     """
-    data = resolve_admin_client().get("/v1/cluster").data
+    data = resolve_admin_client().get(api.Cluster, "/v1/cluster")
     print_result(data, lambda: _print_cluster_status(data), status=0 if is_healthy(data) else 1)
 
 
@@ -94,9 +95,11 @@ def add(name: str, address: str) -> None:
     Examples:
       lb cluster add d 10.0.0.4:9901
     """
-    data = _send_cluster_op("PUT", api_path("v1", "cluster", "members", name), {"address": address})
+    data = _send_cluster_op(
+        api.AddedMember, "PUT", api_path("v1", "cluster", "members", name), {"address": address}
+    )
     message = f"invited {name} at {address}; run `lb cluster status` to see its progress"
-    print_result(data, f"{name} is already a member" if data.get("state") == "member" else message)
+    print_result(data, f"{name} is already a member" if data["state"] == "member" else message)
 
 
 @click.command()
@@ -116,7 +119,7 @@ def remove(name: str) -> None:
     Examples:
       lb cluster remove c
     """
-    data = _send_cluster_op("DELETE", api_path("v1", "cluster", "members", name))
+    data = _send_cluster_op(api.Revision, "DELETE", api_path("v1", "cluster", "members", name))
     print_result(data, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
 
 
@@ -134,7 +137,7 @@ def transfer(name: str | None) -> None:
     Examples:
       lb cluster transfer-leader b
     """
-    data = _send_cluster_op("POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
+    data = _send_cluster_op(api.Leader, "POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
     print_result(data, f"{data['leader']} is now the leader")
 
 
@@ -151,12 +154,8 @@ def ok_to_stop() -> None:
     Examples:
       lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
     """
-    data = resolve_admin_client().get("/v1/cluster/ok-to-stop").data
-    message = data.get("reason") or "it is safe to stop this instance"
-    if not data["ok"]:
-        message = (
-            f"do not stop this instance now: {data.get('reason') or 'the cluster would lose its quorum'}"
-        )
+    data = resolve_admin_client().get(api.OkToStop, "/v1/cluster/ok-to-stop")
+    message = data["reason"] if data["ok"] else f"do not stop this instance now: {data['reason']}"
     print_result(data, message, status=0 if data["ok"] else 1)
 
 
@@ -177,13 +176,13 @@ def bootstrap(yes: bool) -> None:
     Examples:
       lb cluster bootstrap
     """
-    missing = _join_names(resolve_admin_client().get("/v1/cluster").data.get("waiting_for") or [])
+    missing = _join_names(resolve_admin_client().get(api.Cluster, "/v1/cluster")["waiting_for"])
     confirm(
         f"This starts a new cluster without {missing or 'the members that have not responded'}. If"
         " any of them already belongs to a cluster, there will be two independent clusters.",
         yes,
     )
-    data = _send_cluster_op("POST", "/v1/cluster/bootstrap", {})
+    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/bootstrap", {})
     print_result(data, "bootstrapped the cluster; the remaining members will join automatically")
 
 
@@ -220,7 +219,7 @@ def recover(lost: str, yes: bool) -> None:
         " raft/ in its data_dir.",
         yes,
     )
-    data = _send_cluster_op("POST", "/v1/cluster/recover", {"lost": names})
+    data = _send_cluster_op(api.NewCluster, "POST", "/v1/cluster/recover", {"lost": names})
     message = (
         f"recovered as a single-member cluster; {_join_names(names)} can "
         "rejoin after you delete raft/"
@@ -247,17 +246,16 @@ def bump_revision() -> None:
     Examples:
       lb cluster bump-revision
     """
-    data = _send_cluster_op("POST", "/v1/cluster/bump-revision", {})
+    data = _send_cluster_op(api.Revision, "POST", "/v1/cluster/bump-revision", {})
     print_result(data, f"bumped the cluster state to revision {data['revision']}")
 
 
-def is_healthy(data: dict[str, Any]) -> bool:
+def is_healthy(data: api.Cluster) -> bool:
     """Return whether a cluster status needs no attention."""
-    healthy = data["state"] in ("ok", "alone") and not data.get("detail")
-    return bool(healthy and data.get("quorum", True))
+    return data["state"] == "ok" and data["quorum"] and not data["detail"]
 
 
-def _print_cluster_status(data: dict[str, Any]) -> None:
+def _print_cluster_status(data: api.Cluster) -> None:
     state = "ok" if is_healthy(data) else data["state"]
     echo(
         f"cluster {data['id'] or '(none yet)'}  {colourize_state(state)}  leader"
@@ -265,23 +263,23 @@ def _print_cluster_status(data: dict[str, Any]) -> None:
     )
     for line in describe_cluster(data):
         echo(f"  {line}")
-    if members := list_members(data):
-        print_table(HEADERS, [_member_row(each, data["leader"]) for each in members])
+    if data["members"]:
+        print_table(HEADERS, [_member_row(each, data) for each in data["members"]])
 
 
-def _member_row(member: dict[str, Any], leader: str) -> tuple[str, ...]:
-    contact = member.get("last_contact_ms")
-    role = "leader" if member["name"] == leader else member["role"]
+def _member_row(member: api.Member, data: api.Cluster) -> tuple[str, ...]:
+    contact = member["last_contact_ms"]
+    role = "member" if data["store"] else member["role"]  # An external store needs no voters.
     return (
         member["name"],
-        role,
+        "leader" if member["name"] == data["leader"] else role,
         member["address"],
-        _or_dash(member.get("match")),
-        _or_dash(member.get("lag")),
+        _or_dash(member["match"]),
+        _or_dash(member["lag"]),
         "-" if contact is None else f"{contact} ms ago",
-        "-" if member.get("uptime_s") is None else format_short_duration(member["uptime_s"]),
-        member.get("version") or "-",
-        (member.get("config_hash") or "-")[:HASH_PREFIX_LEN],
+        "-" if member["uptime_s"] is None else format_short_duration(member["uptime_s"]),
+        member["version"] or "-",
+        (member["config_hash"] or "-")[:HASH_PREFIX_LEN],
     )
 
 
@@ -293,6 +291,6 @@ def _join_names(names: list[str]) -> str:
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
 
 
-def _send_cluster_op(method: str, path: str, body: dict[str, Any] | None = None) -> Any:
+def _send_cluster_op(returns: type[T], method: str, path: str, body: dict[str, object] | None = None) -> T:
     """Send a cluster operation with the longer timeout, and return the response body."""
-    return send_write_request(method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data
+    return send_write_request(returns, method, path, body, timeout_s=CLUSTER_TIMEOUT_S).data

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_write_request
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
@@ -37,8 +38,8 @@ def backup(file: str) -> None:
     Examples:
       lb cluster backup "registry-$(date +%F).json"
     """
-    data = resolve_admin_client().get("/v1/cluster/backup").data
-    if data.get("rollouts") == []:
+    data = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
+    if dict(data).get("rollouts") == []:
         echo_err(
             "configs deployed with `lb rollout apply` are not in this backup: rollouts "
             "were left out because no token was sent; back up rollout.toml from the "
@@ -75,7 +76,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
       lb cluster restore registry-2026-11-24.json
     """
     saved = _read_backup(file)
-    changes = list(diff_backup(resolve_admin_client().get("/v1/cluster/backup").data, saved))
+    changes = list(diff_backup(resolve_admin_client().get(api.Backup, "/v1/cluster/backup"), saved))
     for line in () if wants_json() else changes:
         echo(line)
     if dry_run or not changes:
@@ -91,14 +92,16 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         f"contents of {file}: {_summarize_backup(saved)}.",
         yes,
     )
-    data = send_write_request("POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S).data
+    data = send_write_request(
+        api.WriteResult, "POST", "/v1/cluster/restore", saved, timeout_s=RESTORE_TIMEOUT_S
+    ).data
     messages = [f"restored (revision {data['revision']})"]
     if saved.get("locks"):
         messages.append(f"not restored: {len(saved['locks'])} locks; their owners must acquire them again")
     print_result({**data, "changes": changes}, *messages)
 
 
-def diff_backup(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]:
+def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
     """
     Yield one line per change that restoring the backup `saved` makes to the registry `current`.
     """
@@ -115,7 +118,7 @@ def diff_backup(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]
         yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
 
 
-def _diff_splits_blocks_and_rollouts(current: dict[str, Any], saved: dict[str, Any]) -> Iterator[str]:
+def _diff_splits_blocks_and_rollouts(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
     """Yield the changes to splits, blocks and rollouts; see `lb.registry.restore`."""
     old, new = current.get("splits", {}), saved.get("splits", {})
     for route in sorted({*old, *new}):
@@ -183,7 +186,7 @@ def _read_backup(file: str) -> dict[str, Any]:
     return data
 
 
-def _summarize_backup(data: dict[str, Any]) -> str:
+def _summarize_backup(data: Mapping[str, Any]) -> str:
     upstreams = data["upstreams"]
     backends = sum(len(each.get("backends") or ()) for each in upstreams.values())
     others = ((len(data.get(kind, ())), kind) for kind in ("splits", "blocks", "rollouts"))

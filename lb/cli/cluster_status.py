@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
+from lb.admin import api_types as api
 from lb.cli.output import format_short_duration
 
 LAG_WARN_ENTRIES = 100  # A member is reported if it lags by more than this many entries.
 NO_CONTACT_WARN_MS = 2000  # A member is reported if it is silent for more milliseconds than this.
 
 
-def describe_cluster(status: dict[str, Any]) -> Iterator[str]:
+def describe_cluster(status: api.ClusterDetails) -> Iterator[str]:
     """Yield lines that explain a `/v1/cluster` response and suggest what to do."""
     match status["state"]:
-        case "ok" | "alone":
+        case "ok":
             yield from _describe_healthy(status)
         case "forming":
             yield from _describe_forming(status)
@@ -23,42 +23,35 @@ def describe_cluster(status: dict[str, Any]) -> Iterator[str]:
         case "removed":
             yield "this instance was removed from the cluster: it is not ready and refuses writes"
             yield (
-                status.get("detail")
+                status["detail"]
                 or "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
             )
         case "damaged":
             yield (
                 "this instance's write-ahead log is damaged:"
-                f" {status.get('detail') or 'see the instance log for details'}"
+                f" {status['detail'] or 'see the instance log for details'}"
             )
             yield from _describe_stale_routing(status)
             yield "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
         case "halted":
-            yield (
-                f"this instance has stopped applying cluster changes: {status.get('detail') or 'see its log'}"
-            )
+            yield (f"this instance has stopped applying cluster changes: {status['detail'] or 'see its log'}")
             yield from _describe_stale_routing(status)
         case other:
-            yield (
-                f"{other}: {status.get('detail') or 'this version of the CLI does not recognize that state'}"
-            )
+            yield (f"{other}: {status['detail'] or 'this version of the CLI does not recognize that state'}")
 
 
-def format_cluster_summary(cluster: dict[str, Any]) -> str:
+def format_cluster_summary(cluster: api.ClusterSummary) -> str:
     """Return the one-line cluster summary for `lb status`."""
-    revision = f"revision {cluster['revision']}"
-    if cluster["state"] == "alone":
-        return f"standalone, {revision}"
     leader = f"leader {cluster['leader'] or 'none'}, term {cluster['term']}"
     role, state = cluster["role"], cluster["state"]
-    return f"{role if role == state else f'{role} ({state})'}, {leader}, {revision}"
+    return f"{role if role == state else f'{role} ({state})'}, {leader}, revision {cluster['revision']}"
 
 
-def cluster_warnings(cluster: dict[str, Any]) -> Iterator[str]:
+def cluster_warnings(cluster: api.ClusterSummary) -> Iterator[str]:
     """Yield the cluster warnings for `lb status`, above all that the registry may be stale."""
     state = cluster["state"]
-    if state in ("ok", "alone") and cluster.get("quorum", True):
-        yield from filter(None, [cluster.get("detail")])
+    if state == "ok" and cluster["quorum"]:
+        yield from filter(None, [cluster["detail"]])
         return
     if state == "forming" and cluster["revision"]:
         yield (
@@ -90,48 +83,41 @@ _ALARMS = {
 }
 
 
-def _format_last_confirmed(cluster: dict[str, Any]) -> str:
-    age = cluster.get("age_s") or 0.0
+def _format_last_confirmed(cluster: api.ClusterSummary) -> str:
+    age = cluster["age_s"]
     return (
         f"last confirmed {format_short_duration(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
     )
 
 
-def list_members(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the members. With an external store there are no voters, so all are "member"."""
-    members = status.get("members") or []
-    return [{**each, "role": "member"} for each in members] if status.get("store") else members
-
-
-def _describe_healthy(status: dict[str, Any]) -> Iterator[str]:
-    members = list_members(status)
+def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
+    members, tolerance = status["members"], status["failure_tolerance"]
     voters = [each for each in members if each["role"] == "voter"]
-    tolerance = status.get("failure_tolerance", (len(voters) - 1) // 2)
     match len(voters):
-        case 0 if status.get("store"):
+        case _ if status["store"]:
             yield f"the cluster state is stored in {status['store']}"
         case 0 | 1:
             yield "one voter: the cluster state is available only while that voter is running"
         case 2:
             yield "two voters: the cluster cannot tolerate a failure; add a third voter"
         case count:
-            full = [each["name"] for each in voters if "disk-full" in (each.get("alarms") or {})]
+            full = [each["name"] for each in voters if "disk-full" in each["alarms"]]
             summary = f"{count} voters: the cluster can tolerate {tolerance} failure{'s' * (tolerance != 1)}"
             yield summary + (f", but the disk is full on {', '.join(full)}" * bool(full))
     for each in members:
-        yield from _describe_member_lag(each)
-        for text in (each.get("alarms") or {}).values():
+        yield from _describe_member_lag(each, bool(status["store"]))
+        for text in each["alarms"].values():
             yield f"{each['name']}: {text}"
-    for name, reason in (status.get("non_members") or {}).items():
+    for name, reason in status["non_members"].items():
         yield f"{name}: {reason}"
-    yield from filter(None, [status.get("detail")])
-    if window_s := status.get("downgrade_window_s"):
+    yield from filter(None, [status["detail"]])
+    if window_s := status["downgrade_window_s"]:
         yield (
             "the last upgrade can be rolled back for another "
             f"{format_short_duration(window_s)}, as long as none of its"
             " new features are used"
         )
-    hashes = {each.get("config_hash") for each in members if each.get("config_hash")}
+    hashes = {each["config_hash"] for each in members if each["config_hash"]}
     if len(hashes) > 1:
         yield (
             "the members' configs differ (see CONFIG): an address may differ, or a member may not"
@@ -139,30 +125,30 @@ def _describe_healthy(status: dict[str, Any]) -> Iterator[str]:
         )
 
 
-def _describe_member_lag(member: dict[str, Any]) -> Iterator[str]:
-    contact, lag = member.get("last_contact_ms"), member.get("lag")
+def _describe_member_lag(member: api.Member, in_store: bool) -> Iterator[str]:
+    contact, lag = member["last_contact_ms"], member["lag"]
     if contact is not None and contact > NO_CONTACT_WARN_MS:
         yield f"{member['name']} has not responded for {format_short_duration(contact / 1000)}"
-    elif member["role"] == "learner":
+    elif member["role"] == "learner" and not in_store:
         behind = f", {lag} entries behind" if lag else ""
         yield f"{member['name']} is a learner{behind}: it replicates the log but does not vote"
     elif lag is not None and lag > LAG_WARN_ENTRIES:
         yield f"{member['name']} is {lag} entries behind"
 
 
-def _describe_forming(status: dict[str, Any]) -> Iterator[str]:
-    if status.get("store"):
+def _describe_forming(status: api.ClusterDetails) -> Iterator[str]:
+    if status["store"]:
         yield (
             f"not registered in {status['store']} yet; this instance keeps routing with its current backends"
         )
-        yield from filter(None, [status.get("detail")])
+        yield from filter(None, [status["detail"]])
         return
-    waiting = ", ".join(status.get("waiting_for") or []) or "the other members"
+    waiting = ", ".join(status["waiting_for"]) or "the other members"
     yield (
         f"no cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
         " its config file"
     )
-    if status.get("detail"):
+    if status["detail"]:
         yield status["detail"]
         return
     yield (
@@ -171,23 +157,21 @@ def _describe_forming(status: dict[str, Any]) -> Iterator[str]:
     )
 
 
-def _describe_no_quorum(status: dict[str, Any]) -> Iterator[str]:
-    if status.get("store"):
+def _describe_no_quorum(status: api.ClusterDetails) -> Iterator[str]:
+    if status["store"]:
         yield f"{status['store']} is unavailable, so writes are refused"
-        yield from filter(None, [status.get("detail")])
+        yield from filter(None, [status["detail"]])
         yield from _describe_stale_routing(status)
         return
     yield "no quorum: too few voters can reach each other, so writes are refused"
-    yield from filter(None, [status.get("detail")])
+    yield from filter(None, [status["detail"]])
     yield from _describe_stale_routing(status)
     unresponsive = [
-        each["name"]
-        for each in status.get("members") or []
-        if each["role"] == "voter" and each.get("live") is False
+        each["name"] for each in status["members"] if each["role"] == "voter" and not each["live"]
     ]
     if unresponsive:
         yield f"not responding: {', '.join(unresponsive)}"
-    if ": " in status.get("detail", ""):
+    if ": " in status["detail"]:
         return  # The peers reject this instance, and the detail already gives the fix.
     yield "start the other members, or check the network between them"
     yield (
@@ -196,7 +180,7 @@ def _describe_no_quorum(status: dict[str, Any]) -> Iterator[str]:
     )
 
 
-def _describe_stale_routing(status: dict[str, Any]) -> Iterator[str]:
-    age = status.get("age_s") or 0.0
+def _describe_stale_routing(status: api.ClusterDetails) -> Iterator[str]:
+    age = status["age_s"]
     known = f", last confirmed {format_short_duration(age)} ago" if age >= 1 else ""
     yield (f"traffic is still routed with the last known backends{known} (revision {status['revision']})")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import click
 
-from lb.cli.admin_client import AdminClient, api_path, resolve_admin_client
+from lb.admin import api_types as api
+from lb.cli.admin_client import AdminClient, T, api_path, resolve_admin_client
 from lb.cli.options import META_PREFIX
 from lb.errors import AccordError
 from lb.support.sanitize import sanitize
@@ -32,29 +33,29 @@ def _make_completer(names: Callable[[AdminClient, click.Context], Iterable[str]]
     return complete
 
 
-def _fetch_json(instance: AdminClient, path: str, **query: str) -> Any:
-    return instance.request("GET", path, query=query, timeout_s=COMPLETION_TIMEOUT_S).data
+def _fetch(instance: AdminClient, returns: type[T], path: str, **query: str) -> T:
+    return instance.request(returns, "GET", path, query=query, timeout_s=COMPLETION_TIMEOUT_S).data
 
 
 def _fetch_upstream_names(instance: AdminClient, _: click.Context) -> Iterable[str]:
-    return [each["name"] for each in _fetch_json(instance, "/v1/overview", limit="0")["upstreams"]]
+    return [each["name"] for each in _fetch(instance, api.Overview, "/v1/overview", limit="0")["upstreams"]]
 
 
 def _fetch_backend_names(instance: AdminClient, ctx: click.Context) -> Iterable[str]:
-    data = _fetch_json(instance, api_path("v1", "upstreams", ctx.params["upstream"]))
+    data = _fetch(instance, api.Upstream, api_path("v1", "upstreams", ctx.params["upstream"]))
     return [each["name"] or each["address"] for each in data["backends"]]
 
 
 def _fetch_member_names(instance: AdminClient, _: click.Context) -> Iterable[str]:
-    return [each["name"] for each in _fetch_json(instance, "/v1/cluster")["members"]]
+    return [each["name"] for each in _fetch(instance, api.Cluster, "/v1/cluster")["members"]]
 
 
 def _fetch_lock_names(instance: AdminClient, _: click.Context) -> Iterable[str]:
-    return [each["name"] for each in _fetch_json(instance, "/v1/locks")["locks"]]
+    return [each["name"] for each in _fetch(instance, api.Locks, "/v1/locks")["locks"]]
 
 
 def _fetch_route_names(instance: AdminClient, _: click.Context) -> Iterable[str]:
-    routes = _fetch_json(instance, "/v1/overview", limit="0")["routes"]
+    routes = _fetch(instance, api.Overview, "/v1/overview", limit="0")["routes"]
     return [each["name"] for each in routes if each["name"] and each["to"]]
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import resolve_admin_client, send_write_request
 from lb.cli.lifecycle import print_config_diff, print_reload_result
 from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
@@ -171,17 +172,20 @@ def diff() -> None:
       lb config diff -c new.toml
     """
     instance = resolve_admin_client()
-    active = instance.get("/v1/config").data
+    active = instance.get(api.ActiveConfig, "/v1/config")
     path = get_option("config") or active["files"][0]
     loaded = load(path, os.environ)
-    data = active["config"]
-    live = find_backend_drift(loaded.config, instance.get("/v1/upstreams").data["upstreams"])
+    live = find_backend_drift(loaded.config, instance.get(api.Upstreams, "/v1/upstreams")["upstreams"])
     running, desired = (
         Config.model_validate(each, context=ALLOW_REDACTED)  # The API returns secrets redacted.
-        for each in (data, loaded.config.model_dump(mode="json"))
+        for each in (active["config"], loaded.config.model_dump(mode="json"))
     )
     changes = compare(running, desired)
-    data = {**changes.to_dict(), "live": live}
+    data: api.ConfigChanges = {
+        "changed": changes.changed,
+        "needs_restart": changes.needs_restart,
+        "live": live,
+    }
     if changes or live:
         print_result(data, lambda: print_config_diff(data), status=1)
     else:
@@ -235,8 +239,8 @@ def sync(dry_run: bool) -> None:
       lb config sync --dry-run
       lb config sync
     """
-    data = send_write_request("POST", "/v1/config/sync").data
-    status = ExitCode.REFUSED if data.get("refused") else ExitCode.OK
+    data = send_write_request(api.Reload, "POST", "/v1/config/sync").data
+    status = ExitCode.REFUSED if data["refused"] else ExitCode.OK
     print_result(data, lambda: print_reload_result(data, dry_run), status=status)
 
 

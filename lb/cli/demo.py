@@ -24,9 +24,9 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from lb import supervisor
+from lb.admin import api_types as api
 from lb.errors import StartError
 from lb.supervisor.children import child_environment
 
@@ -339,7 +339,7 @@ class DemoSupervisor:
         Every reporting instance must also know at least `voters` voters.
         """
         statuses = [each for node in self._nodes.values() if (each := await _fetch_cluster_status(node))]
-        leaders = {str(each["leader"]) for each in statuses}
+        leaders = {each["leader"] for each in statuses}
         formed = all(
             sum(member["role"] == "voter" for member in each["members"]) >= voters for each in statuses
         )
@@ -379,14 +379,14 @@ class DemoSupervisor:
         )
 
 
-async def _fetch_cluster_status(node: DemoInstancePorts) -> dict[str, Any] | None:
+async def _fetch_cluster_status(node: DemoInstancePorts) -> api.Cluster | None:
     """Return an instance's cluster status, or None if it is unreachable or knows no leader."""
     body = await http_get(node.admin, "/v1/cluster")
     try:
-        data = json.loads(body or b"{}")
+        data: api.Cluster = json.loads(body or b"{}")
     except ValueError:
         return None
-    return data if isinstance(data, dict) and data.get("leader") else None
+    return data if isinstance(data, dict) and "leader" in data and data["leader"] else None
 
 
 async def _spawn_module(*args: str, stdin: int) -> Process:

@@ -22,7 +22,8 @@ import aiohttp
 import click
 from aiohttp.http_exceptions import HttpProcessingError
 
-from lb.cli.admin_client import AdminClient, ApiProblemError, api_path, resolve_admin_client
+from lb.admin import api_types as api
+from lb.cli.admin_client import AdminClient, ApiProblemError, T, api_path, resolve_admin_client
 from lb.cli.options import config_and_ca_options, output_option
 from lb.cli.output import echo_err, print_result, print_table, wants_json
 from lb.discovery.docker import (
@@ -35,7 +36,6 @@ from lb.discovery.docker import (
 )
 from lb.errors import AccordError, OperatorError, UsageError, error_reason
 from lb.model import AGENT_LABEL
-from lb.support.json_types import JsonDict
 
 TTL_S = 15
 RENEW_INTERVAL_S = 5.0
@@ -326,7 +326,9 @@ class Registrar:
 
     async def read_plan(self) -> RegistrationPlan:
         """Return what would be registered, without changing anything."""
-        self._apply_listing(await self._request("GET", api_path("v1", "agents", self._watcher.agent)))
+        self._apply_listing(
+            await self._request(api.Agent, "GET", api_path("v1", "agents", self._watcher.agent))
+        )
         return self._plan()
 
     async def run(self) -> None:
@@ -370,7 +372,7 @@ class Registrar:
 
     async def _renew(self) -> None:
         agent, started_at, known = self._watcher.agent, time.monotonic(), set(self._registered)
-        self._apply_listing(await self._request("POST", api_path("v1", "agents", agent, "renew")))
+        self._apply_listing(await self._request(api.Agent, "POST", api_path("v1", "agents", agent, "renew")))
         if self._renewed_at is not None and self._registered.keys() - known:
             echo_err(
                 f"found unexpected backends of {agent}; if two hosts have this name, they remove each"
@@ -379,7 +381,7 @@ class Registrar:
         self._renewed_at = started_at
         self._outage.resolve(f"updating the backends again, at {self._clients[0].address}")
 
-    def _apply_listing(self, listing: JsonDict) -> None:
+    def _apply_listing(self, listing: api.Agent) -> None:
         self._upstreams, self._registered = {}, {}
         for upstream, entry in listing["upstreams"].items():
             self._upstreams[upstream] = entry["has_health_check"]
@@ -393,7 +395,7 @@ class Registrar:
                     )
 
     async def _add(self, key: BackendKey, backend: ContainerBackend) -> None:
-        body = {
+        body: api.BackendSpec = {
             "address": backend.address,
             "weight": backend.weight,
             "backup": backend.backup,
@@ -403,7 +405,7 @@ class Registrar:
         has_old_address = key in self._registered
         self._registered[key] = ""  # If no response arrives, the backend may still have to be removed.
         try:
-            await self._request("PUT", _backend_path(key), body)
+            await self._request(api.WriteResult, "PUT", _backend_path(key), body)
         except ApiProblemError as error:
             if error.status not in REFUSAL_STATUSES:
                 raise
@@ -417,7 +419,7 @@ class Registrar:
 
     async def _remove(self, key: BackendKey) -> None:
         try:
-            await self._request("DELETE", _backend_path(key))
+            await self._request(api.WriteResult, "DELETE", _backend_path(key))
             echo_err(f"removed {key[1]} from {key[0]}")
         except ApiProblemError as error:
             if error.status not in REFUSAL_STATUSES:
@@ -426,14 +428,16 @@ class Registrar:
                 echo_err(f"cannot remove {key[1]} from {key[0]}: {_describe(error)}")
         del self._registered[key]
 
-    async def _request(self, method: str, path: str, body: JsonDict | None = None) -> Any:
+    async def _request(
+        self, returns: type[T], method: str, path: str, body: api.BackendSpec | None = None
+    ) -> T:
         """Send a request to each instance in turn, until one handles it. Return the response's JSON."""
         failures = []
         for _ in range(len(self._clients)):
             client = self._clients[0]
             try:
                 response = await asyncio.to_thread(
-                    client.request, method, path, body, timeout_s=ADMIN_TIMEOUT_S
+                    client.request, returns, method, path, body, timeout_s=ADMIN_TIMEOUT_S
                 )
             except AccordError as error:
                 is_write = method in ("PUT", "DELETE")

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, format_short_duration, format_utc, wants_json
@@ -78,7 +79,7 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
 
 def _show_changes(instance: AdminClient, since: float | None) -> None:
     query = {"since": None if since is None else f"{max(0.0, now() - since):.0f}", "limit": CHANGES_MAX}
-    for change in instance.get("/v1/changes", **query).data["changes"]:
+    for change in instance.get(api.Changes, "/v1/changes", **query)["changes"]:
         line = f"{format_utc(change['at'])}  {format_change(change)}"
         echo(to_safe_json(change) if wants_json() else line)
 
@@ -88,7 +89,7 @@ def now() -> float:
     return datetime.now(UTC).timestamp()
 
 
-def format_change(change: dict[str, Any]) -> str:
+def format_change(change: api.Change) -> str:
     """Format a change and its author."""
     return f"{change['text']}  {format_actor(change['by'] or {})}".rstrip()
 
@@ -184,7 +185,7 @@ def _stream_events(instance: AdminClient, cursor: EventCursor) -> Iterator[Serve
 
 def newest_revision(instance: AdminClient) -> int:
     """Return the instance's current registry revision."""
-    return int(instance.get("/v1/status").data["cluster"]["revision"])
+    return instance.get(api.Status, "/v1/status")["cluster"]["revision"]
 
 
 def print_event(event: ServerSentEvent) -> None:

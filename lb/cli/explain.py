@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import api_path, resolve_admin_client
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, print_result, print_table
@@ -66,20 +65,20 @@ def explain(
         )
     instance = resolve_admin_client()
     if url is None:
-        record = instance.request("GET", api_path("v1", "requests", method)).data
+        record = instance.get(api.Request, api_path("v1", "requests", method))
         print_result(record, lambda: _print_request_record(record))
         return
-    body: dict[str, Any] = {"method": method, "url": url, "headers": [list(h) for h in headers]}
+    body: api.ExplainRequest = {"method": method, "url": url, "headers": [list(h) for h in headers]}
     if listener:
         body["listener"] = listener
     if client:
         body["client"] = client
-    data = instance.request("POST", "/v1/explain", body).data
+    data = instance.request(api.Explanation, "POST", "/v1/explain", body).data
     status = 0 if data["answer"] in ("forward", "respond") else 1
     print_result(data, lambda: _print_routing(data), status=status)
 
 
-def _print_routing(data: dict[str, Any]) -> None:
+def _print_routing(data: api.Explanation) -> None:
     echo(f"{data['method']} {data['host'] or '(no host)'}{data['path']}")
     echo(f"listener  {data['listener']}")
     for route in data["routes"]:
@@ -100,7 +99,7 @@ def _print_routing(data: dict[str, Any]) -> None:
     _print_candidate_backends(data)
 
 
-def _print_request_record(data: dict[str, Any]) -> None:
+def _print_request_record(data: api.Request) -> None:
     query = f"?{data['query']}" if data["query"] else ""
     request_line = f"{data['method']} {data['host'] or '(no host)'}{data['path']}{query}"
     echo(request_line)
@@ -129,14 +128,14 @@ def _print_request_record(data: dict[str, Any]) -> None:
         _print_candidate_backends(data)
 
 
-def _format_outcome(data: dict[str, Any]) -> str:
+def _format_outcome(data: api.Request) -> str:
     """Return a request's outcome. "ok" means "sent in full", which would mislead next to an error status."""
     if data["outcome"] != "ok" or data["status"] < 400:
-        return str(data["outcome"])
+        return data["outcome"]
     return "error from the backend" if data["backend"] else "error response"
 
 
-def _format_cache_result(worker: dict[str, Any]) -> str:
+def _format_cache_result(worker: api.WorkerCacheState) -> str:
     """Describe what a worker's cache would do with the request, and why."""
     text = f"{worker['result']}: {worker['detail']}"
     if entry := worker["entry"]:
@@ -147,11 +146,11 @@ def _format_cache_result(worker: dict[str, Any]) -> str:
     return text
 
 
-def _format_algorithm_and_protocol(data: dict[str, Any]) -> str:
+def _format_algorithm_and_protocol(data: api.Routing) -> str:
     return f"{data['balance']}{', over HTTP/2' if data.get('protocol') == 'h2' else ''}"
 
 
-def _print_candidate_backends(data: dict[str, Any]) -> None:
+def _print_candidate_backends(data: api.Routing) -> None:
     if data["panic"]:
         echo_err("panic mode: too few backends are healthy, so health status is ignored")
     rows = [

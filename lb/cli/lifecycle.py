@@ -7,10 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from typing import Any
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import (
     AdminClient,
     ApiProblemError,
@@ -71,10 +71,10 @@ def status(wait: str | None, within: float | None) -> None:
     instance = resolve_admin_client()
     if wait:
         wait_until_ready(instance, READY_TIMEOUT_S if within is None else within)
-    data = instance.get("/v1/status").data
+    data = instance.get(api.Status, "/v1/status")
     print_result(
         data,
-        lambda: _print_status(data, instance.get("/v1/upstreams").data["upstreams"]),
+        lambda: _print_status(data, instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]),
         status=0 if data["ready"] else 1,
     )
 
@@ -107,17 +107,17 @@ def reload(dry_run: bool, undo: bool) -> None:
       lb reload --undo
     """
     try:
-        data = send_write_request("POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
+        data = send_write_request(api.Reload, "POST", "/v1/config/reload", timeout_s=RELOAD_TIMEOUT_S).data
     except ApiProblemError as error:
         if error.status == 422:
             print_result(error.problem)
         raise
     print_result(data, lambda: print_reload_result(data, dry_run))
-    if data.get("changed") and not dry_run and not wants_json():
+    if data["changed"] and not dry_run and not wants_json():
         _warn_unusable_upstreams(resolve_admin_client(), "" if undo else UNDO_HINT)
     if undo and not dry_run:
         echo_err("the config file was not changed: fix it before the next reload or restart")
-    click.get_current_context().exit(5 if data.get("refused") else 0)
+    click.get_current_context().exit(5 if data["refused"] else 0)
 
 
 @click.command()
@@ -144,7 +144,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
     """
     instance = resolve_admin_client()
     body = {} if drain is None else {"drain": to_api_duration(drain)}
-    data = instance.request("POST", "/v1/stop", body).data
+    data = instance.request(api.Stopping, "POST", "/v1/stop", body).data
     print_result(data)
     if no_wait:
         return
@@ -185,9 +185,9 @@ def poll_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-def print_config_diff(data: dict[str, Any]) -> None:
+def print_config_diff(data: api.ConfigChanges) -> None:
     """Print the differences between two configs, or between a config and the live state."""
-    for line in data.get("changed", []):
+    for line in data["changed"]:
         echo(line)
     for line in data.get("needs_restart", []):
         echo(f"{line} (needs a restart)")
@@ -195,14 +195,14 @@ def print_config_diff(data: dict[str, Any]) -> None:
         echo(line)
 
 
-def print_reload_result(data: dict[str, Any], dry_run: bool) -> None:
+def print_reload_result(data: api.Reload, dry_run: bool) -> None:
     """Print the result of a reload or sync, or of its dry run."""
     print_config_diff(data)
-    for line in data.get("warnings", []):
+    for line in data["warnings"]:
         echo_err(f"warning: {line}")
-    for each in data.get("stale", []):
+    for stale in data.get("stale", []):
         echo_err(
-            f"{each['upstream']}: {each['backend']} was skipped because this config file "
+            f"{stale['upstream']}: {stale['backend']} was skipped because this config file "
             "is older than the cluster's backend list (stale-file)"
         )
     for each in data.get("differs", []):
@@ -211,22 +211,22 @@ def print_reload_result(data: dict[str, Any], dry_run: bool) -> None:
             "list, which takes precedence the first time that an instance loads a config "
             "file; to apply the file, run `lb config sync`"
         )
-    for each in data.get("refused", []):
-        echo_err(f"refused: {each['upstream']} keeps its backends: {each.get('detail', each['reason'])}")
+    for refusal in data["refused"]:
+        echo_err(f"refused: {refusal['upstream']} keeps its backends: {refusal['detail']}")
     if pending := data.get("pending"):
         echo_err(f"pending: backends of {', '.join(pending['upstreams'])}: {pending['reason']}")
-    message = "done" if data.get("changed") else "done, nothing changed in the config"
-    if data.get("refused"):
+    message = "done" if data["changed"] else "done, nothing changed in the config"
+    if data["refused"]:
         message = "done, except for the refused changes"
     echo_err("nothing was changed: this was a dry run" if dry_run else message)
 
 
 def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
     """Warn about upstreams without a usable backend, which the operator might not notice."""
-    upstreams: list[dict[str, Any]] = []
+    upstreams: list[api.Upstream] = []
 
     def all_checked() -> bool:
-        upstreams[:] = instance.get("/v1/upstreams").data["upstreams"]
+        upstreams[:] = instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]
         return all(b["health"] != "checking" for each in upstreams for b in each["backends"])
 
     with suppress(OperatorError):  # The reload succeeded, but may have revoked our access.
@@ -240,7 +240,7 @@ def _has_exited(instance: AdminClient, pid: int) -> bool:
     """Return whether the admin address is unreachable and the process has exited."""
     try:
         # Avoid /readyz, because readiness probes make a stop wait for `node.shutdown_delay`.
-        instance.request("GET", "/livez", timeout_s=POLL_TIMEOUT_S)
+        instance.request(api.Liveness, "GET", "/livez", timeout_s=POLL_TIMEOUT_S)
     except UnreachableError:
         return not is_local_lb_process(pid)
     except ApiProblemError:
@@ -261,7 +261,7 @@ def is_local_lb_process(pid: int) -> bool:
     return b"run" in argv and any(arg.endswith((b"/lb", b"lb.cli")) for arg in argv)
 
 
-def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None:
+def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
     echo(
         f"{data['name']}  {colourize_state(state)}  version {data['version']}  up "
@@ -292,7 +292,7 @@ def _print_status(data: dict[str, Any], upstreams: list[dict[str, Any]]) -> None
         _print_upstream(upstream)
 
 
-def _print_config_status(data: dict[str, Any]) -> None:
+def _print_config_status(data: api.Status) -> None:
     config = data["config"]
     rolled_out = config["own_file_differs"] is not None
     echo(
@@ -301,7 +301,7 @@ def _print_config_status(data: dict[str, Any]) -> None:
     )
     if rolled_out:
         _print_rollout_override_note(config)
-    if data.get("upgrade") and data["upgrade"]["error"]:
+    if data["upgrade"] and data["upgrade"]["error"]:
         echo(f"upgrade    the last upgrade failed: {data['upgrade']['error']}")
     if config["error"]:
         echo("  the last reload failed:")
@@ -309,7 +309,7 @@ def _print_config_status(data: dict[str, Any]) -> None:
             echo(f"    {line}")
 
 
-def _print_rollout_override_note(config: dict[str, Any]) -> None:
+def _print_rollout_override_note(config: api.ConfigStatus) -> None:
     """Explain how the local config file is used while a rollout is active."""
     comparison = "match the rollout"
     if config["own_file_differs"]:
@@ -321,7 +321,7 @@ def _print_rollout_override_note(config: dict[str, Any]) -> None:
         echo(f"  that file is {config['on_disk']}")
 
 
-def _print_recent_changes(changes: list[dict[str, Any]]) -> None:
+def _print_recent_changes(changes: list[api.Change]) -> None:
     """Print the latest change of each kind."""
     for index, each in enumerate(changes):
         more = "; see `lb events` for more" if each is changes[-1] else ""
@@ -331,36 +331,36 @@ def _print_recent_changes(changes: list[dict[str, Any]]) -> None:
         )
 
 
-def _print_cluster(data: dict[str, Any]) -> None:
+def _print_cluster(data: api.Status) -> None:
     """Print the cluster status and the problems of other members."""
     echo(f"cluster    {format_cluster_summary(data['cluster'])}")
-    peer_problems = data.get("elsewhere", [])
+    peer_problems = data["elsewhere"]
     for line in (*cluster_warnings(data["cluster"]), *peer_problems[:PEER_LINES_MAX]):
         echo(f"  {line}")
     if len(peer_problems) > PEER_LINES_MAX:
         echo(f"  and {len(peer_problems) - PEER_LINES_MAX} more; see `lb cluster status`")
 
 
-def _format_split(split: dict[str, Any]) -> str:
+def _format_split(split: api.SplitOverride) -> str:
     shares = ", ".join(f"{100 * share:.4g}% to {name}" for name, share in split["shares"].items())
     since = format_admin_state({"state": f"split {shares}", "changed": split["changed"]})
     return f"route {split['route']} is {since}; to undo, run `lb split reset {split['route']}`"
 
 
-def _print_traffic(traffic: dict[str, Any]) -> None:
+def _print_traffic(traffic: api.TrafficTotals) -> None:
     latency = traffic["latency_ms"]
     echo(
         f"traffic    {traffic['requests']} requests, {traffic['errors']} errors,"
         f" {traffic['connections']} connections, p50 {format_ms(latency['p50'])}, p99"
         f" {format_ms(latency['p99'])}"
     )
-    if failures := traffic.get("failures"):
+    if failures := traffic["failures"]:
         echo(f"  {failures}")
-    if blocked := traffic.get("clients_blocked"):
+    if blocked := traffic["clients_blocked"]:
         echo(f"  blocked clients: {blocked}; see `lb client list`")
 
 
-def _print_upstream(upstream: dict[str, Any]) -> None:
+def _print_upstream(upstream: api.Upstream) -> None:
     backends = upstream["backends"]
     usable = sum(backend["usable"] for backend in backends)
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
@@ -379,7 +379,7 @@ def _print_upstream(upstream: dict[str, Any]) -> None:
         echo(f"  and {len(failing) - BACKENDS_LISTED_MAX} more")
 
 
-def _format_backend_problem(backend: dict[str, Any]) -> str:
+def _format_backend_problem(backend: api.Backend) -> str:
     if backend["usable"]:
         return f"in use, but {backend['reason']}"
     health = colourize_state(backend["health"])

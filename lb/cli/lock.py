@@ -15,12 +15,13 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import (
     REQUEST_TIMEOUT_S,
     AdminClient,
@@ -157,14 +158,20 @@ class AutoRenewingLock:
         self._thread.start()
 
     def _request_lock(self, owner: str, wait: float) -> None:
-        body = {"owner": owner, "ttl": to_api_duration(self.ttl)}
+        body: api.LockRequest = {"owner": owner, "ttl": to_api_duration(self.ttl)}
         key = {"Idempotency-Key": uuid.uuid4().hex}
         query = {"wait": to_api_duration(wait) if wait else None}
         for remaining in reversed(range(ATTEMPTS_MAX)):
             self.renewed_at = now()
             try:
                 response = self._instance.request(
-                    "PUT", self._path, body, query=query, headers=key, timeout_s=wait + REQUEST_TIMEOUT_S
+                    api.Lock,
+                    "PUT",
+                    self._path,
+                    body,
+                    query=query,
+                    headers=key,
+                    timeout_s=wait + REQUEST_TIMEOUT_S,
                 )
             except (UnknownOutcomeError, ApiProblemError) as error:
                 if error.exit_status != UnknownOutcomeError.exit_status or not remaining:
@@ -183,7 +190,7 @@ class AutoRenewingLock:
             return
         query = {"token": str(self.token)}
         try:
-            self._instance.request("DELETE", self._path, query=query, timeout_s=remaining)
+            self._instance.request(api.Revision, "DELETE", self._path, query=query, timeout_s=remaining)
         except AccordError as error:
             echo_err(
                 f"cannot release lock {self._name}, so it is held until its TTL expires: {error.message}"
@@ -192,7 +199,7 @@ class AutoRenewingLock:
     def _renew(self) -> None:
         started_at = now()
         timeout_s = self.ttl * RENEW_FRACTION
-        self._instance.request("PUT", self._path, {"token": self.token}, timeout_s=timeout_s)
+        self._instance.request(api.Lock, "PUT", self._path, {"token": self.token}, timeout_s=timeout_s)
         self.renewed_at = started_at
 
     def _renew_loop(self) -> None:
@@ -265,7 +272,7 @@ def _is_process_group_alive(group: int) -> bool:
 
 
 @contextmanager
-def _forward_signals(send: Any) -> Iterator[None]:
+def _forward_signals(send: Callable[[int], None]) -> Iterator[None]:
     """Forward termination signals to the command."""
     previous = {signum: signal.signal(signum, lambda got, _: send(got)) for signum in FORWARDED_SIGNALS}
     try:
@@ -285,7 +292,7 @@ def list_locks() -> None:
     Examples:
       lb lock list
     """
-    data = resolve_admin_client().get("/v1/locks").data
+    data = resolve_admin_client().get(api.Locks, "/v1/locks")
     rows = [
         (
             entry["name"],
@@ -317,9 +324,9 @@ def break_(name: str, yes: bool) -> None:
       lb lock break nightly
     """
     path = api_path("v1", "locks", name)
-    owner = resolve_admin_client().get(path).data["owner"]
+    owner = resolve_admin_client().get(api.Lock, path)["owner"]
     confirm(f"{name} is held by {owner}, which may still be running.", yes)
-    revision = send_write_request("POST", f"{path}/break").data["revision"]
+    revision = send_write_request(api.Revision, "POST", f"{path}/break").data["revision"]
     echo_err(f"{name} is no longer held by {owner} (revision {revision})")
 
 

@@ -8,14 +8,14 @@ from typing import ClassVar
 
 import click
 
-from lb.cli.admin_client import ApiProblemError, resolve_admin_client, send_write_request
+from lb.admin import api_types as api
+from lb.cli.admin_client import ApiProblemError, Body, resolve_admin_client, send_write_request
 from lb.cli.options import admin_options, note_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import SuggestingCommandGroup
 from lb.config.rollout import inline_includes
 from lb.errors import OperatorError, UsageError
-from lb.support.json_types import JsonDict
 
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
 
@@ -64,7 +64,7 @@ def apply(file: str, confirm_within: float | None) -> None:
       lb rollout apply new.toml
       lb rollout apply --confirm-within 5m new.toml
     """
-    body: JsonDict = {"config": _read_config_text(file), "name": os.path.basename(file)}
+    body: api.Config = {"config": _read_config_text(file), "name": os.path.basename(file)}
     if confirm_within is not None:
         if not confirm_within:
             raise UsageError(
@@ -75,7 +75,7 @@ def apply(file: str, confirm_within: float | None) -> None:
         data = _post_rollout("", body)
     except ApiProblemError as error:
         problem = error.problem
-        print_result(problem, lambda: _print_votes(problem.get("rollout") or {}))
+        print_result(problem, lambda: _print_votes(problem.get("rollout")))
         raise
     left_out = [
         f"[{each}] was not rolled out: each instance reads it from its own config file"
@@ -102,7 +102,7 @@ def status() -> None:
       lb rollout status
       lb rollout status -o json | jq .active
     """
-    data = resolve_admin_client().get("/v1/rollouts").data
+    data = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")
     print_result(data, lambda: _print_status(data))
     _exit_nonzero_if_members_behind(data["members"], data["active"] or 0, verbose=False)
 
@@ -117,7 +117,7 @@ def history() -> None:
     Examples:
       lb rollout history
     """
-    rollouts = resolve_admin_client().get("/v1/rollouts").data["rollouts"]
+    rollouts = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")["rollouts"]
     rows = [
         (
             str(each["id"]),
@@ -190,20 +190,22 @@ def detach() -> None:
     )
 
 
-def _post_current_rollout_action(action: str) -> JsonDict:
+def _post_current_rollout_action(action: str) -> api.Rollout:
     """Confirm, roll back or detach the active rollout. A rollback prefers one that is in voting."""
-    known = resolve_admin_client().get("/v1/rollouts").data
+    known = resolve_admin_client().get(api.Rollouts, "/v1/rollouts")
     id_ = (known["voting"] if action == "rollback" else None) or known["active"]
     if id_ is None:
         raise OperatorError(f"`lb rollout {action}` requires an active rollout, but there is none")
     return _post_rollout(f"/{id_}/{action}", {})
 
 
-def _post_rollout(path: str, body: JsonDict) -> JsonDict:
-    return dict(send_write_request("POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S).data)
+def _post_rollout(path: str, body: Body) -> api.Rollout:
+    return send_write_request(
+        api.Rollout, "POST", f"/v1/rollouts{path}", body, timeout_s=ROLLOUT_TIMEOUT_S
+    ).data
 
 
-def _print_status(data: JsonDict) -> None:
+def _print_status(data: api.Rollouts) -> None:
     active = _find_rollout(data, data["active"])
     if active is None:
         echo_err("no rollout is active: each instance uses its own config file")
@@ -234,24 +236,26 @@ def _read_config_text(file: str) -> str:
         raise OperatorError(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _find_rollout(data: JsonDict, id_: int | None) -> JsonDict | None:
+def _find_rollout(data: api.Rollouts, id_: int | None) -> api.Rollout | None:
     return next((each for each in data["rollouts"] if each["id"] == id_), None)
 
 
-def _print_votes(record: JsonDict) -> None:
-    for name, vote in record.get("votes", {}).items():
+def _print_votes(record: api.Rollout | None) -> None:
+    for name, vote in record["votes"].items() if record else ():
         decision = vote["vote"] or "has not voted"
         echo_err(f"  {name}: {decision}{', ' + vote['reason'] if 'reason' in vote else ''}")
 
 
-def _print_confirm_deadline(record: JsonDict) -> None:
+def _print_confirm_deadline(record: api.Rollout) -> None:
     if "confirm_by" in record:
         remaining = format_short_duration(max(record["confirm_by"] - datetime.now().timestamp(), 0))
         at = format_utc(record["confirm_by"])
         echo_err(f"the rollout reverts in {remaining}, at {at}, unless you run `lb rollout confirm`")
 
 
-def _exit_nonzero_if_members_behind(members: JsonDict, rollout_id: int, *, verbose: bool = True) -> None:
+def _exit_nonzero_if_members_behind(
+    members: dict[str, api.MemberRollout], rollout_id: int, *, verbose: bool = True
+) -> None:
     """
     Exit with status 1 if any instance is not running rollout `rollout_id`, and otherwise with 0.
     """
@@ -261,17 +265,17 @@ def _exit_nonzero_if_members_behind(members: JsonDict, rollout_id: int, *, verbo
     click.get_current_context().exit(1 if behind else 0)
 
 
-def _format_config_source(member: JsonDict) -> str:
+def _format_config_source(member: api.MemberRollout) -> str:
     if "rollout" not in member:
         return "?"
     return f"rollout {member['rollout']}" if member["rollout"] else "local file"
 
 
-def _format_member_problem(member: JsonDict) -> str:
-    return str(member.get("problem") or member.get("error") or "")
+def _format_member_problem(member: api.MemberRollout) -> str:
+    return member.get("problem") or member.get("error", "")
 
 
-def _format_author(record: JsonDict) -> str:
+def _format_author(record: api.Rollout) -> str:
     by = record["by"]
     note = f": {by['note']}" if by["note"] else ""
     return f"{by['token'] + ' on ' if by['token'] else ''}{by['member']}{note}"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.admin_client import api_path, resolve_admin_client, send_write_request
+from lb.admin import api_types as api
+from lb.cli.admin_client import resolve_admin_client, send_write_request
 from lb.cli.backends import print_write_result, wait_option
 from lb.cli.completion import route_names
 from lb.cli.events import format_actor
@@ -51,10 +52,7 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
       lb split set shop blog green=100%
     """
     splits = _parse_splits((route, *shares))
-    if len(splits) == 1:  # Members that run an older version also accept this request.
-        response = send_write_request("PUT", api_path("v1", "splits", route), {"shares": splits[route]})
-    else:
-        response = send_write_request("PATCH", "/v1/splits", {"splits": splits})
+    response = send_write_request(api.WriteResult, "PATCH", "/v1/splits", {"splits": splits})
     parts = [f"{name} is now split: {' '.join(map('='.join, each.items()))}" for name, each in splits.items()]
     print_write_result(response, "; ".join(parts))
 
@@ -99,10 +97,7 @@ def reset(route: tuple[str, ...]) -> None:
       lb split reset shop api
     """
     splits = dict.fromkeys(route)
-    if len(splits) == 1:
-        response = send_write_request("DELETE", api_path("v1", "splits", route[0]))
-    else:
-        response = send_write_request("PATCH", "/v1/splits", {"splits": splits})
+    response = send_write_request(api.WriteResult, "PATCH", "/v1/splits", {"splits": splits})
     print_write_result(
         response, "; ".join(f"{each} uses the split from the config file again" for each in splits)
     )
@@ -118,7 +113,7 @@ def list_splits() -> None:
     Examples:
       lb split list
     """
-    data = resolve_admin_client().get("/v1/splits").data
+    data = resolve_admin_client().get(api.Splits, "/v1/splits")
     rows = [
         (
             each["route"],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import send_write_request
 from lb.cli.options import admin_options, note_option, output_option
 from lb.cli.output import print_result
@@ -67,13 +68,15 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
         raise UsageError("give either --to URL or --undo")
     if to == "members" and password_file is not None:
         raise UsageError("--password-file has no effect with --to members", "remove it")
-    body = {"to": to or ""}
+    body: api.MigrateRequest = {"to": to or ""}
     if password_file is not None:
         try:
             body["password"] = read_secret_file(password_file).strip()
         except (OSError, ValueError) as error:
             raise UsageError(f"cannot read {password_file}: {error}") from None
-    data = send_write_request("POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S).data
+    data = send_write_request(
+        api.Migration, "POST", "/v1/store/migrate", body, timeout_s=MIGRATE_TIMEOUT_S
+    ).data
     message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
         message = f"migration cancelled: the cluster state stays where it is, at revision {data['revision']}"

@@ -15,6 +15,7 @@ from typing import Final
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, resolve_admin_client
 from lb.cli.options import admin_options
 from lb.cli.top_view import ApiAction, Line, TopViewState
@@ -48,7 +49,7 @@ def top() -> None:
     instance = resolve_admin_client()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
-    instance.request("GET", "/v1/overview", query={"limit": "0"})  # Report errors before curses starts.
+    instance.get(api.Overview, "/v1/overview", limit="0")  # Report errors before curses starts.
     os.environ.setdefault("ESCDELAY", "25")
     for name in ("COLUMNS", "LINES"):  # These would override the real size, even after a resize.
         os.environ.pop(name, None)
@@ -81,13 +82,12 @@ def _main_loop(window: curses.window, instance: AdminClient, screen: TopViewStat
 
 
 def _refresh_data(instance: AdminClient, screen: TopViewState) -> None:
-    query = {"limit": str(ROWS_MAX), "find": screen.search}
     try:
-        screen.overview = instance.request("GET", "/v1/overview", query=query).data
+        screen.overview = instance.get(api.Overview, "/v1/overview", limit=ROWS_MAX, find=screen.search)
         if screen.clients is not None:
-            screen.clients = instance.get("/v1/clients").data["clients"]
+            screen.clients = instance.get(api.Clients, "/v1/clients")["clients"]
         if path := screen.pending_details_api_path():
-            screen.details = instance.get(path, view="cluster").data
+            screen.details = instance.get(api.Backend, path, view="cluster")
     except AccordError as error:
         screen.message = f"{error.message}; the data shown is out of date"
 
@@ -95,7 +95,7 @@ def _refresh_data(instance: AdminClient, screen: TopViewState) -> None:
 def _send_admin_action(instance: AdminClient, screen: TopViewState, action: ApiAction) -> None:
     method, path, body, message = action
     try:
-        instance.request(method, path, body)
+        instance.request(api.WriteResult, method, path, body)
         screen.message = message
     except AccordError as error:
         screen.message = f"refused: {error.message}"

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from textwrap import wrap
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import api_path
 from lb.cli.backends import format_backend_health_on_member
 from lb.cli.events import format_actor, format_admin_state
 from lb.cli.output import format_ms, format_short_duration, format_utc
-from lb.support.json_types import JsonDict
 
 KEY_HELP: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
@@ -21,7 +21,8 @@ TOTAL_COUNTERS: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
 RowKey = tuple[str, str]  # (upstream, backend key), or ("", client).
-ApiAction = tuple[str, str, JsonDict | None, str]  # (method, path, body, success message)
+Row = TypeVar("Row")
+ApiAction = tuple[str, str, api.BackendSpec | None, str]  # (method, path, body, success message)
 
 
 class Line(NamedTuple):
@@ -32,7 +33,7 @@ class Line(NamedTuple):
     row: RowKey | None = None
 
 
-class Column(NamedTuple):
+class Column(NamedTuple, Generic[Row]):
     """
     A table column. If space is short, the highest `drop_priority` is dropped first; priority 0 never
     is.
@@ -41,10 +42,10 @@ class Column(NamedTuple):
     title: str
     format_spec: str
     drop_priority: int
-    get_value: Callable[[JsonDict], object]
+    get_value: Callable[[Row], object]
 
 
-COLUMNS: Final = (
+COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
     Column("STATE", "<8", 0, lambda each: each["state"]),
     Column("HEALTH", "<9", 2, lambda each: "ejected" if each["ejected"] else each["health"]),
     Column("WEIGHT", ">6", 5, lambda each: each["weight"]),
@@ -54,7 +55,7 @@ COLUMNS: Final = (
     Column("P50", ">7", 4, lambda each: format_ms(each["p50_ms"])),
     Column("P99", ">7", 3, lambda each: format_ms(each["p99_ms"])),
 )
-CLIENT_COLUMNS: Final = (
+CLIENT_COLUMNS: Final[Sequence[Column[api.Client]]] = (
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
     Column("FAIL/S", ">6", 0, lambda each: f"{each['failures_per_s']:.1f}"),
     Column("CONNECTIONS", ">11", 0, lambda each: each["connections"]),
@@ -65,25 +66,26 @@ CLIENT_COLUMNS: Final = (
 class TopViewState:
     """The UI state. `handle_key` updates it and returns any API request for the caller to send."""
 
-    overview: JsonDict = field(default_factory=dict)
+    overview: api.Overview | None = None
     selected: RowKey | None = None
     search: str = ""
     searching: bool = False
     message: str = ""
     done: bool = False
-    clients: list[JsonDict] | None = None  # Set only in the client view.
+    clients: list[api.Client] | None = None  # Set only in the client view.
     details_open: bool = False  # Whether the selected row's detail view is shown.
-    details: JsonDict = field(
-        default_factory=dict
-    )  # The response for the path from `pending_details_api_path`.
+    details: api.Backend | None = None  # The response for the path from `pending_details_api_path`.
 
     def body_lines(self, width: int) -> Iterator[Line]:
         """Yield the lines below the header."""
-        row = self._selected_row() if self.details_open else None
+        opened = self.selected if self.details_open else None
         if self.clients is not None:
-            yield from (_client_detail_lines(row, width) if row else _client_table_lines(self.clients, width))
-        elif row:
-            yield from _backend_detail_lines(row, self.details, width)
+            client = next((each for each in self.clients if ("", each["client"]) == opened), None)
+            yield from (
+                _client_detail_lines(client, width) if client else _client_table_lines(self.clients, width)
+            )
+        elif opened and (row := self._selected_backend()):
+            yield from _backend_detail_lines(opened[0], row, self.details, width)
         else:
             yield from self._backend_table_lines(width)
 
@@ -112,20 +114,20 @@ class TopViewState:
             style,
         )
         traffic = overview["traffic"]
-        total = sum(traffic[each] for each in ("2xx", "3xx", "4xx", "5xx"))
-        http2 = f" ({traffic['http2']:.1f} over HTTP/2)" if traffic.get("http2") else ""
-        cached = sum(route.get("kept", 0.0) for route in overview.get("routes", ()))
+        total = _total_rate(traffic)
+        http2 = f" ({traffic['http2']:.1f} over HTTP/2)" if traffic["http2"] else ""
+        cached = sum(route["kept"] for route in overview["routes"])
         hits = f", {min(cached / total, 1):.0%} from the cache" if cached and total else ""
         yield Line(
             f"{total:.1f} requests/s{http2}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
             f" 5xx  p50 {format_ms(traffic['p50_ms'])}  p99 {format_ms(traffic['p99_ms'])} "
             f" {traffic['connections']} connections"
         )
-        if failures := traffic.get("failures"):
+        if failures := traffic["failures"]:
             yield Line(failures, "warn")
-        for alarm in overview.get("alarms", ()):
+        for alarm in overview["alarms"]:
             yield Line(alarm["text"], "bad")
-        for text in overview.get("elsewhere", ()):
+        for text in overview["elsewhere"]:
             yield Line(text, "warn")
 
     def footer_line(self) -> Line:
@@ -146,7 +148,7 @@ class TopViewState:
 
     def handle_key(self, key: str) -> ApiAction | None:
         """Handle a key: a character, or `up`, `down`, `enter` or `back`."""
-        self.message, self.details = "", {}
+        self.message, self.details = "", None
         if self.searching:
             self._handle_search_key(key)
             return None
@@ -174,16 +176,16 @@ class TopViewState:
         return None
 
     def _backend_table_lines(self, width: int) -> Iterator[Line]:
-        upstreams = self.overview.get("upstreams", ())
+        upstreams = self._upstreams()
         rows = [each for upstream in upstreams for each in upstream["backends"]]
         table = _TableLayout(COLUMNS, [(each["key"], _format_problem(each)) for each in rows], width)
         yield table.header_line("BACKEND")
         for upstream in upstreams:
             if self.search and not upstream["found"]:
                 continue
-            total = sum(upstream[each] for each in ("2xx", "3xx", "4xx", "5xx"))
-            unit = "TCP connections" if upstream.get("protocol") == "tcp" else "requests"
-            suffix = " over HTTP/2" if upstream.get("protocol") == "h2" else ""
+            total = _total_rate(upstream)
+            unit = "TCP connections" if upstream["protocol"] == "tcp" else "requests"
+            suffix = " over HTTP/2" if upstream["protocol"] == "h2" else ""
             suffix += f", {upstream['queue']} queued" if upstream["queue"] else ""
             suffix += ", panic mode: health status is ignored" if upstream["panic"] else ""
             yield Line(
@@ -197,14 +199,15 @@ class TopViewState:
             if (hidden := upstream["found"] - len(upstream["backends"])) > 0:
                 yield Line(f"  and {hidden} more: press / to search", "faint")
 
-    def _selected_row(self) -> JsonDict | None:
-        """Return the selected row's data, or None if it no longer exists."""
-        if self.clients is not None:
-            return next((each for each in self.clients if ("", each["client"]) == self.selected), None)
-        for upstream in self.overview.get("upstreams", ()):
+    def _upstreams(self) -> list[api.UpstreamRow]:
+        return self.overview["upstreams"] if self.overview else []
+
+    def _selected_backend(self) -> api.BackendRow | None:
+        """Return the selected backend, or None if it no longer exists."""
+        for upstream in self._upstreams():
             for each in upstream["backends"]:
                 if (upstream["name"], each["key"]) == self.selected:
-                    return {"upstream": upstream["name"], **each}
+                    return each
         return None
 
     def _set_details_open(self, opened: bool) -> None:
@@ -245,7 +248,7 @@ class TopViewState:
         self.selected = known[max(0, min(index, len(known) - 1))]
 
     def _backend_request_for_key(self, key: str) -> ApiAction | None:
-        row = self._selected_row()
+        row = self._selected_backend()
         if self.selected is None or row is None:
             self.message = "select a backend with the arrow keys first"
             return None
@@ -262,10 +265,10 @@ class TopViewState:
         return "PATCH", path, {"state": state}, f"{name} {done}"
 
 
-class _TableLayout:
+class _TableLayout(Generic[Row]):
     """Selects the columns that fit next to the names and the problem text."""
 
-    def __init__(self, columns: Sequence[Column], rows: list[tuple[str, str]], width: int) -> None:
+    def __init__(self, columns: Sequence[Column[Row]], rows: list[tuple[str, str]], width: int) -> None:
         longest = 2 + max([len(name) for name, _ in rows], default=0)
         reason = min(REASON_WIDTH_MAX, max([len(reason) for _, reason in rows], default=0))
         self._columns = list(columns)
@@ -279,7 +282,7 @@ class _TableLayout:
         texts = [f"{each.title:{each.format_spec}}" for each in self._columns]
         return Line(" ".join((first.ljust(self._name_width), *texts)), "faint")
 
-    def format_row(self, name: str, data: JsonDict, reason: str) -> str:
+    def format_row(self, name: str, data: Row, reason: str) -> str:
         texts = [f"{each.get_value(data):{each.format_spec}}" for each in self._columns]
         fitted = f"  {_truncate_middle(name, self._name_width - 2)}".ljust(self._name_width)
         return " ".join((fitted, *texts, f" {reason}")).rstrip()
@@ -288,12 +291,16 @@ class _TableLayout:
         return sum(1 + int(each.format_spec[1:]) for each in self._columns)
 
 
-def _client_table_lines(clients: list[JsonDict], width: int) -> Iterator[Line]:
+def _client_table_lines(clients: list[api.Client], width: int) -> Iterator[Line]:
     rows = [(each["client"], "blocked" if each["blocked"] else "") for each in clients]
     table = _TableLayout(CLIENT_COLUMNS, rows, width)
     yield table.header_line("CLIENT")
     for each, (name, blocked) in zip(clients, rows, strict=True):
         yield Line(table.format_row(name, each, blocked), "warn" if blocked else "", ("", name))
+
+
+def _total_rate(rates: api.StatusRates) -> float:
+    return rates["2xx"] + rates["3xx"] + rates["4xx"] + rates["5xx"]
 
 
 def _truncate_middle(name: str, width: int) -> str:
@@ -304,21 +311,21 @@ def _truncate_middle(name: str, width: int) -> str:
     return f"{name[: width - 1 - tail]}~{name[len(name) - tail :]}"
 
 
-def _format_problem(backend: JsonDict) -> str:
+def _format_problem(backend: api.BackendRow) -> str:
     """Return a backend's problem, or else how it differs from the other backends."""
-    return backend["reason"] or "; ".join(backend.get("unlike", {}).values())
+    return backend["reason"] or "; ".join(backend["unlike"].values())
 
 
-def _backend_style(backend: JsonDict) -> str:
+def _backend_style(backend: api.BackendRow) -> str:
     if backend["usable"]:
-        return "warn" if backend["reason"] else "odd" if backend.get("unlike") else ""
+        return "warn" if backend["reason"] else "odd" if backend["unlike"] else ""
     return "warn" if backend["state"] != "active" else "bad"
 
 
 # Detail views
 
 
-def _client_detail_lines(client: JsonDict, width: int) -> Iterator[Line]:
+def _client_detail_lines(client: api.Client, width: int) -> Iterator[Line]:
     block = client["blocked"]
     until = f"until {format_utc(block['until'])} {format_actor(block['changed']['by'])}" if block else "no"
     yield from _key_value_lines(
@@ -332,12 +339,14 @@ def _client_detail_lines(client: JsonDict, width: int) -> Iterator[Line]:
     )
 
 
-def _backend_detail_lines(row: JsonDict, details: JsonDict, width: int) -> Iterator[Line]:
-    check = details.get("last_check")
-    members = details.get("members", {}).items()
+def _backend_detail_lines(
+    upstream: str, row: api.BackendRow, details: api.Backend | None, width: int
+) -> Iterator[Line]:
+    check = details["last_check"] if details else None
+    members = details.get("members", {}).items() if details else ()
     yield from _key_value_lines(
         {
-            "upstream": row["upstream"],
+            "upstream": upstream,
             "backend": row["key"],
             "address": row["address"],
             "state": format_admin_state(details or row),
@@ -345,7 +354,7 @@ def _backend_detail_lines(row: JsonDict, details: JsonDict, width: int) -> Itera
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",
             "problem": row["reason"],
-            "anomalies": "; ".join(row.get("unlike", {}).values()),
+            "anomalies": "; ".join(row["unlike"].values()),
             "requests": f"{row['requests_per_s']:.1f}/s, {row['failures_per_s']:.1f}/s failing",
             "in flight": str(row["in_flight"]),
             "latency": f"p50 {format_ms(row['p50_ms'])}, p99 {format_ms(row['p99_ms'])}",

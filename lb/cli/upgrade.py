@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, ApiProblemError, UnreachableError, resolve_admin_client
 from lb.cli.lifecycle import is_local_lb_process, poll_until
 from lb.cli.options import admin_options, get_option, output_option
@@ -36,8 +37,10 @@ def upgrade() -> None:
     instance = resolve_admin_client()
     previous = None
     try:
-        previous = instance.get("/v1/status").data.get("upgrade")
-        pid = int(instance.request("POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data["pid"])
+        previous = instance.get(api.Status, "/v1/status")["upgrade"]
+        pid = instance.request(api.Upgrading, "POST", "/v1/upgrade", {}, timeout_s=UPGRADE_TIMEOUT_S).data[
+            "pid"
+        ]
     except UnreachableError:
         pid = 0
         _request_upgrade_by_signal(get_option("config"))
@@ -46,25 +49,25 @@ def upgrade() -> None:
     echo_err(f"upgraded: process {data['pid']}, version {data['version']}, build {data['build']}")
 
 
-def _wait_for_upgrade(instance: AdminClient, pid: int, previous: object) -> dict[str, object]:
+def _wait_for_upgrade(instance: AdminClient, pid: int, previous: api.UpgradeStatus | None) -> api.Status:
     """
     Wait for the upgrade to finish, and return the new status. Raise OperatorError if it fails.
 
     `pid` is the new supervisor's, or 0 if unknown. `previous` is the upgrade status from before
     this attempt, so that an earlier failure is not reported again.
     """
-    found: list[dict[str, object]] = []
+    found: list[api.Status] = []
 
     def is_finished() -> bool:
         try:
-            data = instance.get("/v1/status").data
+            data = instance.get(api.Status, "/v1/status")
         except (UnreachableError, ApiProblemError):
             return False
-        attempt = data.get("upgrade")
+        attempt = data["upgrade"]
         if attempt and attempt["state"] != "failed":
             return False
         if attempt and attempt != previous:
-            raise OperatorError(attempt["error"], "the old version is still running; check its log")
+            raise OperatorError(str(attempt["error"]), "the old version is still running; check its log")
         if pid and data["pid"] != pid:
             return False  # The old controller is still responding.
         found.append(data)

@@ -236,8 +236,9 @@ def overview() -> JsonDict:
         **standing(),
         "cluster": group(),
         "revision": 31,
-        "traffic": TRAFFIC,
+        "traffic": {**TRAFFIC, "failures": "", "backends_in_trouble": []},
         "alarms": [],
+        "elsewhere": [],
         "listeners": [
             listener("web", "0.0.0.0:80", 31, 12.1),
             listener("secure", "0.0.0.0:443", 2183, 1050.8),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import cast
 
 import pytest
 from admin_harness import AdminHarness
 
 from admin import dashboard_fixture
+from lb.admin import api_types as api
 from lb.admin.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.recent_stats import RecentStats
 from lb.cli.top_view import TopViewState
@@ -91,7 +93,7 @@ def test_lb_top_shows_outliers() -> None:
     overview = dashboard_fixture.overview()
     [row] = [each for each in overview["upstreams"][1]["backends"] if each["unlike"]]
 
-    lines = {line.row: line for line in TopViewState(overview=overview).body_lines(200)}
+    lines = {line.row: line for line in TopViewState(cast("api.Overview", overview)).body_lines(200)}
 
     line = lines["api", row["key"]]
     assert line.text.endswith(row["unlike"]["p50_ms"])

@@ -123,7 +123,7 @@ def test_drain_is_incomplete_while_a_member_may_not_have_applied_it() -> None:
         fake.says(f"PATCH {path}", {"revision": 7, "routed": True})
 
         def drain(*answers: dict[str, Any]) -> Result:
-            fake.says(f"GET {path}", *({"members": {"a": here, "b": each}} for each in answers))
+            fake.says(f"GET {path}", *({**here, "members": {"a": here, "b": each}} for each in answers))
             words = ("backend", "drain", "app", "x:1", "--wait", "1s")
             return run(*words, LB_ADMIN=fake.address)
 
@@ -144,7 +144,7 @@ def test_down_member_does_not_block_a_drain(monkeypatch: pytest.MonkeyPatch) -> 
     path, here = "/v1/upstreams/app/backends/x:1", {"revision": 7, "in_flight": 0}
     with fake_admin() as fake:
         fake.says(f"PATCH {path}", {"revision": 7, "routed": True})
-        fake.says(f"GET {path}", {"members": {"a": here, "b": {"error": "it does not answer"}}})
+        fake.says(f"GET {path}", {**here, "members": {"a": here, "b": {"error": "it does not answer"}}})
         words = ("backend", "drain", "app", "x:1", "--wait", "60s")
         result = run(*words, LB_ADMIN=fake.address)
     assert result.exit_code == 0

@@ -20,6 +20,7 @@ from fake_admin import Page, fake_admin
 from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
 from lb import __version__
+from lb.admin import api_types as api
 from lb.admin.middleware import wall_time
 from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, resolve_admin_client
 from lb.cli.lifecycle import print_reload_result
@@ -278,7 +279,10 @@ def test_reload_reports_when_it_leaves_no_usable_backend(admin_api: AdminHarness
 
 def test_reload_that_changes_the_token_succeeds() -> None:
     with fake_admin() as fake:
-        fake.says("POST /v1/config/reload", {"changed": ["admin.tokens ops: token changed"]})
+        fake.says(
+            "POST /v1/config/reload",
+            {"changed": ["admin.tokens ops: token changed"], "refused": [], "warnings": []},
+        )
         fake.refuses("GET /v1/upstreams", 401, "unauthorized", "the token is not valid")
         result = run("reload", LB_ADMIN=fake.address)
     assert result.exit_code == 0
@@ -372,7 +376,7 @@ def test_instance_without_a_controller_may_still_be_serving() -> None:
     with socket.create_server(("127.0.0.1", 0)) as held:
         instance = AdminClient(f"127.0.0.1:{held.getsockname()[1]}")
         with pytest.raises(UnreachableError, match="did not respond: timed out") as raised:
-            instance.request("GET", "/v1/status", timeout_s=0.1)
+            instance.request(dict, "GET", "/v1/status", timeout_s=0.1)
     assert "may still be serving traffic" in raised.value.hint
 
 
@@ -439,9 +443,9 @@ def test_client_input_cannot_inject_terminal_escapes(admin_api: AdminHarness) ->
 
 
 def test_partly_rejected_reload_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
-    refused = {"upstream": "app", "reason": "would-empty", "detail": "no backend would remain"}
+    refused = api.Refusal(upstream="app", reason="would-empty", detail="no backend would remain", hint="")
 
-    print_reload_result({"changed": ["route.x added"], "refused": [refused]}, dry_run=False)
+    print_reload_result({"changed": ["route.x added"], "refused": [refused], "warnings": []}, dry_run=False)
 
     assert capsys.readouterr().err.splitlines() == [
         "refused: app keeps its backends: no backend would remain",

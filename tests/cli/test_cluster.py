@@ -6,7 +6,7 @@ import json
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from click.testing import CliRunner, Result
@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
 from fake_admin import FakeAdmin, fake_admin
 
+from lb.admin import api_types as api
 from lb.cli.cluster_backup import diff_backup
 from lb.cli.cluster_status import cluster_warnings, describe_cluster, format_cluster_summary
 from lb.cli.root import lb
@@ -43,12 +44,13 @@ def member(name: str, role: str = "voter", **more: Any) -> dict[str, Any]:
         "uptime_s": 7.2,
         "config_hash": "4f1c0a9be2",
         "live": True,
+        "alarms": {},
         **more,
     }
 
 
-def group(state: str = "ok", **more: Any) -> dict[str, Any]:
-    return {
+def group(state: str = "ok", **more: Any) -> api.Cluster:
+    status = {
         "id": "7f00aa11",
         "role": "follower",
         "leader": "a",
@@ -62,8 +64,12 @@ def group(state: str = "ok", **more: Any) -> dict[str, Any]:
         "members": [member(name) for name in "abc"],
         "detail": "",
         "age_s": 0.0,
-        **more,
+        "failure_tolerance": 1,
+        "store": "",
+        "downgrade_window_s": 0,
+        "non_members": {},
     }
+    return cast("api.Cluster", status | more)
 
 
 # --- Status ---
@@ -90,7 +96,6 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
     ("plain", "says"),
     [
         (group(members=[member("a")]), "one voter: the cluster state is available only while"),
-        (group("alone", quorum=True, members=[]), "one voter"),
         (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
         (group(members=[member("a"), member("b")]), "cannot tolerate a failure"),
         (group(members=[member("a"), member("d", "learner", lag=120)]), "d is a learner, 120 entries behind"),
@@ -119,7 +124,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
         (group("of-tomorrow"), "of-tomorrow: this version of the CLI does not recognize that state"),
     ],
 )
-def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
+def test_each_state_has_a_description(plain: api.Cluster, says: str) -> None:
     assert says in "\n".join(describe_cluster(plain))
 
 
@@ -169,14 +174,12 @@ def test_a_status_names_leader_term_and_revision() -> None:
     assert format_cluster_summary(group("no-quorum", leader="")).startswith(
         "follower (no-quorum), leader none"
     )
-    assert format_cluster_summary(group("alone")) == "standalone, revision 17"
 
 
 @pytest.mark.parametrize(
     ("plain", "says"),
     [
         (group(), ""),
-        (group("alone", quorum=True), ""),
         (group(detail="c: no contact, and no other"), "c: no contact"),
         (group("forming", revision=0), "no cluster yet: routing with the backends in the config file"),
         (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
@@ -187,7 +190,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),
     ],
 )
-def test_critical_conditions_are_prominent(plain: dict[str, Any], says: str) -> None:
+def test_critical_conditions_are_prominent(plain: api.Cluster, says: str) -> None:
     said = "\n".join(cluster_warnings(plain))
 
     assert said.startswith(says)
@@ -198,7 +201,7 @@ def test_critical_conditions_are_prominent(plain: dict[str, Any], says: str) -> 
 
 
 def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
-    fake.says("PUT /v1/cluster/members/d", {"revision": 18})
+    fake.says("PUT /v1/cluster/members/d", {"revision": 18, "state": "joining"})
     fake.says("DELETE /v1/cluster/members/c", {"revision": 19})
     fake.says("POST /v1/cluster/transfer-leader", {"leader": "b"})
 
@@ -272,8 +275,8 @@ def test_bootstrap_and_recover_explain_and_ask_for_confirmation(fake: FakeAdmin)
 
 def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
     backends = [
-        {"name": "", "address": "x:1", "weight": 1, "state": "active"},
-        {"name": "two", "address": "x:2", "weight": 3, "state": "draining"},
+        {"name": "", "address": "x:1", "weight": 1, "state": "active", "changed": None},
+        {"name": "two", "address": "x:2", "weight": 3, "state": "draining", "changed": None},
     ]
     members = {
         "a": {"revision": 17, "backends": {"x:1": {"health": "healthy", "usable": True, "in_flight": 2}}},

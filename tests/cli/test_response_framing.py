@@ -25,7 +25,7 @@ def post(monkeypatch: pytest.MonkeyPatch) -> Iterator[Post]:
     def send(response: bytes, **headers: str) -> Any:
         theirs.sendall(response)
         theirs.shutdown(socket.SHUT_WR)
-        data = AdminClient("a.example:9900").request("POST", "/v1/x", {}, headers=headers).data
+        data = AdminClient("a.example:9900").request(dict, "POST", "/v1/x", {}, headers=headers).data
         request = theirs.recv(1000)
         assert request.startswith(b"POST /v1/x HTTP/1.1\r\nHost: a.example:9900\r\n")
         assert b"\r\nContent-Length: 2\r\n" in request

@@ -8,12 +8,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import cast
 
 import pytest
 from fake_admin import FakeAdmin, fake_admin
 
 from admin import dashboard_fixture
 from e2e.harness import until
+from lb.admin import api_types as api
 from lb.cli.top_view import TopViewState
 
 SHOP_1 = "/v1/upstreams/shop/backends/shop-1"
@@ -22,7 +24,7 @@ SHOP_2 = "/v1/upstreams/shop/backends/shop-2"
 
 @pytest.fixture
 def screen() -> TopViewState:
-    return TopViewState(overview=dashboard_fixture.overview())
+    return TopViewState(overview=cast("api.Overview", dashboard_fixture.overview()))
 
 
 def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: TopViewState) -> None:
@@ -39,6 +41,7 @@ def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: TopViewSta
 
 
 def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: TopViewState) -> None:
+    assert screen.overview
     screen.overview["upstreams"][0]["backends"][0]["reason"] = "7 of its last 9 requests failed"
 
     [line] = [each for each in screen.body_lines(120) if each.row == ("shop", "shop-1")]
@@ -50,6 +53,7 @@ def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: TopViewStat
 def test_a_long_name_is_read_whole_where_it_fits(screen: TopViewState) -> None:
     """Other columns shrink first. If that is not enough, both ends of the name are kept."""
     key = "ip-10-77-0-1.eu-central-1.compute.internal:8080"
+    assert screen.overview
     screen.overview["upstreams"][0]["backends"][0]["key"] = key
 
     def shown(width: int) -> tuple[str, str]:
@@ -73,7 +77,7 @@ def test_enter_opens_a_row(screen: TopViewState) -> None:
     for key in ("down", "down", "down", "down", "enter"):
         screen.handle_key(key)
     assert screen.pending_details_api_path() == "/v1/upstreams/shop/backends/shop-4"
-    screen.details = dashboard_fixture.DETAILS | {"state": "draining"}
+    screen.details = cast("api.Backend", dashboard_fixture.DETAILS | {"state": "draining"})
 
     said = {line.text[:14].strip(): line.text[14:].strip() for line in screen.body_lines(300)}
 
@@ -112,7 +116,8 @@ def test_keys_select_rows_and_trigger_actions(screen: TopViewState) -> None:
 
 
 def test_flooding_client_is_found_and_blocked(screen: TopViewState) -> None:
-    screen.overview["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT"}]
+    assert screen.overview
+    screen.overview["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT", "view": "clients"}]
     assert "NEW CLIENTS WAIT" in [line.text for line in screen.header_lines(200)]
     screen.handle_key("c")
     screen.clients = dashboard_fixture.ANSWERS["/v1/clients"]["clients"]

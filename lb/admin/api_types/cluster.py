@@ -1,11 +1,10 @@
 """Responses about the cluster: its status, membership, recovery and config rollouts."""
 
-from collections.abc import Sequence
 from typing import Annotated, Literal, NotRequired, TypedDict, get_args
 
 from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
 from lb.admin.json_schema import SchemaKeywords
-from lb.cluster.status import ClusterState, MemberStatus, Role
+from lb.cluster.status import ClusterState, Role
 
 
 class ClusterSummary(Revision):
@@ -22,6 +21,23 @@ class ClusterSummary(Revision):
     waiting_for: list[str]
 
 
+class Member(TypedDict):
+    """A member. `match` is its last log index, `lag` is in entries, and unknown values are null."""
+
+    name: str
+    address: str
+    role: Literal["voter", "learner"]
+    id: int
+    match: int | None
+    lag: int | None
+    last_contact_ms: int | None
+    version: str
+    uptime_s: float | None
+    config_hash: str
+    live: bool
+    alarms: dict[str, str]
+
+
 class ClusterDetails(ClusterSummary):
     """The cluster and its members."""
 
@@ -30,7 +46,7 @@ class ClusterDetails(ClusterSummary):
     failure_tolerance: int
     store: Annotated[str, "The URL of the external store, or empty for the embedded log."]
     downgrade_window_s: int
-    members: Sequence[MemberStatus]
+    members: list[Member]
     non_members: dict[str, str]
 
 

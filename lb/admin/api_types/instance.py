@@ -174,21 +174,26 @@ class PendingUpstreams(TypedDict):
     reason: str
 
 
-class Reload(TypedDict, total=False):
-    """The result of a reload or a sync. In a dry run, `live` lists changes made at runtime."""
+class ConfigChanges(TypedDict, total=False):
+    """The differences between two configs, as lines of text."""
 
     changed: Required[list[str]]
+    needs_restart: list[str]
+    live: list[str]
+
+
+class Reload(ConfigChanges, total=False):
+    """The result of a reload or a sync. In a dry run, `live` lists changes made at runtime."""
+
     refused: Required[list[Refusal]]
     warnings: Required[list[str]]
     generation: int
-    needs_restart: list[str]
     stale: list[BackendProblem]
     differs: list[BackendRef]
     pending: PendingUpstreams
     edition: int
     revision: int
     replaced: Annotated[list[int], "The slots of workers that were replaced because they lagged."]
-    live: list[str]
     dry_run: bool
 
 
