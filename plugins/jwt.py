@@ -21,7 +21,8 @@ from typing import Any, Final, Literal
 
 from lb.http.header_lists import split_cookies
 from lb.http.headers import is_valid_header
-from lb.http.paths import percent_decode
+from lb.http.name_folding import FoldedFields
+from lb.http.paths import percent_decode_lines
 from lb.net.tls import client_context
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.external import (
@@ -53,8 +54,6 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*\.[A-Za-z0-9_-]+")
 # A token begins with `{` in Base64. The group is optional so that a failed candidate is consumed,
 # and not scanned again from each of its hyphens.
 _EMBEDDED_TOKEN: Final = re.compile(r"e[wy](?<!\w..)[\w-]{6,}+(\.[\w-]*+\.)?")
-_ENCODED_SEPARATOR: Final = re.compile(r"%(?:26|3[BDbd])")
-_IN_QUERY: Final = re.compile(r"&(?i:access_token)=([^&]+)")
 _REALM: Final = re.compile(r"[ -~]{0,255}")
 _SECRET_BYTES: Final = {"HS256": 32, "HS384": 48, "HS512": 64}  # RFC 7518 3.2
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
@@ -185,9 +184,6 @@ class Jwt(Plugin["Jwt.Config"]):
         self._cache: dict[str, tuple[float, ClaimHeaders]] = {}
         self._cached_chars = 0
         self.identity_headers = tuple(config.claims.values())
-        # Some backends also split cookies at a space or a comma, and most ignore the name's case.
-        name = re.escape(config.cookie.lower())  # The pattern starts with the name, for speed.
-        self._cookie = re.compile(rf"{name}(?<![^\s,;=\"]{name})(?:\[\])?\s*+=")
         self._issuers = tuple(config.issuer)  # A tuple, because the claim may be unhashable.
         self._refused = self.ctx.count("refused")
         self._verified = self.ctx.count("verified")
@@ -361,18 +357,13 @@ class Jwt(Plugin["Jwt.Config"]):
         an error.
         """
         pairs = split_cookies(req.headers.all("cookie"))
-        retained = [
-            pair for pair in pairs if _cookie_value(pair) == token or not self._may_be_token_cookie(pair)
-        ]
-        if len(retained) < len(pairs):
-            rest = ";".join(retained).strip()
-            set_or_remove(req.headers, "cookie", rest or None)
-
-    def _may_be_token_cookie(self, pair: str) -> bool:
-        """Whether a backend could read the token's cookie in this one, decoded or as it is."""
-        forms = (pair, _url_decode(pair)) if "%" in pair else (pair,)
-        # Some letters outside ASCII equal an ASCII letter only in upper case.
-        return self._cookie.search(";".join(forms).upper().lower()) is not None
+        name = self.config.cookie
+        # One search of all other cookies is enough for most requests.
+        if _may_hold_cookie(";".join(pair for pair in pairs if _cookie_value(pair) != token), name):
+            retained = [
+                pair for pair in pairs if _cookie_value(pair) == token or not _may_hold_cookie(pair, name)
+            ]
+            set_or_remove(req.headers, "cookie", ";".join(retained).strip() or None)
 
     def _reject(self, reason: str) -> Reply:
         self._refused()
@@ -512,18 +503,20 @@ def _cookie_value(pair: str) -> str:
     return pair.partition("=")[2].strip(" \t")
 
 
-def _url_decode(text: str) -> str:
-    return percent_decode(text).decode(errors="replace")
+def _may_hold_cookie(cookies: str, name: str) -> bool:
+    """Whether a backend could read the cookie `name` in `cookies`, decoded or as they are."""
+    text = cookies.encode()
+    if b"%" in text:
+        text += b";" + percent_decode_lines(text)
+    return bool(FoldedFields.of_cookies(text).values(name.encode()))
 
 
 def _may_contain_token(query: str) -> bool:
     """Whether `_query_tokens` can find anything. This check takes a tenth of its time."""
-    return "%" in query or not query.isascii() or "access_token" in query.lower()
+    return "%" in query or not query.isascii() or "token" in query.lower()
 
 
 def _query_tokens(query: str) -> set[str]:
-    """Return the values of the `access_token` query parameter (RFC 6750 2.3)."""
-    # The query is decoded as a whole, so an encoded separator must not turn into a real one.
-    # Some backends split at `;`.
-    fields = _url_decode(_ENCODED_SEPARATOR.sub("?", query)).replace(";", "&")
-    return set(_IN_QUERY.findall("&" + fields))
+    """Return the values of the `access_token` query parameter (RFC 6750 2.3), in any spelling."""
+    values = FoldedFields.of_query(query.encode()).values(b"access_token")
+    return set(percent_decode_lines(b"\n".join(values)).decode(errors="replace").split("\n")) - {""}

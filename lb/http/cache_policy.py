@@ -20,6 +20,7 @@ from urllib.parse import quote, urljoin
 from lb.http.conditional import parse_http_date
 from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
 from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
+from lb.http.name_folding import fold_names
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
@@ -61,10 +62,6 @@ _CREDENTIALS: Final = (
     b"signature", b"password", b"jwt",
 )  # fmt: skip
 _roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_CACHED_MAX.
-# A translation table that applies `punctuation_to_dashes` to a whole header block and keeps its delimiters.
-_FOLD: Final = bytes(
-    byte if byte in b"\r\n:" else punctuation_to_dashes(bytes([byte]).lower())[0] for byte in range(256)
-)
 
 _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
 
@@ -168,7 +165,7 @@ def _header_cache_flags(name: bytes) -> int:
     """Return the roles of a request header, given its name in any spelling."""
     role = _roles_by_name.get(name, -1)
     if role < 0:
-        plain = name.translate(_FOLD)
+        plain = fold_names(name)
         role = _ROLES.get(plain, 0)
         if plain.startswith(_KEYED_PREFIXES) or is_url_override_header(plain):
             role |= _KEYED
@@ -365,10 +362,10 @@ def variant_key(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
     """
     if not names:
         return ()
-    searched = lines.translate(_FOLD)
+    searched = fold_names(lines)
     items: list[bytes] = []
     for name in names:
-        start = b"\r\n" + name.translate(_FOLD) + b":"
+        start = b"\r\n" + fold_names(name) + b":"
         found: list[bytes] = []
         at = searched.find(start)
         while at >= 0:

@@ -31,6 +31,8 @@ _ESCAPED_PERCENTS = re.compile(r"%25(?:25)*(?=[0-9A-Fa-f]{2})")
 _HIDDEN_DOTS: Final = re.compile(r"\.(?:(?<=\\\.)\.?[/\\;]|(?<=/\.)\.?[\\;])")
 _WHITESPACE: Final = " \t\n\v\f\r"
 _UNRESERVED: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~"
+# A `%` that stays as it is: it begins no escape, or it encodes the line feed that separates values.
+_LITERAL_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})|%(?=0[Aa])")
 
 
 def _escape_table(decoded: str) -> dict[str, str]:
@@ -117,6 +119,13 @@ def percent_decode(text: str) -> bytes:
     """
     data = text.encode().replace(b"\\", b"\\\\").replace(b"%", b"\\x")
     return codecs.escape_decode(data, "replace")[0]
+
+
+def percent_decode_lines(lines: bytes) -> bytes:
+    """Percent-decode lines, without creating new ones."""
+    if b"%" not in lines:
+        return lines
+    return percent_decode(_LITERAL_PERCENT.sub("%25", lines.decode(errors="replace")))
 
 
 def is_ambiguous_path(path: str) -> bool:

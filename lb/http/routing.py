@@ -50,7 +50,7 @@ AMBIGUOUS_PATH: Final = (
 AMBIGUOUS_ENCODING: Final = "the path matches a different route if its punctuation is percent-decoded"
 AMBIGUOUS_VALUE: Final = (
     "a header, cookie or query parameter is ambiguous: a backend could read it as a value that belongs to a"
-    " protected route; send it once, and without unnecessary percent-encoding"
+    " protected route; send it once, with the exact name, and without unnecessary percent-encoding"
 )
 # Bundled plugins that do not control access. Any other plugin is assumed to.
 NON_AUTH_PLUGINS: Final = frozenset((
@@ -137,17 +137,19 @@ class MatchExplanation:
 
 
 NOT_FOUND: Final = Match(MatchKind.NOT_FOUND)
+_UNPROTECTED: Final = Match(MatchKind.FORWARD)
 
 
 class Router:
     """Finds the route for a request. A router is built once per config and has no other input."""
 
-    __slots__ = ("_routes", "_sole_upstream", "_tables")
+    __slots__ = ("_has_protected_routes", "_routes", "_sole_upstream", "_tables")
 
     def __init__(
         self, routes: Sequence[Route], listeners: Sequence[Listener], upstreams: Collection[str]
     ) -> None:
         self._routes: list[Route] = []
+        self._has_protected_routes = False
         self._tables = {
             each.name: _HostTable(_default_match(each.upstream)) for each in listeners if each.protocol != TCP
         }
@@ -163,6 +165,7 @@ class Router:
             return  # It selects connections and not requests; see `sni_routing`.
         rule = _RouteConditions(route)
         self._routes.append(route)
+        self._has_protected_routes |= rule.match.is_bypassed_by(_UNPROTECTED)
         for listener, table in self._tables.items():
             if _applies_to_listener(route, listener):
                 table.add(route, rule)
@@ -178,9 +181,9 @@ class Router:
         because browsers do repeat cookies.
         """
         match = self.route(listener, host, path, method, values.get)
-        if values.was_queried and match.kind is MatchKind.FORWARD:
+        if values.was_queried and self._has_protected_routes and match.kind is MatchKind.FORWARD:
             for reading in values.alternative_interpretations():
-                if self.route(listener, host, path, method, reading).is_bypassed_by(match):
+                if reading is None or self.route(listener, host, path, method, reading).is_bypassed_by(match):
                     raise ClientError(400, AMBIGUOUS_VALUE)
         return match
 

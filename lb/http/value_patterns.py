@@ -19,7 +19,8 @@ from typing import Any, Final
 from lb.http.header_policy import HOP_BY_HOP
 from lb.http.match_values import Values
 from lb.http.message import header_values
-from lb.http.paths import percent_decode
+from lb.http.name_folding import FoldedFields
+from lb.http.paths import percent_decode_lines
 
 # Returns all values of a lower-case header name, of `cookie:NAME` or of `query:NAME`.
 ValueLookup = Callable[[str], Sequence[str]]
@@ -31,6 +32,7 @@ REGEX_REPEAT_MAX: Final = 64
 REGEX_MEMORY_MAX: Final = 2 * 1024 * 1024  # Bytes for one expression and its cached DFA states.
 NAMES_CACHED_MAX: Final = 256  # Compiled patterns. The names come from the config.
 SEARCHES_MAX: Final = 4  # Names that are searched for in a request before all its names are indexed.
+VARIANTS_MAX: Final = 32  # Values under other spellings of a name that are each tried as its only value.
 
 _REGEX_SYNTAX: Final = re.compile(r"[\\.^$*+?()\[\]{}|]")
 _COUNTED_REPEAT: Final = re.compile(r"(?<!\\x)\{([0-9]++)(?:,([0-9]*+))?\}")
@@ -42,8 +44,6 @@ _UNENCODED_SPELLINGS: Final = {
     ord("%"): rb"%(?![0-9A-Fa-f]{2})",
     **dict.fromkeys(b"+&=", rb"(?!)"),
 }
-# A `%` that stays as it is: it begins no escape, or it encodes the line feed that separates values.
-_LITERAL_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})|%(?=0[Aa])")
 _TRAILING_BLANKS: Final = re.compile(rb"(?<![ \t])[ \t]++(?=\n)")
 _HEADER_NAME: Final = re.compile(rb"\n([^:\r]*+)")
 _COOKIE_NAME: Final = re.compile(rb";[ \t]*+([^;= \t]++)")
@@ -185,16 +185,18 @@ class HeaderCookieQueryLookup:
             self._found = {}
         values = self._found.get(key)
         if values is None:
-            source, _, name = key.partition(":") if ":" in key else ("header", "", key)
+            source, name = _split_key(key)
             if len(self._found) >= SEARCHES_MAX and name.encode() not in self._names_in(source):
                 lines = b""
             elif source == "header":
                 lines = _join_lines(header_values(self._block, name.encode()))
             elif source == "cookie":
-                lines = _joined_cookie_values(header_values(self._block, b"cookie"), name.encode())
+                cookies = b";" + b";".join(header_values(self._block, b"cookie"))
+                lines = _unquote_cookies(_cookie_pattern(name.encode()).findall(cookies))
             else:
-                lines = _joined_query_values(self._target.partition(b"?")[2], name.encode())
-            values = self._found[key] = Values(lines.decode(errors="replace").split("\n")[1:-1])
+                query = b"&" + self._target.partition(b"?")[2]
+                lines = _decode_parameters(_parameter_pattern(name.encode()).findall(query))
+            values = self._found[key] = Values(_split_lines(lines))
         return values
 
     def _names_in(self, source: str) -> set[bytes]:
@@ -208,23 +210,30 @@ class HeaderCookieQueryLookup:
                 names = _COOKIE_NAME.findall(b";" + b";".join(header_values(self._block, b"cookie")))
             else:
                 encoded = _PARAMETER_NAME.findall(b"&" + self._target.partition(b"?")[2])
-                names = _percent_decode_lines(b"\n".join(encoded).replace(b"+", b" ")).split(b"\n")
+                names = percent_decode_lines(b"\n".join(encoded).replace(b"+", b" ")).split(b"\n")
             self._names[source] = set(names)
         return self._names[source]
 
-    def alternative_interpretations(self) -> Iterator[ValueLookup]:
+    def alternative_interpretations(self) -> Iterator[ValueLookup | None]:
         """
         Yield the other ways in which a backend could see the values that have been looked up.
 
         Of a repeated name, some backends use the first value and others the last. Some percent-decode
-        cookies. No backend receives a header that Connection lists (RFC 9110 7.6.1).
+        cookies. No backend receives a header that Connection lists (RFC 9110 7.6.1). Many read other
+        spellings of a name as that name (see `name_folding`).
+
+        None stands for readings that are too many to list.
         """
+        yield from self._readings_of_exact_names()
+        yield from _FoldedReadings(self._block, self._target, self.get).readings(list(self._found or ()))
+
+    def _readings_of_exact_names(self) -> Iterator[ValueLookup]:
         found = {key: values for key, values in (self._found or {}).items() if values}
         if not found:
             return
         repeated = {key: values for key, values in found.items() if len(values.distinct) > 1}
         decoded = {
-            key: Values([*values, *_percent_decode_lines(values.lines).decode(errors="replace").split("\n")])
+            key: _with_decoded_cookies(key, values)
             for key, values in found.items()
             if key.startswith("cookie:") and b"%" in values.lines
         }
@@ -243,15 +252,90 @@ class HeaderCookieQueryLookup:
         return changed[key] if key in changed else self.get(key)
 
 
+class _FoldedReadings:
+    """The readings of a request in which other spellings of a name count as that name."""
+
+    __slots__ = ("_block", "_exact", "_fields", "_merged", "_target", "_variants")
+
+    def __init__(self, block: bytes, target: bytes, exact: ValueLookup) -> None:
+        self._block = block
+        self._target = target
+        self._exact = exact
+        self._fields: dict[str, FoldedFields] = {}
+        self._merged: dict[str, Sequence[str]] = {}
+        self._variants: list[tuple[str, str]] = []  # Keys and values that only other spellings have.
+
+    def readings(self, keys: list[str]) -> Iterator[ValueLookup | None]:
+        """Yield a reading with all spellings of every name, and one for each value of another spelling."""
+        for key in keys:
+            self._get(key)
+        if not self._variants:
+            return
+        yield self._get
+        # Each backend folds in its own way, so any of these values may be the one that it uses.
+        # The list grows if a reading leads to a route with further conditions.
+        for number, (key, value) in enumerate(self._variants):
+            if number == VARIANTS_MAX:
+                yield None
+                return
+            yield partial(self._get_with_only, key, _with_decoded_cookies(key, Values([value])))
+
+    def _get_with_only(self, changed: str, values: Values, key: str) -> Sequence[str]:
+        return values if key == changed else self._get(key)
+
+    def _get(self, key: str) -> Sequence[str]:
+        if key not in self._merged:
+            exact = self._merged[key] = self._exact(key)
+            if others := sorted(set(self._folded_values(key)).difference(exact)):
+                self._variants += [(key, value) for value in others[: VARIANTS_MAX + 1]]
+                self._merged[key] = _with_decoded_cookies(key, Values([*exact, *others]))
+        return self._merged[key]
+
+    def _folded_values(self, key: str) -> list[str]:
+        source, name = _split_key(key)
+        if source not in self._fields:
+            self._fields[source] = self._parse(source)
+        values = self._fields[source].values(name.encode())
+        if not values:
+            return []
+        if source == "header":
+            return _split_lines(_TRAILING_BLANKS.sub(b"", _join_lines(values)))
+        return _split_lines(_unquote_cookies(values) if source == "cookie" else _decode_parameters(values))
+
+    def _parse(self, source: str) -> FoldedFields:
+        if source == "header":
+            return FoldedFields.of_headers(self._block)
+        if source == "cookie":
+            return FoldedFields.of_cookies(b";".join(header_values(self._block, b"cookie")))
+        return FoldedFields.of_query(self._target.partition(b"?")[2])
+
+
+def _split_key(key: str) -> tuple[str, str]:
+    """Return the source (`header`, `cookie` or `query`) and the name of a `ValueLookup` key."""
+    source, colon, name = key.partition(":")
+    return (source, name) if colon else ("header", key)
+
+
+def _with_decoded_cookies(key: str, values: Values) -> Values:
+    """If `key` is a cookie, add the percent-decoded form of each value."""
+    if not key.startswith("cookie:") or b"%" not in values.lines:
+        return values
+    return Values([*values, *percent_decode_lines(values.lines).decode(errors="replace").split("\n")])
+
+
+def _split_lines(lines: bytes) -> list[str]:
+    """Undo `_join_lines`, and decode the values as UTF-8."""
+    return lines.decode(errors="replace").split("\n")[1:-1]
+
+
 def _join_lines(values: list[bytes]) -> bytes:
     """Return the values with a line feed before, between and after them."""
     return b"\n".join([b"", *values, b""])
 
 
-def _joined_cookie_values(headers: list[bytes], name: bytes) -> bytes:
-    """Return the values of all cookies `name`, without enclosing quotes (RFC 6265 4.1.1)."""
-    lines = _join_lines(_cookie_pattern(name).findall(b";" + b";".join(headers)))
-    return _TRAILING_BLANKS.sub(b"", lines).replace(b'\n"', b"\n").replace(b'"\n', b"\n")
+def _unquote_cookies(values: list[bytes]) -> bytes:
+    """Return cookie values as lines, without enclosing quotes (RFC 6265 4.1.1)."""
+    return _TRAILING_BLANKS.sub(b"", _join_lines(values)).replace(b'\n"', b"\n").replace(b'"\n', b"\n")
 
 
 @lru_cache(maxsize=NAMES_CACHED_MAX)
@@ -259,18 +343,9 @@ def _cookie_pattern(name: bytes) -> re.Pattern[bytes]:
     return re.compile(rb";[ \t]*+%b[ \t]*+=[ \t]*+([^;]*)" % re.escape(name))
 
 
-def _joined_query_values(query: bytes, name: bytes) -> bytes:
-    """Return the values of all parameters `name`, decoded as a backend decodes a form."""
-    return _percent_decode_lines(
-        _join_lines(_parameter_pattern(name).findall(b"&" + query)).replace(b"+", b" ")
-    )
-
-
-def _percent_decode_lines(lines: bytes) -> bytes:
-    """Percent-decode lines, without creating new ones."""
-    if b"%" not in lines:
-        return lines
-    return percent_decode(_LITERAL_PERCENT.sub("%25", lines.decode(errors="replace")))
+def _decode_parameters(values: list[bytes]) -> bytes:
+    """Return the values of query parameters as lines, decoded as a backend decodes a form."""
+    return percent_decode_lines(_join_lines(values).replace(b"+", b" "))
 
 
 @lru_cache(maxsize=NAMES_CACHED_MAX)
