@@ -26,6 +26,7 @@ COMPILER_REQUIREMENTS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
 DATA_PATH_PACKAGES: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
 # Other modules that requests pass through.
 DATA_PATH_MODULES: Final = (
+    "lb/ipc/invalidations.py",
     "lb/ipc/shared_table.py",
     "lb/net/cidr.py",
     "lb/net/client_hello.py",

@@ -297,6 +297,7 @@ class Controller:
             self._supervisor.save_snapshot,
             self._controller_state_parts,
             saved,
+            self._supervisor.running_slots,
         )
         self._links = WorkerConnections(self._publisher, self._ejections, self._replace_unlinked_worker)
         self._watcher = FileWatcher(self._parser.parse, self._on_file_change, wall_time)
@@ -340,10 +341,7 @@ class Controller:
 
     async def purge_locally(self, scopes: list[Scope], seconds: float) -> bool:
         self._purges.add_local(scopes, time.monotonic())
-        number = self._publisher.publish().number
-        lagging = await self._publisher.wait_acked(number, seconds)
-        # The publisher does not know of workers that are serving but have not connected to it.
-        return not lagging and all(each.snapshot >= number for each in self._worker_statuses() if each.up)
+        return await self._publisher.wait_applied(self._publisher.publish().number, seconds)
 
     def barred_endpoints(self, upstream: str, backend: BackendEntry) -> EndpointDenial:
         entry = self._cluster.registry.upstreams.get(upstream)
@@ -399,7 +397,7 @@ class Controller:
         {
             "welcome": self._on_welcome,
             "bound": self._supervisor.on_bind_response,
-            "workers": lambda workers, _: self._supervisor.on_worker_list(workers),
+            "workers": self._on_worker_list,
             "metrics": self._supervisor.on_counter_fds,
             "link": self._on_worker_link,
             "reload": self._on_reload,
@@ -416,6 +414,11 @@ class Controller:
             channel.close_fds(fds)
         else:
             self._welcome.set_result((message, fds))
+
+    def _on_worker_list(self, message: Message, _: list[int]) -> None:
+        self._supervisor.on_worker_list(message)
+        if self._started:
+            self._publisher.on_running_workers_change()
 
     def _on_worker_link(self, message: Message, fds: list[int]) -> None:
         if self._started:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -65,6 +65,7 @@ class SnapshotPublisher:
         save: Receives the number and packed bytes of each new config snapshot.
         extra: Returns the `control/` parts, which only controllers read.
         last: The previous controller's last config snapshot, from which numbering continues.
+        running: Returns the slots that have a worker process, whether or not it is attached.
     """
 
     def __init__(
@@ -74,11 +75,13 @@ class SnapshotPublisher:
         save: Callable[[int, bytes], None],
         extra: Callable[[], Mapping[str, bytes]] = dict,
         last: ConfigSnapshot | None = None,
+        running: Callable[[], Iterable[int]] = tuple,
     ) -> None:
         self._composer = composer
         self._sources = sources
         self._save = save
         self._extra = extra
+        self._running = running
         self._number = 0 if last is None else last.number
         self._snapshot: ConfigSnapshot | None = None
         self._history: deque[tuple[float, ConfigSnapshot]] = deque(maxlen=HISTORY_MAX)
@@ -127,11 +130,27 @@ class SnapshotPublisher:
         Returns False on timeout, or if there are too many waiters. That is not an error, because
         the write is already committed.
         """
+        return await self._wait_for_all_workers(lambda: self.routed_revision() >= revision, seconds)
+
+    async def wait_applied(self, number: int, seconds: float) -> bool:
+        """Wait like `wait_routed`, until every worker has applied config snapshot `number`."""
+        return await self._wait_for_all_workers(lambda: not self.lagging_worker_slots(number), seconds)
+
+    async def _wait_for_all_workers(self, applied: Callable[[], bool], seconds: float) -> bool:
+        """Wait until `applied` holds and no worker is unattached, because such a worker also serves."""
+
+        def confirmed() -> bool:
+            return applied() and all(slot in self._workers for slot in self._running())
+
         if len(self._waiters) >= WAITERS_MAX:
-            return self.routed_revision() >= revision
-        return await self._wait_until(lambda: self.routed_revision() >= revision, seconds)
+            return confirmed()
+        return await self._wait_until(confirmed, seconds)
 
     # Updates
+
+    def on_running_workers_change(self) -> None:
+        """Stop waiting for any worker process that has exited."""
+        self._wake_waiters()
 
     def schedule_publish(self) -> None:
         """Schedule a new config snapshot, because one of its inputs has changed."""

@@ -74,6 +74,10 @@ class SupervisorClient:
         """Record the current worker of each slot."""
         self._workers = message["workers"]
 
+    def running_slots(self) -> list[int]:
+        """Return the slots that have a worker process, even if it has not reported that it is serving."""
+        return [each["slot"] for each in self._workers if each["pid"]]
+
     def on_counter_fds(self, message: Message, fds: list[int]) -> None:
         """Store the file descriptors of counter memory. A slot's memory never changes."""
         for slot, fd in zip(message["slots"], fds, strict=True):
@@ -135,7 +139,7 @@ class SupervisorClient:
     def save_snapshot(self, snapshot_number: int, packed: bytes) -> None:
         """Send the latest config snapshot, for processes that start later."""
         fd = channel.write_sealed_memfd(f"lb-edition-{snapshot_number}", packed)
-        self._channel.send("edition", [fd], number=snapshot_number)
+        self._channel.send_latest("edition", [fd], number=snapshot_number)
         os.close(fd)
 
     def replace_worker(self, slot: int) -> None:

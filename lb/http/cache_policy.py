@@ -21,6 +21,8 @@ from lb.http.conditional import parse_http_date
 from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
 from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
 from lb.http.name_folding import fold_names
+from lb.http.paths import percent_decode
+from lb.http.routing import normalise_host
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
@@ -457,3 +459,13 @@ def invalidated_targets(host: bytes, target: bytes, lines: bytes) -> list[bytes]
             if authority.lower() == here[2:]:
                 changed.add(slash + rest or b"/")
     return sorted(changed)
+
+
+def invalidation_key(host: bytes, target: bytes) -> bytes:
+    """
+    Return the key under which an unsafe request invalidates a URL.
+
+    Spellings of one URL get the same key (RFC 9110 4.2.3). Some distinct URLs do too, such as those that
+    differ only in the port, but invalidating too much is harmless.
+    """
+    return normalise_host(host).removesuffix(".").encode() + percent_decode(target.decode("latin-1"))

@@ -16,7 +16,8 @@ supervisor -> child
     stop       Exit immediately.
     link       One end of a FrameStream. The controller also gets the slot.
 supervisor -> worker
-    welcome    slot, workers, drain, log, stopping; fds: counters, config snapshot, tables, cache.
+    welcome    slot, workers, drain, log, stopping, supervisor (its pid); fds: counters, config
+               snapshot, tables, cache, invalidations.
     sockets    open: [[address, slot], ...], with one fd each.
     return     slot: the accept queues of this slot have their own worker again.
     forget     addresses: empty their accept queues, then close them. given: those whose
@@ -149,6 +150,7 @@ class Channel:
         self._on_message = on_message
         self._on_end = on_end
         self._send_queue: deque[tuple[bytes, list[int]]] = deque()
+        self._last_queued_kind = ""
         self._open = True
         self._spare_count = spare
         self._spare = _reserve_fds(spare)
@@ -176,6 +178,21 @@ class Channel:
         if not self._send_queue:
             self._loop.add_writer(self._sock.fileno(), self._on_writable)
         self._send_queue.append((data, [os.dup(fd) for fd in fds]))
+        self._last_queued_kind = kind
+
+    def send_latest(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
+        """
+        Send a message that makes earlier ones of its kind obsolete, such as a config snapshot.
+
+        If the last queued message has the same kind, it is dropped. A stream of such messages therefore
+        cannot fill the queue of a slow peer.
+        """
+        if self._send_queue and self._last_queued_kind == kind:
+            close_fds(self._send_queue.pop()[1])
+            self._last_queued_kind = ""
+            if not self._send_queue:
+                self._loop.remove_writer(self._sock.fileno())
+        self.send(kind, fds, **fields)
 
     def fileno(self) -> int:
         """Return this end's file descriptor, for handing it to a successor process."""

@@ -61,6 +61,10 @@ class SupervisorLink:
         self._channel.send("hello", build=BUILD_ID)
         self._schedule_heartbeat()
 
+    def send_latest(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
+        """Send a message that makes earlier ones of its kind obsolete. See `Channel.send_latest`."""
+        self._channel.send_latest(kind, fds, **fields)
+
     def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
         self._channel.send(kind, fds, **fields)
 

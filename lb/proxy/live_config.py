@@ -97,7 +97,7 @@ class LiveConfig:
         self.ejections = EjectionReporter(worker.worker, worker.rng)
         self._static_roots = StaticRoots(worker.loop, worker.meters)
         self.plugins = PluginHost(worker.loop, worker.meters, worker.rng, table)
-        self.cache = WorkerCache(worker.loop, worker.meters, self.purges, table, workers)
+        self.cache = WorkerCache(worker.loop, worker.meters, self.purges, workers)
         self._worker = worker
         self._workers = workers
         self._clients = clients

@@ -60,6 +60,7 @@ class Worker:
         self._frames: deque[Frame] = deque()
         self._steps: Iterator[None] | None = None  # The remaining work, while `_frames` is being applied.
         self._assembly = SnapshotAssembler()
+        self._upgrade_snapshot: list[int] = []  # The descriptor of the newest one that is not applied yet.
         self._active_snapshot = 0
         self._serving = False
         self._server: ProxyServer | None = None  # None until the "welcome" message.
@@ -111,6 +112,12 @@ class Worker:
     def _on_message(self, message: Message, fds: list[int]) -> None:
         if message["kind"] == "stop":
             self._stop_now.set()
+        if message["kind"] == "edition":
+            # Snapshots can arrive faster than they are applied, so only the newest one is queued.
+            outdated, self._upgrade_snapshot, fds = self._upgrade_snapshot, fds, []
+            if outdated:
+                channel.close_fds(outdated)
+                return
         self._inbox.put_nowait((message, fds))
 
     def _on_supervisor_exit(self) -> None:
@@ -142,16 +149,15 @@ class Worker:
         self._default_drain_s = message["drain"]
         daemon_log.apply_settings(message["log"])
 
-    async def _load_upgrade_snapshot(self, _: Message, fds: list[int]) -> None:
+    async def _load_upgrade_snapshot(self, _: Message, __: list[int]) -> None:
         """
         Apply a snapshot from the previous version, during an upgrade, until a controller is up.
         """
+        fds, self._upgrade_snapshot = self._upgrade_snapshot, []
         snapshot = unpack(channel.read_memfd(fds[0]))
         channel.close_fds(fds)
         if self._stream is None and snapshot.number > self._assembly.number:
             self._install_snapshot(self._assembly.load(snapshot))
-            assert self._server is not None, "internal error: the worker is not initialized"
-            self._server.config.purges.unknown_before = monotonic()
 
     async def _fail_readiness(self, message: Message, _: list[int]) -> None:
         self._supervisor.send_heartbeat()
@@ -187,7 +193,7 @@ class Worker:
 
     async def _initialise(self, message: Message, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
-        metrics, snapshot, tables, cache = fds
+        metrics, snapshot, tables, cache, invalidations = fds
         await self._apply_settings(message, [])
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
@@ -198,7 +204,7 @@ class Worker:
             random.Random(),
             SharedTableMemory(tables).table,
         )
-        server.config.cache.store.use_shared_memory(cache)
+        server.config.cache.use_shared_memory(cache, invalidations, message["supervisor"])
         server.config.purges.unknown_before = monotonic()
         server.ready = not message["stopping"]
         self._server = server

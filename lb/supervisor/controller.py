@@ -6,12 +6,14 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import Protocol
 
 from lb.errors import StartError
 from lb.ipc import channel
 from lb.ipc.channel import Message
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
+from lb.ipc.invalidations import Invalidations
 from lb.supervisor.children import (
     Backoff,
     Child,
@@ -177,6 +179,8 @@ class ControllerManager:
     def activate(self, *, disk_failed: bool = False) -> None:
         """Activate our controller, now that no other supervisor's controller is active."""
         instance = self._instance
+        with closing(Invalidations(instance.invalidations, os.getpid())) as invalidations:
+            invalidations.take_ownership()
         instance.controller_standby = False
         self._disk_failed |= disk_failed
         controller = instance.controller

@@ -6,7 +6,7 @@ format (`lb.ipc.channel`). The two may be different versions. Fields may be adde
 change meaning; any other change must increment `PROTOCOL`.
 
     new -> old   hello     protocol
-    old -> new   begin     build, grace, drain, log, workers, stays; the config snapshot
+    old -> new   begin     build, grace, drain, log, workers, stays; the config snapshot, the invalidations
                  sockets   entries: [address, index, count, own, shared, file, given], one
                            descriptor each; no address means a socket from socket activation
                  metrics   slots, state (current | retired), one descriptor each

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
 from lb.ipc.channel import Message
+from lb.ipc.invalidations import create_invalidation_memory
 from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
@@ -80,6 +82,7 @@ class InstanceState:
     snapshot_fd: int | None = None  # file descriptor of the latest worker config snapshot
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
     cache: int = field(default_factory=lambda: create_growable_memfd("lb-cache"))  # The workers size it.
+    invalidations: int = field(default_factory=lambda: create_invalidation_memory(os.getpid()))
     grace: float = DEFAULT_GRACE_S
     drain: float = DEFAULT_DRAIN_S
     log: dict[str, str] | None = None  # the `[log]` settings, for children started later

@@ -106,7 +106,8 @@ class Takeover:
     # Receiving the state
 
     def _on_initial_state(self, message: Message, fds: list[int]) -> None:
-        self._instance.snapshot_fd = fds[0]
+        os.close(self._instance.invalidations)  # The workers of both versions must share them.
+        self._instance.snapshot_fd, self._instance.invalidations = fds
         self._instance.stay_alive = message["stays"]
         self._upgrader.predecessor = self._channel
         self._instance.sockets.slots = message["workers"]

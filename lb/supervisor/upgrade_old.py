@@ -24,7 +24,7 @@ from math import ceil
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.channel import MESSAGE_FDS_MAX, Channel, Message
 from lb.ipc.forked_process import ForkedProcess
-from lb.supervisor.children import Child, block_signals, child_environment
+from lb.supervisor.children import Child, ChildStage, block_signals, child_environment
 from lb.supervisor.controller import ControllerManager
 from lb.supervisor.handover import PROTOCOL, socket_batches
 from lb.supervisor.shutdown import Shutdown
@@ -221,9 +221,10 @@ class Upgrader:
             return
         instance = self._instance
         assert instance.snapshot_fd is not None, "internal error: no config is loaded"
+        child.stage = ChildStage.INITIALIZED
         child.channel.send(
             "begin",
-            [instance.snapshot_fd],
+            [instance.snapshot_fd, instance.invalidations],
             build=BUILD_ID,
             grace=instance.grace,
             drain=instance.drain,
@@ -245,12 +246,10 @@ class Upgrader:
     def forward_to_new_supervisor(self, kind: str, fds: Sequence[int], **fields: object) -> None:
         """Forward a state change that happens after the state was sent."""
         child = self._instance.new_supervisor
-        if child is not None and self._step in (
-            UpgradeStep.STARTING,
-            UpgradeStep.HANDOVER,
-            UpgradeStep.WAITING,
-        ):
-            child.channel.send(kind, fds, **fields)
+        in_progress = self._step in (UpgradeStep.STARTING, UpgradeStep.HANDOVER, UpgradeStep.WAITING)
+        if child is not None and child.is_initialized and in_progress:
+            send = child.channel.send_latest if kind == "edition" else child.channel.send
+            send(kind, fds, **fields)
 
     def _hand_over_control(self) -> None:
         """Reply to the requester and hand over control, now that the new workers are serving."""

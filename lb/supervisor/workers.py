@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 from typing import Protocol
 
 from lb.ipc import channel
@@ -129,7 +130,8 @@ class WorkerManager:
         child.stage = ChildStage.INITIALIZED
         child.channel.send(
             "welcome",
-            [slot.metrics, instance.snapshot_fd, instance.tables, instance.cache],
+            [slot.metrics, instance.snapshot_fd, instance.tables, instance.cache, instance.invalidations],
+            supervisor=os.getpid(),
             slot=slot.number,
             workers=len(instance.slots),
             drain=instance.drain,
@@ -162,7 +164,7 @@ class WorkerManager:
         assert snapshot_fd is not None, "internal error: no config is loaded"
         for worker in self._instance.workers():
             if worker.is_initialized:
-                worker.channel.send("edition", [snapshot_fd])
+                worker.channel.send_latest("edition", [snapshot_fd])
 
     def close_listeners(self, addresses: list[str], activated: list[str]) -> None:
         """Make the workers close removed listeners. The service manager keeps `activated` open."""

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from lb.admin.controller_api import WorkerStatus
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.control.controller import Controller
@@ -86,12 +85,10 @@ async def test_local_purge_is_not_confirmed_while_a_serving_worker_is_unconnecte
         SnapshotBuilder("n", "lb-00000000", controller._purges),
         lambda: SnapshotInputs(Config(), Registry("x")),
         lambda *_: None,
-    )
-    controller._supervisor = SimpleNamespace(
-        worker_statuses=lambda snapshot_of: [WorkerStatus(0, 1, up=serving, snapshot=snapshot_of(0))]
+        running=lambda: [0] if serving else [],
     )
 
-    assert await controller.purge_locally([("tag", "", "", "")], 1.0) is confirmed
+    assert await controller.purge_locally([("tag", "", "", "")], 0.01) is confirmed
 
 
 async def test_uptime_is_correct_after_the_clock_is_set(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -70,12 +70,14 @@ class PublisherRig:
         self.sources = SnapshotInputs(config, Registry("r"))
         self.kept: list[ConfigSnapshot] = []
         self.extra: Mapping[str, bytes] = {}
+        self.running: list[int] = []
         self.publisher = SnapshotPublisher(
             SnapshotBuilder("n", "lb-00000000"),
             lambda: self.sources,
             lambda number, packed: self.kept.append(unpack(packed)),
             lambda: self.extra,
             last,
+            lambda: self.running,
         )
 
     def change(self, **fields: Any) -> None:
@@ -280,6 +282,22 @@ async def test_a_revision_is_routed_once_every_worker_has_it() -> None:
     routed, _ = await asyncio.gather(publisher.wait_routed(7, 5), become_live())
     assert routed
     assert publisher.routed_revision() == 7
+
+
+async def test_a_revision_is_not_routed_while_a_running_worker_is_unattached() -> None:
+    """A worker serves before it connects to a restarted controller, and after it has lost its link."""
+    rig = PublisherRig(config_of("10.0.0.1:80"))
+    publisher, rig.running = rig.publisher, [0, 1]
+    rig.change(registry=Registry("r", revision=7))
+    publisher.attach(0, Worker().send)
+    publisher.on_ack(0, 1)
+    assert not await publisher.wait_routed(7, 0.01)
+
+    waiting = asyncio.create_task(publisher.wait_routed(7, 3600))
+    await asyncio.sleep(0)
+    rig.running = [0]
+    publisher.on_running_workers_change()
+    assert await asyncio.wait_for(waiting, 30)
 
 
 async def test_closed_publisher_releases_all_waiters() -> None:

@@ -33,6 +33,8 @@ from e2e.harness import (
     until,
 )
 from e2e.programs import Command, lb, pressed
+from wire.cache_harness import MINUTE, counting_script
+from wire.harness import Origin
 
 HOLD = 'timeouts = { response_header = "5m" }'  # For a request that outlasts an upgrade.
 
@@ -135,6 +137,34 @@ def test_old_workers_serve_no_cached_responses_after_an_upgrade(
     assert lb(one, "upgrade").status == 0
     assert asked() == before + 1
     client.close()
+
+
+def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Path) -> None:
+    def pages() -> set[int]:
+        return {int(one.ask("/page").text) for _ in range(40)}
+
+    with Origin(counting_script(MINUTE)) as origin:
+        config = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.all]\nupstream = "app"\ncache = true\n'
+        config += f'[upstream.app]\nbackends = ["{origin.address}"]\n'
+        one = daemon(config, workers=1, environ=of(package)).start()
+        old_worker = one.workers()[0]
+        change(package, "supervisor/upgrade_new.py", new="Takeover.report_if_serving = lambda self: None\n")
+        assert pages() == {1}
+        one.send(signal.SIGUSR2)
+
+        until(lambda: pages() != {1}, "a response from the new worker")
+        os.kill(old_worker, signal.SIGSTOP)
+        try:
+            # No controller waits for the new worker, so it could miss a confirmed purge.
+            assert one.ask("/other").text != one.ask("/other").text
+            assert one.ask("/page", "POST").status == 200
+        finally:
+            os.kill(old_worker, signal.SIGCONT)
+        for pid in set(supervisors(one)) - {one.supervisor}:
+            os.kill(pid, signal.SIGTERM)
+
+        until(lambda: "upgrade: failed" in one.log() and len(pages()) == 1, "only the old worker serves")
+        assert 1 not in pages()
 
 
 @pytest.mark.long

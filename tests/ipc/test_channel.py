@@ -98,6 +98,22 @@ async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
     there.channel.close()
 
 
+async def test_stream_of_snapshots_does_not_disconnect_a_slow_reader() -> None:
+    ours, theirs = channel.make_channel_sockets()
+    here = RecordingEnd(ours)
+    fd, count = channel.write_sealed_memfd("snapshot", b""), 2 * channel.CHANNEL_QUEUE_MAX
+    for number in range(count):
+        here.channel.send_latest("snapshot", [fd], number=number, filler="x" * 30_000)
+        if number == 100:
+            here.channel.send("other", number=-1)
+    there = RecordingEnd(theirs)
+    await there.until(lambda: any(message["number"] == count - 1 for message, _ in there.heard))
+    assert [message["number"] for message, _ in there.heard][-3:] == [100, -1, count - 1]
+    channel.close_fds([fd, *(fd for _, fds in there.heard for fd in fds)])
+    here.channel.close()
+    there.channel.close()
+
+
 async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "CHANNEL_QUEUE_MAX", 3)
     ours, theirs = channel.make_channel_sockets()

@@ -49,8 +49,8 @@ class Proxy:
 
     `errors` collects unhandled event loop exceptions; any entry fails the test on exit. `pause` is
     the backoff in seconds before retrying the same backend. `narrow` shrinks the kernel's send
-    buffer, so that unread data stays in the proxy. `shared` has the descriptors of the tables and the
-    cache that this worker shares with a second one.
+    buffer, so that unread data stays in the proxy. `shared` has the arguments of
+    `WorkerCache.use_shared_memory`, if this worker shares its cache with a second one.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Proxy:
         pause: float = 0.001,
         narrow: bool = False,
         material: dict[str, bytes] | None = None,
-        shared: tuple[int, int] | None = None,
+        shared: tuple[int, int, int] | None = None,
     ) -> None:
         self._shared = shared
         self.errors: list[dict[str, Any]] = []
@@ -127,14 +127,14 @@ class Proxy:
 
     async def _start(self) -> None:
         loop = asyncio.get_running_loop()
-        tables, workers = (create_tables(64), 1) if self._shared is None else (os.dup(self._shared[0]), 2)
+        tables, workers = create_tables(64), 1 if self._shared is None else 2
         self._tables = SharedTableMemory(tables)
         self.server = ProxyServer(
             loop, 0, workers, MetricsWriter(self._memory), self._rng, self._tables.table
         )
         os.close(tables)
         if self._shared is not None:
-            self.server.config.cache.store.use_shared_memory(self._shared[1])
+            self.server.config.cache.use_shared_memory(*self._shared)
         self.listeners = Listeners(loop, self.server)
         self._ticks = self._awake_until = 0
         self.server.worker.deadlines.every_tick(self._count_tick)

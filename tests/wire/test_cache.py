@@ -323,6 +323,16 @@ def test_successful_write_invalidates_the_affected_urls() -> None:
         assert [old == new for old, new in zip(before, after, strict=True)] == [False, False, True]
 
 
+@pytest.mark.parametrize(
+    ("host", "target"), [("A", "/~one"), ("a:80", "/~one"), ("a.", "/~one"), ("a", "/%7Eone")]
+)
+def test_write_invalidates_other_spellings_of_its_url(host: str, target: str) -> None:
+    with caching(counting_script(MINUTE)) as (proxy, _):
+        ask(proxy, "/~one")
+        ask(proxy, target, method="DELETE", host=host)
+        assert body(ask(proxy, "/~one")) == b"3"
+
+
 def test_purge_also_invalidates_in_flight_fetches() -> None:
     go = threading.Event()
     number = iter(range(1, 100))

@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from queue import Queue
 from time import monotonic
 
 import pytest
 
-from lb.ipc.shared_table import create_table_memory
+from lb.ipc.invalidations import Invalidations, create_invalidation_memory
 from lb.model import Route, RouteCache
 from lb.proxy.cache import claims
 from lb.proxy.cache.store import VARIANTS_MAX
@@ -52,8 +52,8 @@ def two_workers(
     script: Callable[[Connection, int], None], route: Route = ROUTE, memory: int = 4 * 10**6
 ) -> Iterator[tuple[Proxy, Proxy, Origin]]:
     with ExitStack() as stack:
-        shared = create_table_memory(64), create_growable_memfd("test")
-        for fd in shared:
+        shared = create_growable_memfd("test"), create_invalidation_memory(owner=1), 1
+        for fd in shared[:2]:
             stack.callback(os.close, fd)
         origin = stack.enter_context(Origin(script))
         one, other = (Proxy([origin], routes=[route], narrow=True, shared=shared) for _ in range(2))
@@ -170,6 +170,22 @@ def test_response_is_compared_with_a_purge_only_once() -> None:
         assert body(ask(one)) == b"1"
         purge(other, at, path="/")  # A second comparison would remove the response.
         assert body(ask(other)) == b"1"
+
+
+def test_workers_bypass_the_cache_while_another_version_has_the_active_controller() -> None:
+    fd = create_invalidation_memory(owner=1)
+    with two_workers(counting_script(MINUTE)) as (one, _, _), closing(Invalidations(fd, 2)) as successor:
+        cache = one.server.config.cache
+        cache.invalidations = Invalidations(fd, 1)
+        os.close(fd)
+        assert body(ask(one)) == body(ask(one)) == b"1"
+
+        successor.take_ownership()
+        assert [body(ask(one)) for _ in range(2)] == [b"2", b"3"]
+        assert explain(one, "GET /")["result"] == "pass"
+
+        cache.invalidations.take_ownership()
+        assert body(ask(one)) == body(ask(one)) == b"4"
 
 
 def test_new_worker_ignores_older_responses_until_it_knows_all_purges() -> None:

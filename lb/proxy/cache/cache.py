@@ -7,7 +7,8 @@ cached response. Every `now` argument is monotonic time in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import os
+from collections.abc import Collection
 from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -17,6 +18,7 @@ from lb.http.cache_policy import (
     CacheDefaults,
     IdentityKey,
     RequestCacheTraits,
+    invalidation_key,
     parse_request_cache_traits,
     strip_conditionals,
     variant_key,
@@ -28,7 +30,7 @@ from lb.http.paths import normalise_path
 from lb.http.routing import normalise_host
 from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
-from lb.plugin import Table
+from lb.ipc.invalidations import Invalidations, create_invalidation_memory
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.claims import FetchClaims
@@ -38,7 +40,6 @@ from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore, find_variant
 from lb.support.json_types import JsonDict
-from lb.support.memory_fence import memory_fence
 from lb.telemetry.local_counters import CounterSlotsByLabel
 
 if TYPE_CHECKING:
@@ -56,7 +57,6 @@ TRANSFER_BYTES_MIN: Final = 16 * 1024**2  # See `WorkerCache.set_memory_limit`.
 SAFE_METHODS: Final = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 # These do not identify a user.
 TRACING_HEADERS: Final = frozenset({"traceparent", "tracestate", "x-request-id"})
-_LAST_WRITE_KEY: Final = b"any"  # table key for the time of the most recent write
 
 
 class MissAction(Enum):
@@ -84,35 +84,6 @@ _EXPLANATIONS: Final = {
 }
 
 
-class UrlWriteTimes:
-    """
-    When each URL was last changed by an unsafe request. All workers of an instance share this.
-    """
-
-    __slots__ = ("_table",)
-
-    def __init__(self, table: Table) -> None:
-        self._table = table
-        if not table.get(_LAST_WRITE_KEY):
-            table.put(_LAST_WRITE_KEY, monotonic())  # A lookup is faster if the key exists.
-
-    @property
-    def last(self) -> float:
-        """The time of the most recent write to any URL."""
-        return self._table.get(_LAST_WRITE_KEY)
-
-    def record_write(self, host: bytes, target: bytes, now: float) -> None:
-        """Invalidate the responses for this URL whose fetch started no later than `now`."""
-        self._table.put(host.lower() + target, now)
-        memory_fence()  # A worker that sees the new `last` must also see the URL's time.
-        self._table.put(_LAST_WRITE_KEY, now)
-
-    def written_since(self, fetched_at: float, host: bytes, target: bytes) -> bool:
-        """Whether the URL was written to at or after monotonic time `fetched_at`."""
-        memory_fence()  # The caller has read `last`. See `record_write`.
-        return self._table.get(host.lower() + target) >= fetched_at
-
-
 class WorkerCache:
     """A worker's access to the instance's cache, which all its routes share."""
 
@@ -121,7 +92,6 @@ class WorkerCache:
         loop: asyncio.AbstractEventLoop,
         meters: MetricsWriter,
         purges: PurgeLog,
-        table: Callable[[str], Table],
         workers: int,
     ) -> None:
         self.store = CacheStore()
@@ -131,9 +101,24 @@ class WorkerCache:
         self._bytes = meters.gauge("lb_cache_bytes")
         self._evicted = meters.counter("lb_cache_evicted_total")
         self.purges = purges
-        self.writes = UrlWriteTimes(table("lb.cache"))
+        private = create_invalidation_memory(owner=0)  # `use_shared_memory` replaces it.
+        self.invalidations = Invalidations(private, supervisor=0)
+        os.close(private)
         self._workers = workers
         self._parsed: dict[bytes, tuple[bytes, RequestCacheTraits | None]] = {}
+
+    def use_shared_memory(self, responses: int, invalidations: int, supervisor: int) -> None:
+        """
+        Share the cache with other workers. Call this before `set_memory_limit`.
+
+        Args:
+            responses: A descriptor from `create_growable_memfd`, which the caller keeps.
+            invalidations: A descriptor from `create_invalidation_memory`, which the caller keeps.
+            supervisor: The process ID of this worker's supervisor.
+        """
+        self.store.use_shared_memory(responses)
+        self.invalidations.close()
+        self.invalidations = Invalidations(invalidations, supervisor)
 
     def set_memory_limit(self, memory: int, body_max: int = 0) -> None:
         """
@@ -157,6 +142,7 @@ class WorkerCache:
         self.background.stop()
         self.claims.close()
         self.store.close()
+        self.invalidations.close()
 
     def on_tick(self, now: float) -> None:
         """Update the cache metrics, and drop the copies that clients have finished reading."""
@@ -199,21 +185,27 @@ class WorkerCache:
 
     def validate_or_evict(self, entry: CacheEntry) -> bool:
         """Whether an entry is still valid. If a purge or a write has invalidated it, drop it."""
-        purges, last = self.purges, self.writes.last
+        purges, last = self.purges, self.invalidations.last
         if entry.fetched_at < purges.unknown_before:
             return False  # Other workers can still use it.
-        if entry.purges_checked_at >= purges.newest and entry.last_write == last:
+        if entry.purges_checked_at >= purges.newest and entry.last_invalidation == last:
             return True
-        key = entry.slot.key
-        if self._is_purged(entry) or self.writes.written_since(entry.fetched_at, key[3], key[4]):
+        if self._is_purged(entry) or self._is_invalidated(entry, last):
             self.store.remove(entry)
             return False
-        entry.last_write = last
+        entry.last_invalidation = last
         if entry.purges_checked_at < purges.newest:
             entry.purges_checked_at = purges.newest
             if entry.record is not None:
                 entry.record.ring.write_note(entry.record, purges.newest)  # Later copies skip the check.
         return True
+
+    def _is_invalidated(self, entry: CacheEntry, last: float) -> bool:
+        """Whether a write or an upgrade has invalidated an entry. `last` is `Invalidations.last`."""
+        if last < entry.fetched_at and self.invalidations.is_owner:
+            return False
+        key = entry.slot.key
+        return self.invalidations.is_invalidated(invalidation_key(key[3], key[4]), entry.fetched_at)
 
     def _is_purged(self, entry: CacheEntry) -> bool:
         """
@@ -304,6 +296,8 @@ class RouteCacheView:
             result, detail = _EXPLANATIONS[action]
             if result == "miss":
                 detail = self._miss_detail(slot, identity, entry)
+            elif not self.shared.invalidations.is_owner:
+                detail = "this worker bypasses the cache during the upgrade"
         described = None
         if entry is not None:
             age_s = int(now - entry.fetched_at + entry.freshness.age)
@@ -438,7 +432,7 @@ class RouteCacheView:
                     return MissAction.SERVE_STALE
                 if not long_poll and self._may_fetch_in_background(exchange, abandoned=False):
                     return MissAction.REFRESH
-        if exchange.outgoing_head.method != b"GET":
+        if exchange.outgoing_head.method != b"GET" or not self.shared.invalidations.is_owner:
             return MissAction.PASS
         if passes or long_poll or (identity is None and not slot.public):
             return MissAction.OWN_FETCH

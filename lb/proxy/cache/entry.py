@@ -63,7 +63,7 @@ class CacheEntry(LocalOrigin):
         "freshness",
         "holders",
         "identity",
-        "last_write",
+        "last_invalidation",
         "length",
         "lines",
         "modified",
@@ -118,7 +118,7 @@ class CacheEntry(LocalOrigin):
         self.tag_lines = b""  # the tag headers, which only trusted proxies receive
         # A revalidation was denied, so the entry is served stale only if the backend fails.
         self.disputed = False
-        self.last_write = -1.0  # `UrlWriteTimes.last` at the last validity check
+        self.last_invalidation = -1.0  # `Invalidations.last` at the last validity check
         self.readers: dict[EntryReader, None] = {}  # clients that get it piece by piece
         self.holders = 0  # fetches that may still need its body, if that is large
         self.progressed_at = 0.0  # when one of the readers last took a piece

@@ -18,6 +18,7 @@ from lb.http.cache_policy import (
     freshness_or_no_store_reason,
     headers_to_store,
     invalidated_targets,
+    invalidation_key,
     is_304_without_cache_headers,
     merge_304_headers,
     parse_cache_tags,
@@ -621,7 +622,8 @@ class WriteInvalidator(ResponseFilter):
         if 200 <= head.status < 400:
             host = exchange.client_info.host or exchange.host
             for changed in invalidated_targets(host, exchange.target, head.fields.forwarded):
-                self._cache.shared.writes.record_write(host, self._cache.strip_ignored_query(changed), now)
+                url = invalidation_key(host, self._cache.strip_ignored_query(changed))
+                self._cache.shared.invalidations.record_write(url)
         exchange.remove_filter(self)
         self.next_filter.send_head(head, body, payload, now)
 
