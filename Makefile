@@ -5,7 +5,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 TOOLS := $(VENV)/tools
 REQUIREMENTS := requirements
-APT := apt-get install -y --no-install-recommends
+# Unattended upgrades often hold the package manager's locks on a new machine. Wait this many seconds.
+APT_LOCK_TIMEOUT := 1200
+APT := apt-get install -y --no-install-recommends -o DPkg::Lock::Timeout=$(APT_LOCK_TIMEOUT)
+# While this script exists, installing a package does not start its service.
+APT_POLICY := /usr/sbin/policy-rc.d
 # Debian packages needed by the end-to-end tests, the benchmarks and the load test.
 TEST_PACKAGES := nginx-light haproxy wrk curl chromium openssl slowhttptest strace tmux prometheus etcd-server redis-server zookeeperd pebble bind9 iproute2
 # Timeout per test, in seconds, for the long-running tests.
@@ -152,6 +156,8 @@ lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
 	$(LOCK) pyproject.toml --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
 	$(LOCK) --group bench --group site --group openapi --output-file $(REQUIREMENTS)/tools.txt
+	$(LOCK) pyproject.toml --group release --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/release.txt
+	$(LOCK) --group installer --output-file $(REQUIREMENTS)/uv.txt
 
 newest: ## Run all tests with the latest dependency versions, in a separate environment
 	rm -rf out/newest && mkdir -p out/newest
@@ -210,8 +216,9 @@ $(TOOLS)/.installed: $(REQUIREMENTS)/tools.txt $(VENV)/pyvenv.cfg
 	@$(TOOLS)/bin/pip install --quiet --requirement $(REQUIREMENTS)/tools.txt
 	@touch $@
 
-$(BIN)/uv: | $(VENV)/pyvenv.cfg
-	@$(BIN)/pip install --quiet 'uv>=0.8'
+$(BIN)/uv: requirements/uv.txt | $(VENV)/pyvenv.cfg
+	@$(BIN)/pip install --quiet --require-hashes --requirement $<
+	@touch $@
 
 # One lock file for all supported Python versions and architectures, with the hash of each file.
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
@@ -270,14 +277,23 @@ bench-packages:
 # Servers are installed in /usr/sbin, which is not in everyone's PATH.
 have_programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)
 
+# apt waits only for dpkg's locks, so retry if another program has locked the package lists or the downloads.
+when_unlocked = ( deadline=$$(($$(date +%s) + $(APT_LOCK_TIMEOUT))); \
+  until errors=$$(LC_ALL=C $(1) 2>&1 >/dev/null); do \
+    case "$$errors" in *"Could not get lock"*) [ $$(date +%s) -lt $$deadline ];; *) false;; esac \
+      || { echo "$$errors" >&2; exit 1; }; \
+    sleep 1; \
+  done )
+
 # As root on Debian, install the packages without starting their services. Otherwise print the command and stop.
 apt_install = { \
   if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-    echo "Installing $(1)" >&2; \
-    export DEBIAN_FRONTEND=noninteractive; policy=/usr/sbin/policy-rc.d; \
+    echo "Installing $(1) (this waits if another program is installing packages)" >&2; \
+    export DEBIAN_FRONTEND=noninteractive; policy=$(APT_POLICY); \
     [ -e $$policy ] || { trap "rm -f $$policy" EXIT; \
       printf '\#!/bin/sh\nexit 101\n' >$$policy; chmod 755 $$policy; }; \
-    $(APT) $(1) >/dev/null 2>&1 || { apt-get update -qq && $(APT) -qq $(1) >/dev/null; }; \
+    $(APT) $(1) >/dev/null 2>&1 \
+      || { $(call when_unlocked,apt-get update -qq) && $(call when_unlocked,$(APT) -qq $(1)); }; \
   else \
     echo "Some system packages are missing, and make installs them only as root on Debian or Ubuntu." >&2; \
     echo "Install them with this command, or its equivalent on your system, and then run make again:" >&2; \

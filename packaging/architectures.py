@@ -7,16 +7,19 @@ other architecture, and only the tests run under emulation (docs/decisions/0088)
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from release_tools import ROOT, WORK, run
+from release_tools import ROOT, WORK, run, sha256_hex
 
 # The oldest glibc with wheels for all dependencies, rather than the build machine's.
 GLIBC = "2_28"
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+CONDA_LOCK = ROOT / "requirements/conda.json"  # Written by lock_conda.py.
 
 
 @dataclass(frozen=True)
@@ -52,15 +55,17 @@ class Architecture:
         return [name for name in needed if not shutil.which(name)]
 
     def install_python(self, version: str, directory: Path, *options: str) -> None:
-        """Install conda-forge's Python in `directory`. `options` are passed to micromamba."""
+        """Install the pinned build of conda-forge's Python in `directory`. `options` go to micromamba."""
+        pins = json.loads(CONDA_LOCK.read_text())[self.conda][version]
         run(
             *("micromamba", "create", "--yes", "--quiet", "--no-pyc", "--platform", self.conda),
-            *("--prefix", directory, *options, "--channel", "conda-forge", f"python={version}"),
+            *("--prefix", directory, *options, "--channel", "conda-forge", "--no-deps", *pins),
         )
 
     def python(self, version: str) -> Path:
         """Return conda-forge's interpreter for a version such as "3.13". Install it on first use."""
-        directory = ROOT / "out/pythons" / self.name / version
+        # The name of the directory changes with the pins, so that no outdated copy is reused.
+        directory = ROOT / "out/pythons" / sha256_hex(CONDA_LOCK.read_bytes())[:12] / self.name / version
         if not (directory / "bin/python").exists():
             self.install_python(version, directory)
         return directory / "bin/python"

@@ -17,10 +17,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import bundle
-from architectures import ARCHITECTURES, NATIVE, Architecture
+from architectures import ARCHITECTURES, NATIVE, PYTHONS, Architecture
 from release_tools import OUT, ROOT, WORK, install, make_tarball, run, sha256_hex
 
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+BUILD_REQUIREMENTS = ("--require-hashes", "--requirement", ROOT / "requirements/release.txt")
 DEBIAN_RELEASES = {"3.11": "12", "3.13": "13"}  # Python version -> the Debian release that ships it
 CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
 
@@ -33,13 +33,13 @@ def main() -> None:
         run(python, "packaging/check_interpreter.py", "lb", "plugins")
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
-    create_venv("tools", Path(sys.executable), "auditwheel>=6.4", "patchelf>=0.17")
+    create_venv("tools", Path(sys.executable), *BUILD_REQUIREMENTS)
     requirements = OUT / "requirements.txt"
     requirements.write_text("".join(f"{line}\n" for line in pinned_requirements("run.txt")))
     results: dict[Path, str] = {}
 
     any_python = next(iter(pythons.values()))
-    builder = create_venv("pure", any_python, *build_requirements())
+    builder = create_venv("pure", any_python, *BUILD_REQUIREMENTS)
     pure_wheel, sdist = (build(kind, builder, {"ACCORD_COMPILE": "0"}) for kind in ("wheel", "sdist"))
     results[pure_wheel] = check_wheel(any_python, pure_wheel, NATIVE)
     results[sdist] = check_sdist(any_python, sdist)
@@ -118,12 +118,6 @@ def pinned_requirements(name: str) -> list[str]:
     return [line.rstrip(" \\") for line in lines if re.match("[a-z]", line)]
 
 
-def build_requirements() -> list[str]:
-    """Return the pinned build requirements, including the runtime ones that mypyc reads."""
-    compilers = [line for line in pinned_requirements("dev.txt") if re.match("(mypy|setuptools)=", line)]
-    return [*compilers, *pinned_requirements("run.txt")]
-
-
 def build(kind: str, python: Path, environ: dict[str, str]) -> Path:
     """Build a wheel or the sdist, and return its path."""
     before = {*OUT.iterdir()}
@@ -134,7 +128,7 @@ def build(kind: str, python: Path, environ: dict[str, str]) -> Path:
 
 def build_compiled_wheel(python: Path, version: str, architecture: Architecture) -> Path:
     """Build a manylinux wheel with the native interpreter `python`, and return its path."""
-    builder = create_venv(f"build-{version}", python, *build_requirements())
+    builder = create_venv(f"build-{version}", python, *BUILD_REQUIREMENTS)
     raw = build("wheel", builder, {"ACCORD_COMPILE": "1", **architecture.compiler_environment(version)})
     tools, directory = WORK / "tools/bin", WORK / "repaired"
     path = {"PATH": f"{tools}:{os.environ['PATH']}"}
@@ -169,7 +163,7 @@ def smoke_test(lb: Path, architecture: Architecture) -> str:
 
 def check_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
     """Install a wheel in a clean environment with the tested versions, and smoke-test it."""
-    requirements = ("--constraint", OUT / "requirements.txt", wheel)
+    requirements = ("--constraint", ROOT / "requirements/run.txt", wheel)  # uv verifies its hashes.
     created = create_venv("smoke-test", python, *requirements, architecture=architecture)
     return smoke_test(created.parent / "lb", architecture)
 

@@ -96,6 +96,26 @@ def test_user_without_root_is_told_how_to_install_a_missing_package(tmp_path: Pa
     assert "  sudo apt-get update && sudo apt-get install python3-venv\n" in output
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("error", "succeeds"), [("Could not get lock", True), ("Failed to fetch", False)])
+def test_installation_waits_only_for_a_lock(tmp_path: Path, error: str, succeeds: bool) -> None:
+    """This apt-get has no package lists at first, and its first update fails with `error`."""
+    apt_get = f"""cd {tmp_path}; echo "$*" >>calls
+    [ "$1" = update ] || exec test -e lists
+    [ -e tried ] || {{ touch tried; echo "E: {error}" >&2; exit 100; }}
+    touch lists"""
+    for name, script in {"id": "echo 0", "apt-get": apt_get}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "policy").touch()
+    rule = "'--eval=example: ; @$(call apt_install,example)'"
+
+    output = shell(f"PATH={tmp_path}:$PATH make {rule} example APT_POLICY={tmp_path}/policy || echo failed")
+
+    assert (error in output, "failed" in output) == (not succeeds, not succeeds)
+    assert "DPkg::Lock::Timeout" in (tmp_path / "calls").read_text()
+
+
 def shell(command: str, directory: Path = ROOT) -> str:
     """Run a command that must succeed, and return its output."""
     result = subprocess.run(
@@ -184,9 +204,10 @@ def test_generator_reproduces_the_committed_files(target: str, checkout: Path) -
 
 @pytest.mark.long
 def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
-    shell("rm requirements/*; make lock", checkout)
+    shell("cd requirements; rm run.txt dev.txt tools.txt release.txt; cd ..; make lock", checkout)
 
-    for name, package in {"run": "uvloop", "dev": "pytest", "tools": "locust"}.items():
+    examples = {"run": "uvloop", "dev": "pytest", "tools": "locust", "release": "auditwheel", "uv": "uv"}
+    for name, package in examples.items():
         assert re.search(
             rf"^{package}==.*\n +--hash", (checkout / f"requirements/{name}.txt").read_text(), re.M
         )

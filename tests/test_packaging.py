@@ -119,6 +119,20 @@ def test_sbom_lists_installed_and_declared_packages() -> None:
     assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", version("uvloop"))
 
 
+def test_release_inputs_are_pinned_by_hash() -> None:
+    for name in ("release.txt", "uv.txt"):
+        text = (ROOT / "requirements" / name).read_text()
+        assert len(re.findall(r"^\w.*==.*\n +--hash=sha256:", text, re.M)) == len(
+            re.findall(r"^\w", text, re.M)
+        )
+    platforms = json.loads((ROOT / "requirements/conda.json").read_text())
+
+    assert set(platforms) == {"linux-64", "linux-aarch64"}
+    for version_name, pins in (each for versions in platforms.values() for each in versions.items()):
+        assert any(pin.startswith(f"python=={version_name}.") for pin in pins)
+        assert all(re.search(r",sha256=[0-9a-f]{64}\]$", pin) for pin in pins)
+
+
 def test_packages_include_the_optional_libraries() -> None:
     words = [
         "awk",
