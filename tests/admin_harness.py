@@ -9,7 +9,7 @@ import json
 import os
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -17,14 +17,15 @@ from typing import Any, Literal, TypeVar
 from e2e.harness import UnixConnection
 from lb.admin import api_types as api
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
-from lb.admin.middleware import wall_time
 from lb.admin.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
+from lb.cluster import calls
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.registry_store import RefusedError, RegistryStore
 from lb.cluster.state_machine import AppliedEntry
 from lb.cluster.status import ClusterStatus, MemberStatus
+from lb.cluster.transport.rpc import Call, Done, R, Replies, decode_message, encode_message
 from lb.config.diff import diff
 from lb.config.load import load
 from lb.config.schema import Config
@@ -50,6 +51,7 @@ from lb.registry import (
     apply,
     to_dict,
 )
+from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 
 WAIT_TIMEOUT_S = 60.0
@@ -118,14 +120,14 @@ class MemoryStore:
 
 
 class FakeCluster(ClusterOperations):
-    """A scripted cluster. `said` holds the other members' responses, by method and name."""
+    """A scripted cluster. `replies` holds the other members' replies or error texts, by call and name."""
 
     def __init__(self, store: MemoryStore) -> None:
         self._kept = store
         self.leader = "a"
         self.quorum = True
         self.members = [MemberStatus("a", "127.0.0.1:9901", "voter", 1, 7, 0, 0, live=True)]
-        self.said: dict[str, dict[str, Any]] = {}
+        self.replies: dict[type[Call[Any]], dict[str, Any]] = {}
         self.called: list[tuple[Any, ...]] = []
         self.error: AccordError | None = None
         self.hangs = False
@@ -167,10 +169,6 @@ class FakeCluster(ClusterOperations):
     async def remove_member(self, name: str, by: Actor, *, force: bool) -> dict[str, Any]:
         return await self._note("remove", name, force)
 
-    async def transfer(self, to: str | None, by: Actor) -> dict[str, Any]:
-        await self._note("transfer", to)
-        return {"leader": to or "b"}
-
     async def bootstrap(self, by: Actor) -> dict[str, Any]:
         return await self._note("found")
 
@@ -183,22 +181,30 @@ class FakeCluster(ClusterOperations):
     async def migrate(self, to: str, by: Actor, password: str = "") -> dict[str, Any]:
         return {"to": to, **await self._note("move", to)}
 
-    async def renew(self, upstream: str, key: str, by: Actor) -> dict[str, Any]:
-        await self._note("renew", upstream, key)
-        return {"ttl": 15.0, "suspect": False}
-
-    async def renew_lock(self, name: str, token: int) -> dict[str, Any]:
+    async def call_leader(self, request: Call[Any]) -> Any:
+        if isinstance(request, calls.TransferLeadership):
+            await self._note("transfer", request.to)
+            return calls.NewLeader(request.to or "b")
+        if isinstance(request, calls.RenewBackendLease):
+            await self._note("renew", request.upstream, request.key)
+            return calls.RenewedLease(15.0)
+        assert isinstance(request, calls.RenewLock)
+        name, token = request.name, request.token
         await self._note("renew-lock", name, token)
         lock = self._kept.registry.locks.get(name)
         if lock is None or lock.token != token:
             raise RefusedError("lock-lost", f"fencing token {token} is not valid for lock {name}")
-        return {}
+        return Done()
 
-    async def call_all_members(
-        self, method: str, params: dict[str, Any], seconds: float
-    ) -> Mapping[str, dict[str, Any]]:
-        self.called.append((method, params))
-        return self.said.get(method, {})
+    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
+        self.called.append((request,))
+        replies: Replies[R] = Replies({}, {})
+        for name, reply in self.replies.get(type(request), {}).items():
+            if isinstance(reply, str):
+                replies.errors[name] = reply
+            else:
+                replies.received[name] = decode_message(request.reply_type, encode_message(reply))
+        return replies
 
     def backup(self) -> dict[str, Any]:
         return to_dict(self._kept.registry)

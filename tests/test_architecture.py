@@ -8,6 +8,7 @@ Every exception to a rule is listed here with its reason, and an unused exceptio
 from __future__ import annotations
 
 import ast
+import builtins
 import re
 import subprocess
 import sys
@@ -674,3 +675,22 @@ def test_methods_and_booleans_are_detected() -> None:
 
     assert [name for name, _ in functions(source)] == ["A.f"]
     assert [bools_of(node) for node in nodes(source, ast.ClassDef)] == [{"x", "y"}]
+
+
+def test_raises_sections_name_existing_exceptions() -> None:
+    """A name must be a builtin, a class of the project, or imported by the file that uses it."""
+    files = sources("lb") + sources("plugins")
+    known = set(dir(builtins)) | {
+        name for source in files for name in re.findall(r"^ *class (\w+)", source.text, re.MULTILINE)
+    }
+    documented, unknown = 0, []
+    for source in files:
+        for indent, section in re.findall(r"^( *)Raises:\n((?:\1 +.*\n)+)", source.text, re.MULTILINE):
+            for entry in re.findall(rf"^{indent} {{4}}(\S[^:\n]*)", section, re.MULTILINE):
+                for name in entry.split(", "):
+                    documented += 1
+                    imported = rf"^(from \S+ )?import .*\b{re.escape(name.partition('.')[0])}\b"
+                    if name not in known and not re.search(imported, source.text, re.MULTILINE):
+                        unknown.append(f"{source.path}: {name}")
+    assert documented > 50, "the pattern no longer finds the sections"
+    assert not unknown

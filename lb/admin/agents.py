@@ -19,6 +19,7 @@ from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.read_endpoints import linearize_read
 from lb.admin.register_token import registration_dict
 from lb.admin.write_endpoints import request_actor
+from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import RefusedError
 from lb.ipc.worker_config import has_health_check
 from lb.model import AGENT_LABEL
@@ -49,7 +50,9 @@ class AgentHandlers:
         leases = [(name, each.key) for name, found in self._backends(request).items() for each in found]
         for start in range(0, len(leases), CONCURRENT_RENEWALS_MAX):
             batch = leases[start : start + CONCURRENT_RENEWALS_MAX]
-            renewals = (self._instance.cluster.renew(name, key, by) for name, key in batch)
+            renewals = (
+                self._instance.cluster.call_leader(RenewBackendLease(name, key, by)) for name, key in batch
+            )
             for result in await asyncio.gather(*renewals, return_exceptions=True):
                 has_expired = isinstance(result, RefusedError) and result.code == "not-found"
                 if isinstance(result, BaseException) and not has_expired:

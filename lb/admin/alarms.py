@@ -7,7 +7,7 @@ Alarms: instance problems other than backend health, each with a suggested fix.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
 from statistics import median
 from typing import Final, NamedTuple, cast
@@ -49,7 +49,7 @@ class AlarmMonitor:
 
     def __init__(self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory) -> None:
         self._instance, self._recent, self._history = instance, recent, history
-        self.for_peers: Mapping[str, str] = {}  # Alarm name -> text, as reported to other members.
+        self.for_peers: dict[str, str] = {}  # Alarm name -> text, as reported to other members.
 
     async def run(self) -> None:
         """

@@ -4,28 +4,52 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from heapq import nlargest
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from operator import itemgetter
-from typing import Final
+from typing import Annotated, Final
 
 from aiohttp import web
+from pydantic import Field
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.admin.middleware import JsonResponse, parse_seconds, respond, wall_time
+from lb.admin.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import query_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.write_endpoints import WriteHandlers
+from lb.cluster.transport.rpc import Call
 from lb.net.ip import unmap_ipv4_network
 from lb.registry import BlockClient, to_full_dict
-from lb.support.json_types import JsonDict
+from lb.support.wall_clock import wall_time
 
 PEER_TIMEOUT_S: Final = 2.0
 ROWS_MAX: Final = 100
 DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
 V6_CLIENT_BITS: Final = 64  # One IPv6 host gets a /64 and can send from any address in it.
+
+
+@dataclass(frozen=True, slots=True)
+class ClientTraffic:
+    """The traffic of one client on one worker."""
+
+    client: str
+    requests_per_s: float
+    failures_per_s: float
+    connections: Annotated[int, Field(ge=0, lt=1 << 32)]
+
+
+@dataclass(frozen=True, slots=True)
+class BusiestClients:
+    """The busiest clients of each of a member's workers."""
+
+    clients: tuple[ClientTraffic, ...]
+
+
+class GetBusiestClients(Call[BusiestClients], method="busiest_clients"):
+    """Get a member's busiest clients."""
 
 
 class ClientHandlers:
@@ -37,14 +61,14 @@ class ClientHandlers:
     @Operation("GET", "/v1/clients", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
         """List the busiest clients across all instances, and the blocked clients."""
-        responses = await query_members(self._instance, "clients", {}, PEER_TIMEOUT_S)
+        replies = await query_members(self._instance, GetBusiestClients(), PEER_TIMEOUT_S)
         rows: dict[str, api.Client] = {}
-        for response in (await self.local_busiest_clients(None, {}), *responses.values()):
-            for each in response.get("clients", ()):
-                row = rows.setdefault(each["client"], _empty_row(each["client"]))
-                row["requests_per_s"] += each["requests_per_s"]
-                row["failures_per_s"] += each["failures_per_s"]
-                row["connections"] += each["connections"]
+        for reply in (await self.local_busiest_clients(GetBusiestClients()), *replies.received.values()):
+            for each in reply.clients:
+                row = rows.setdefault(each.client, _empty_row(each.client))
+                row["requests_per_s"] += each.requests_per_s
+                row["failures_per_s"] += each.failures_per_s
+                row["connections"] += each.connections
         shown: dict[str, api.Client] = {}
         for what in ("requests_per_s", "connections"):
             top = nlargest(ROWS_MAX, rows.values(), key=itemgetter(what))
@@ -61,12 +85,12 @@ class ClientHandlers:
             row["blocked"] = next((blocks[each] for each in networks if each in blocks), None)
         for client, block in blocks.items():
             shown.setdefault(client, rows.get(client) or _empty_row(client))["blocked"] = block
-        unreachable = sorted(name for name, response in responses.items() if "clients" not in response)
-        return respond({"clients": list(shown.values()), "unreachable": unreachable})
+        return respond({"clients": list(shown.values()), "unreachable": sorted(replies.errors)})
 
-    async def local_busiest_clients(self, _: object, __: JsonDict) -> JsonDict:
+    async def local_busiest_clients(self, _: GetBusiestClients) -> BusiestClients:
         """Peer call: return this instance's busiest clients."""
-        return {"clients": await self._instance.query_workers("clients")}
+        rows = await self._instance.query_workers("clients")
+        return BusiestClients(tuple(ClientTraffic(**row) for row in rows))
 
 
 class BlockHandlers:

@@ -31,6 +31,7 @@ from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import cluster_summary_dict
 from lb.admin.write_endpoints import WriteHandlers, request_actor
+from lb.cluster.calls import TransferLeadership
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
 from lb.config.cluster import MemberAddress
@@ -93,10 +94,12 @@ class ClusterHandlers:
         to = reject_unknown_fields(await read_json_body(request), "to").get("to")
         if to is not None and not isinstance(to, str):
             raise ApiProblem("bad-request", '"to" must be the name of a member')
-        by = self._actor(request)
-        return await self._await_with_timeout_and_respond(
-            self._instance.cluster.transfer(None if to is None else _parse_member_name(to), by)
-        )
+        call = TransferLeadership(None if to is None else _parse_member_name(to), self._actor(request))
+
+        async def transfer() -> JsonDict:
+            return {"leader": (await self._instance.cluster.call_leader(call)).name}
+
+        return await self._await_with_timeout_and_respond(transfer())
 
     @Operation("POST", "/v1/cluster/bootstrap", Permission.ADMIN, params="note")
     async def bootstrap(self, request: web.Request) -> JsonResponse[api.NewCluster]:

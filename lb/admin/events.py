@@ -28,7 +28,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.admin.middleware import SECURITY_HEADERS, wall_time
+from lb.admin.middleware import SECURITY_HEADERS
 from lb.admin.operation_decorator import EVENTS, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import linearize_read
@@ -46,6 +46,7 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.support.aligned_timers import aligned_delay
+from lb.support.wall_clock import wall_time
 
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_AGE_MAX_S: Final = 600.0

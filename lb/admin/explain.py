@@ -13,7 +13,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from lb.admin import api_types as api
-from lb.admin.middleware import wall_time
 from lb.admin.problem_details import ApiProblem
 from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import Ejected
@@ -27,6 +26,7 @@ from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.model import TCP, UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
 from lb.plugin import Networks
+from lb.support.wall_clock import wall_time
 
 CANDIDATES_MAX = 1_000  # Maximum number of backends listed in one response.
 HEADERS_MAX = 100

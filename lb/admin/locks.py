@@ -29,12 +29,12 @@ from lb.admin.middleware import (
     read_json_body,
     reject_unknown_fields,
     respond,
-    wall_time,
 )
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import linearize_read
 from lb.admin.write_endpoints import propose_command, raise_if_refused, request_actor
+from lb.cluster.calls import RenewLock
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome
 from lb.config.value_types import whole_float_to_int
 from lb.registry import (
@@ -50,6 +50,7 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.registry.locks import is_reserved_lock
+from lb.support.wall_clock import wall_time
 
 DEFAULT_TTL_S = 30.0
 FRESH_FRACTION = 1 / 3  # A lock granted within this fraction of its TTL needs no renewal.
@@ -150,7 +151,7 @@ class LockHandlers:
             return await self._wait_and_claim(request, command)
         assert lock is not None, "internal error: a lock that was just acquired is missing"
         if reply.repeated or self._clock() > start + command.ttl * FRESH_FRACTION:
-            await self._instance.cluster.renew_lock(command.lock, lock.token)
+            await self._instance.cluster.call_leader(RenewLock(command.lock, lock.token))
         return lock
 
     @Operation("DELETE", "/v1/locks/{name}", Permission.WRITE, params="token note key")
@@ -184,7 +185,7 @@ class LockHandlers:
         return respond({"revision": reply.revision})
 
     async def _renew(self, name: str, token: int) -> JsonResponse[api.Lock]:
-        await self._instance.cluster.renew_lock(name, token)
+        await self._instance.cluster.call_leader(RenewLock(name, token))
         lock = self._instance.store.registry.locks.get(name)
         if lock is None or lock.token != token:  # This instance lags behind the leader.
             return respond({"name": name, "token": token})
@@ -271,7 +272,7 @@ class LockHandlers:
             if lock is None or lock.holder.request != command.request:
                 return None
             try:
-                await self._instance.cluster.renew_lock(command.lock, lock.token)
+                await self._instance.cluster.call_leader(RenewLock(command.lock, lock.token))
             except RefusedError:
                 return None
             except (NoQuorum, UnknownOutcome):

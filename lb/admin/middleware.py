@@ -14,7 +14,6 @@ import json
 import logging
 import secrets
 import socket
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import lru_cache
 from typing import Any, Generic, TypeVar
@@ -101,11 +100,6 @@ def respond_encoded_json(text: str, status: int, headers: Mapping[str, str]) -> 
     """Like `respond`, for a body that is already encoded as JSON."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     return JsonResponse(text=text, status=status, headers=named, content_type="application/json")
-
-
-def wall_time() -> float:
-    """Return the Unix time, in seconds."""
-    return time.time()  # noqa: TID251  # the admin API's wall clock
 
 
 def idempotency_key(request: web.Request) -> str:

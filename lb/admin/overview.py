@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from time import monotonic
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 import orjson
 from aiohttp import web
@@ -27,7 +28,6 @@ from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import query_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import (
-    Views,
     instance_status_dict,
     removed_backends_in_flight,
     require_upstream,
@@ -44,13 +44,13 @@ from lb.admin.traffic_rates import (
     traffic_rates,
 )
 from lb.cluster.status import ClusterStatus
+from lb.cluster.transport.rpc import Call
 from lb.config.schema import Config, Route
 from lb.config.value_types import Percentage
 from lb.http.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import runtime_split_shares
 from lb.model import TCP
 from lb.registry import BackendEntry, Split, UpstreamEntry
-from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 FRESH_S: Final = 0.9  # Clients poll once per second.
@@ -66,6 +66,17 @@ CACHE_HITS: Final = ("hit", "collapsed", "stale")  # The results that count as h
 
 
 Builder = Callable[[ClusterStatus, MetricsSnapshot], Any]  # Builds a response; runs in a thread.
+
+
+@dataclass(frozen=True, slots=True)
+class SummaryReply:
+    """A member's key figures."""
+
+    summary: api.dashboard.MemberSummary
+
+
+class GetSummary(Call[SummaryReply], method="summary"):
+    """Get a member's key figures."""
 
 
 class BackendFilter(NamedTuple):
@@ -124,7 +135,7 @@ class OverviewHandlers:
     async def get(self, request: web.Request) -> JsonResponse[api.Overview | api.ClusterOverview]:
         """Get the data for the dashboard, refreshed once per second; rates are per second."""
         if request.query.get("view") == "cluster":
-            return respond({"members": cast(JsonDict, await self._member_summaries())})
+            return respond({"members": await self._member_summaries()})
         if "view" in request.query:
             detail = f'"{request.query["view"]}" is not a valid value for ?view'
             raise ApiProblem("bad-request", detail, "use ?view=cluster")
@@ -143,17 +154,20 @@ class OverviewHandlers:
             )
         )
 
-    async def summary(self, _: object = None, __: object = None) -> JsonDict:
+    async def summary(self, _: GetSummary) -> SummaryReply:
         """Peer call: return a few key figures for this instance."""
-        summary: JsonDict = await self._get_or_build_response(None, self._build_summary)
-        return summary
+        return SummaryReply(await self._get_or_build_response(None, self._build_summary))
 
-    async def _member_summaries(self) -> Views:
+    async def _member_summaries(self) -> dict[str, api.MemberSummary | api.MemberError]:
         """Collect every member's summary. An unresponsive member has an error entry."""
         own, others = await asyncio.gather(
-            self.summary(), query_members(self._instance, "summary", {}, VIEW_TIMEOUT_S)
+            self.summary(GetSummary()), query_members(self._instance, GetSummary(), VIEW_TIMEOUT_S)
         )
-        return {self._instance.name: own, **others}
+        return {
+            self._instance.name: own.summary,
+            **{name: reply.summary for name, reply in others.received.items()},
+            **{name: {"error": error} for name, error in others.errors.items()},
+        }
 
     async def _get_or_build_response(self, wanted: BackendFilter | None, build: Builder) -> Any:
         """Return the shared response for `wanted`, building it if it is missing or stale."""

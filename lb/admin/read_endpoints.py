@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
 import orjson
@@ -14,15 +15,17 @@ from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import backend_status, endpoint_dicts
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
-from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json, wall_time
+from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json
 from lb.admin.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.recent_stats import RecentStats
 from lb.cluster.status import ClusterStatus
+from lb.cluster.transport.rpc import Replies
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.plugin_sections import iter_plugin_entries
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
+from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
 RECENT_S: Final = 3600.0  # How long `lb status` shows a change.
@@ -34,8 +37,18 @@ HIDDEN_KINDS: Final = frozenset({"propose-rollout", "vote-on-rollout", "start", 
 CHANGES_MAX: Final = 10_000  # Maximum changes per response.
 CONFIRM_TIMEOUT_S: Final = 5.0
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
-Views = Mapping[str, dict[str, Any]]  # Each member's view, by member name.
 T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class BackendViews:
+    """One member's view of the backends, by upstream and key, at the revision that its workers use."""
+
+    revision: int
+    upstreams: dict[str, dict[str, api.registry.BackendView]]
+
+
+Views = Replies[BackendViews]
 
 
 class ReadHandlers:
@@ -106,7 +119,7 @@ class ReadHandlers:
             lambda reading: upstream_dict(instance, recent, reading, name, entry), instance
         )
         if views is not None:
-            data["members"] = cast("dict[str, api.UpstreamView]", views)
+            data["members"] = _views_for_upstream(views, name)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", BACKEND, Permission.READ, params=READ_PARAMS)
@@ -121,7 +134,7 @@ class ReadHandlers:
             lambda reading: backend_dict(instance, recent, reading, name, entry.backends[key]), instance
         )
         if views is not None:
-            data["members"] = _views_for_backend(views, key)
+            data["members"] = _views_for_backend(views, name, key)
         return self._respond_with_etag(data, data["revision"])
 
     @Operation("GET", "/v1/config", Permission.READ)
@@ -418,30 +431,21 @@ def _is_number(text: str) -> bool:
     return text.replace(".", "", 1).isdecimal() and len(text) <= DIGITS_MAX
 
 
-def _views_for_upstream(views: Views, upstream: str) -> dict[str, Any]:
-    """Narrow each member's view of all upstreams to one upstream."""
-    shown = {}
-    for member, view in views.items():
-        upstreams = view.get("upstreams")
-        shown[member] = (
-            {"revision": view["revision"], "backends": upstreams.get(upstream, {})}
-            if isinstance(upstreams, dict)
-            else view
-        )
-    return shown
+def _views_for_upstream(views: Views, upstream: str) -> dict[str, api.UpstreamView]:
+    """Narrow each member's view to one upstream."""
+    shown: dict[str, api.UpstreamView] = {}
+    for member, view in views.received.items():
+        shown[member] = {"revision": view.revision, "backends": view.upstreams.get(upstream, {})}
+    return shown | {member: {"error": error} for member, error in views.errors.items()}
 
 
-def _views_for_backend(views: Views, key: str) -> dict[str, Any]:
+def _views_for_backend(views: Views, upstream: str, key: str) -> dict[str, api.BackendView]:
     """Narrow each member's view to one backend. `health` is None if the member lacks it."""
-    shown = {}
-    for member, view in views.items():
-        backends = view.get("backends")
-        if isinstance(backends, dict):
-            fields = backends.get(key) or {"health": None, "in_flight": 0}
-            shown[member] = {"revision": view["revision"], **fields}
-        else:
-            shown[member] = view
-    return shown
+    shown: dict[str, api.BackendView] = {}
+    for member, view in views.received.items():
+        fields = view.upstreams.get(upstream, {}).get(key) or {"health": None, "in_flight": 0}
+        shown[member] = {"revision": view.revision, **fields}
+    return shown | {member: {"error": error} for member, error in views.errors.items()}
 
 
 def removed_backends_in_flight(

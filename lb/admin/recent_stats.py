@@ -12,10 +12,10 @@ from lb.admin import failure_summary
 from lb.admin.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
-from lb.admin.middleware import wall_time
 from lb.health.ejections import CAUSES
 from lb.registry import BackendEntry
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import NO_OBSERVATIONS, Histogram, Labels, MetricsSnapshot
 
 SAMPLE_S: Final = 10.0

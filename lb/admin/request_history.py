@@ -8,10 +8,12 @@ time shows which backends were eligible. An unknown request ID is looked up on t
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, cast
+from typing import Annotated, Final, cast
 
 from aiohttp import web
+from pydantic import Field
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
@@ -20,6 +22,7 @@ from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import query_members
 from lb.admin.problem_details import ApiProblem
+from lb.cluster.transport.rpc import Call
 from lb.errors import AccordError
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.support.gc_control import gc_young_only
@@ -27,6 +30,19 @@ from lb.support.json_types import JsonDict
 
 PEER_TIMEOUT_S: Final = 2.0
 ROWS_MAX: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class RequestRecord:
+    """A member's record of a request, or None if it has none."""
+
+    record: api.routing.Request | None
+
+
+class FindRequest(Call[RequestRecord], method="find_request"):
+    """Look up a recent request by its ID."""
+
+    id: Annotated[str, Field(min_length=1)]
 
 
 class RecentRequestHandlers:
@@ -46,13 +62,12 @@ class RecentRequestHandlers:
     async def get(self, request: web.Request) -> JsonResponse[api.Request]:
         """Get the outcome of a recent request, and which backends were eligible for it."""
         id_ = request.match_info["id"]
-        params = {"id": id_}
-        if found := await self.find_local_request_record(None, params):
-            return respond(cast("api.Request", found))
-        responses = await query_members(self._instance, "exchange", params, PEER_TIMEOUT_S)
-        if found := next((each for each in responses.values() if "id" in each), {}):
-            return respond(cast("api.Request", found))
-        unreachable = ", ".join(sorted(name for name, each in responses.items() if "error" in each))
+        if record := (await self.find_local_request_record(FindRequest(id_))).record:
+            return respond(record)
+        replies = await query_members(self._instance, FindRequest(id_), PEER_TIMEOUT_S)
+        if record := next((each.record for each in replies.received.values() if each.record), None):
+            return respond(record)
+        unreachable = ", ".join(sorted(replies.errors))
         raise ApiProblem(
             "not-found",
             f"no record of request {id_[:80]} was found"
@@ -61,19 +76,16 @@ class RecentRequestHandlers:
             "it remembers only failed ones",
         )
 
-    async def find_local_request_record(self, _: object, params: JsonDict) -> JsonDict:
-        """Peer call: return this instance's record of a request, or an empty dict."""
-        match params:
-            case {"id": str(id_)} if id_:
-                found = await self._instance.query_workers("exchanges", id=id_)
-            case _:
-                raise ApiProblem("bad-request", "looking up an in-flight request requires an id")
+    async def find_local_request_record(self, request: FindRequest) -> RequestRecord:
+        """Peer call: return this instance's record of a request."""
+        found = await self._instance.query_workers("exchanges", id=request.id)
         if not found:
-            return {}
+            return RequestRecord(None)
         record = max(found, key=lambda each: str(each["ts"]))
         start = datetime.fromisoformat(record["ts"]).timestamp() - record["duration_ms"] / 1000
         # Decoding a snapshot is slow with thousands of upstreams.
-        return await asyncio.to_thread(_add_explanation, record, self._instance.snapshot_at(start))
+        explained = await asyncio.to_thread(_add_explanation, record, self._instance.snapshot_at(start))
+        return RequestRecord(cast("api.Request", explained))
 
 
 def _add_explanation(record: JsonDict, snapshot: ConfigSnapshot) -> JsonDict:

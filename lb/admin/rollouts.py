@@ -19,7 +19,6 @@ from lb.admin.middleware import (
     read_json_body,
     reject_unknown_fields,
     respond,
-    wall_time,
 )
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
@@ -28,6 +27,7 @@ from lb.admin.write_endpoints import request_actor
 from lb.config.rollout import strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
+from lb.support.wall_clock import wall_time
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
 CLOCK_SKEW_S: Final = 60.0  # Allowance for clock skew from the proposing member.

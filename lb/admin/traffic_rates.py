@@ -10,10 +10,10 @@ from typing import Any, Final, NamedTuple, cast
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
-from lb.admin.middleware import wall_time
 from lb.admin.recent_stats import REQUEST, to_millis
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_types import JsonDict
+from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
 POINT_INTERVAL_S: Final = 10.0

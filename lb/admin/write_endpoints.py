@@ -24,7 +24,6 @@ from lb.admin.middleware import (
     read_json_body,
     reject_unknown_fields,
     respond,
-    wall_time,
 )
 from lb.admin.operation_decorator import BACKEND, UPSTREAM, WRITE_PARAMS, Operation, Permission
 from lb.admin.peer_calls import (
@@ -48,6 +47,7 @@ from lb.admin.register_token import (
     is_lease_renewal,
     registration_dict,
 )
+from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.value_types import NAME, whole_float_to_int
@@ -68,6 +68,7 @@ from lb.registry import (
     restorable_parts,
 )
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
+from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger("lb.admin")
@@ -181,8 +182,10 @@ class WriteHandlers:
         reject_unknown_fields(await read_json_body(request))
         key = self._backend_key_from_path(request)
         by = request_actor(request, self._instance)
-        data = await self._instance.cluster.renew(request.match_info["upstream"], key, by)
-        return respond({"ttl": data["ttl"], "suspect": data["suspect"], "expires": wall_time() + data["ttl"]})
+        lease = await self._instance.cluster.call_leader(
+            RenewBackendLease(request.match_info["upstream"], key, by)
+        )
+        return respond({"ttl": lease.ttl, "suspect": False, "expires": wall_time() + lease.ttl})
 
     async def write(self, request: web.Request, command: Command) -> JsonResponse[api.WriteResult]:
         instance = self._instance

@@ -18,8 +18,9 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Protocol
 
+from lb.cluster.calls import GetIdentity, IdentityReport, Join
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.member_identity import MemberIdentity, MemberStage, new_cluster_id, new_member_id
 from lb.cluster.member_state import MemberState
@@ -28,27 +29,6 @@ from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.model import ElectionAlgorithm
 from lb.registry import FEATURE_LEVEL, Actor, ChangeStamp, Member, Registry, revision_above_any_issued
-
-
-@dataclass(frozen=True, slots=True)
-class WhoReply:
-    """
-    An instance's response to the `who` call.
-
-    Attributes:
-        name: The instance's name.
-        cluster: The ID of its cluster, or empty if it is not a member of one.
-        leader: The address to send a join request to, or empty if there is no leader.
-        last_good: The cluster ID and revision of its last good registry, even if it is not a
-            member.
-        level: The feature level that it supports.
-    """
-
-    name: str
-    cluster: str = ""
-    leader: str = ""
-    last_good: tuple[str, int] = ("", 0)
-    level: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +61,7 @@ def decide_join_or_bootstrap(
     own_name: str,
     listed: Mapping[str, str],
     others: tuple[str, ...],
-    replies: Mapping[str, WhoReply],
+    replies: Mapping[str, IdentityReport],
     revision: int = 0,
 ) -> Decision:
     """
@@ -108,7 +88,7 @@ def decide_join_or_bootstrap(
         )
     if cluster_ids:
         cluster = cluster_ids.pop()
-        leaders = sorted({a.leader for a in replies.values() if a.cluster == cluster and a.leader})
+        leaders = sorted({each.leader_address for each in replies.values() if each.cluster == cluster} - {""})
         if leaders:
             return JoinCluster(cluster, leaders[0])
         reason = (
@@ -122,7 +102,7 @@ def _decide_bootstrap(
     own_name: str,
     listed: Mapping[str, str],
     others: tuple[str, ...],
-    replies: Mapping[str, WhoReply],
+    replies: Mapping[str, IdentityReport],
     revision: int,
 ) -> Decision:
     """Decide whether to bootstrap, given that no responding instance belongs to a cluster."""
@@ -145,7 +125,7 @@ def _decide_bootstrap(
         return WaitForPeers(tuple(missing))
     # If all logs were lost, the member with the highest revision bootstraps. Ties go to the name
     # that sorts first.
-    revisions = {name: replies[at].last_good[1] for name, at in listed.items() if name != own_name}
+    revisions = {name: replies[at].last_good.revision for name, at in listed.items() if name != own_name}
     first = min(listed, key=lambda name: (-(revisions | {own_name: revision})[name], name))
     return (
         CreateCluster()
@@ -156,7 +136,7 @@ def _decide_bootstrap(
 
 log = logging.getLogger(__name__)
 
-QUERY_TIMEOUT_S = 2.0  # Timeout of one `who` call.
+QUERY_TIMEOUT_S = 2.0  # Timeout of one `GetIdentity` call.
 QUERY_INTERVAL_S = 0.5
 JOIN_TIMEOUT_S = 15.0  # A join may have to commit two membership changes.
 DEFAULT_ELECTION: ElectionAlgorithm = "paxos"  # Default election algorithm of a new cluster.
@@ -271,7 +251,7 @@ class Bootstrap:
             decision = CreateCluster()  # Never done if a cluster exists, even a leaderless one.
         match decision:
             case CreateCluster():
-                level = common_feature_level(reply.level for reply in replies.values())
+                level = common_feature_level(reply.feature_level for reply in replies.values())
                 await self.bootstrap(cluster.active.stored, level)
             case JoinCluster():
                 await self._join(decision)
@@ -305,11 +285,11 @@ class Bootstrap:
             )
         self.waiting = decision
 
-    async def _query_all_instances(self, config: ClusterConfig) -> dict[str, WhoReply]:
+    async def _query_all_instances(self, config: ClusterConfig) -> dict[str, IdentityReport]:
         """Query all configured and invited addresses concurrently. Return responses by address."""
         addresses = {address for name, address in config.members.items() if name != self._cluster.name}
         addresses |= set(config.join) | ({self._invited_by} if self._invited_by else set())
-        replies: dict[str, WhoReply] = {}
+        replies: dict[str, IdentityReport] = {}
         self._query_errors.clear()
 
         async def query(address: str) -> None:
@@ -324,10 +304,10 @@ class Bootstrap:
         """Send a join request with a new member ID to the leader, and start the replica."""
         cluster = self._cluster
         applicant = await asyncio.to_thread(self._load_or_create_join_identity)
-        params = {"name": cluster.name, "address": cluster.address, "member": applicant.member}
+        request = Join(applicant.member, cluster.address)
         try:
             assert cluster.peers is not None
-            reply = await cluster.peers.call(decision.leader, "join", params, JOIN_TIMEOUT_S)
+            reply = await cluster.peers.call(decision.leader, request, JOIN_TIMEOUT_S)
         except PeerRefused as error:
             if error.code == "removed":  # The ID is from an earlier attempt and was since removed.
                 await asyncio.to_thread(self._load_or_create_join_identity, fresh=True)
@@ -337,10 +317,10 @@ class Bootstrap:
             self._record_wait_reason(WaitForPeers((decision.leader,), error.message))
             return
         self._require_not_superseded()
-        identity = replace(applicant, cluster=reply["group"])
+        identity = replace(applicant, cluster=reply.cluster)
         await cluster.start_replica(await asyncio.to_thread(cluster.files.create_empty_log, identity))
-        others = [each for each in reply["members"] if each[0] != identity.member]
-        cluster.peers.set_members({id_: (name, address) for id_, name, address in others})
+        others = [each for each in reply.members if each.id != identity.member]
+        cluster.peers.set_members({each.id: (each.name, each.address) for each in others})
         log.info("joined cluster %s", identity.cluster)
 
     def _load_or_create_join_identity(self, *, fresh: bool = False) -> MemberIdentity:
@@ -351,23 +331,20 @@ class Bootstrap:
             self._cluster.files.write(identity)
         return identity
 
-    async def query_instance(self, address: str) -> WhoReply | None:
-        """Send `who` to an address. Return None if the call fails."""
+    async def query_instance(self, address: str) -> IdentityReport | None:
+        """Identify the instance at an address. Return None if the call fails."""
         assert self._cluster.peers is not None
         try:
-            reply = await self._cluster.peers.call(address, "who", {}, QUERY_TIMEOUT_S)
+            return await self._cluster.peers.call(address, GetIdentity(), QUERY_TIMEOUT_S)
         except (PeerRefused, PeerUnreachable, PeerTimeout) as error:
             self._query_errors[address] = error.message
             return None
-        last_good: list[Any] = reply.get("knows") or ["", 0]
-        level = reply.get("level", 1)
-        return WhoReply(reply["name"], reply["group"], reply["leader"], (last_good[0], last_good[1]), level)
 
     async def query_rejection_reason(self, address: str) -> str:
         """Return why the instance at `address` does not admit this one, or an empty string."""
         assert self._cluster.peers is not None
         try:
-            await self._cluster.peers.call(address, "who", {}, QUERY_TIMEOUT_S)
+            await self._cluster.peers.call(address, GetIdentity(), QUERY_TIMEOUT_S)
         except PeerRefused as error:
             return error.message if error.code == "not-admitted" else ""
         except (PeerUnreachable, PeerTimeout):

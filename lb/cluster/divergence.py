@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.quorum import quorum_size
@@ -98,21 +97,19 @@ class DivergenceCheck:
             del self._hashes[min(self._hashes)]
 
     def compare_hashes(
-        self, own_name: str, reported: Mapping[str, Sequence[Any]], voters: Collection[str]
+        self, own_name: str, reported: Mapping[str, Mapping[int, str]], voters: Collection[str]
     ) -> HashComparison:
         """
         Compare this member's hashes with those reported by the other members.
 
         Args:
             own_name: This member's name.
-            reported: Each other member's [index, hash] pairs, by member name.
+            reported: Each other member's hashes by log index, by member name.
             voters: The names of all voters.
         """
         undecided = HashComparison()
         for at, (own_hash, revision) in sorted(self._hashes.items()):
-            by_member = {name: dict(hashes).get(at) for name, hashes in reported.items()} | {
-                own_name: own_hash
-            }
+            by_member = {name: hashes.get(at) for name, hashes in reported.items()} | {own_name: own_hash}
             votes = Counter(by_member[name] for name in voters if by_member.get(name))
             agreed = next((each for each, count in votes.items() if count >= quorum_size(voters)), None)
             others = tuple(sorted(name for name, each in by_member.items() if each not in (None, own_hash)))
@@ -122,6 +119,6 @@ class DivergenceCheck:
                 return HashComparison(outvoted=revision, others=others)
         return undecided
 
-    def export_hashes(self) -> list[list[Any]]:
-        """Return the [index, hash] pairs that are sent to other members."""
-        return [[at, name] for at, (name, _) in sorted(self._hashes.items())]
+    def export_hashes(self) -> dict[int, str]:
+        """Return the hashes that are sent to other members, by log index."""
+        return {index: digest for index, (digest, _) in self._hashes.items()}

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from lb.cluster.feature_level import ROLLBACK_WINDOW_S, common_feature_level
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
-from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk_problem
+from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError
 from lb.cluster.replica import Replica
 from lb.cluster.state_machine import AppliedEntry
 from lb.raft.membership import VOTERS_MAX, MemberChange
@@ -457,6 +457,8 @@ class LeaderTasks:
         """Transfer leadership to a voter with a healthy disk. Keep it if there is none."""
         successor = self.pick_successor(healthy_disk=True)
         if successor is not None and self._replica.status().transferee == NO_MEMBER:
-            problem = describe_disk_problem(self._replica.disk_problem)
-            log.error("the cluster leader's disk %s: transferring leadership to %s", problem, successor.name)
+            problem = self._replica.disk_problem.replace("-", " ")
+            log.error(
+                "the cluster leader's disk is %s: transferring leadership to %s", problem, successor.name
+            )
             self._replica.transfer_leadership(successor.id)

@@ -14,13 +14,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from lb import __version__
 from lb.cluster.bootstrap import Bootstrap, choose_peer_address
+from lb.cluster.calls import InstanceReport
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.last_known_good import ActiveRegistry
 from lb.cluster.leader_logging import LeaderChangeLogger
@@ -36,18 +37,17 @@ from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
 from lb.cluster.store_bootstrap import StoreBootstrap
 from lb.cluster.transport.peers import (
     CERT_CHECK_INTERVAL_S,
-    PROTOCOL,
     PeerCredentials,
     PeerIdentity,
     PeerRefused,
     PeerTimeout,
     PeerTransport,
     PeerUnreachable,
-    RpcHandler,
 )
+from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
 from lb.cluster.transport.security import TlsFiles, load_credentials
 from lb.config.schema import Cluster as ClusterConfig
-from lb.errors import OperatorError, StartError
+from lb.errors import AccordError, OperatorError, StartError
 from lb.ipc.build_id import BUILD_ID
 from lb.raft.messages import NO_MEMBER, SoftState
 from lb.registry import FEATURE_LEVEL, Command, Registry, Reply, required_feature_level
@@ -102,7 +102,7 @@ class ClusterMember:
             self._describe_leader, lambda: self.replica is not None and self.halted is None
         )
         # Returns the status reported to peers; see `serve`.
-        self.own_report: Callable[[], JsonDict] = dict
+        self.own_report: Callable[[], InstanceReport] = InstanceReport
         self.transport_error = ""  # Why peer connections cannot be set up, if they cannot.
         self._store = _store_settings(config())
         self._leader = NO_MEMBER
@@ -110,7 +110,7 @@ class ClusterMember:
         self._wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._on_change: list[OnChange] = []
         self._on_applied: list[OnApplied] = []
-        self._methods: dict[str, RpcHandler] = {}
+        self._handlers: list[RpcHandler] = []
         self._peer_addresses: dict[int, str] = {}  # The address in use for each peer, by member ID.
         self._tasks = RestartingTasks()
         self._leaving: asyncio.Task[None] | None = None  # Stops the replica when we leave a log.
@@ -175,8 +175,8 @@ class ClusterMember:
     async def serve(
         self,
         sock: socket.socket | None,
-        methods: Mapping[str, RpcHandler],
-        own_report: Callable[[], JsonDict] = dict,
+        handlers: Iterable[RpcHandler],
+        own_report: Callable[[], InstanceReport] = InstanceReport,
         *,
         serving: bool = False,
     ) -> None:
@@ -184,7 +184,7 @@ class ClusterMember:
         Start the peer transport on the listening socket `sock`, unless running standalone.
 
         Args:
-            methods: The RPC handlers that peers may call, by name.
+            handlers: The calls that this instance serves.
             own_report: Returns the status that this instance reports to its peers.
             serving: The instance already serves traffic. It then retries in the background instead
                 of raising OperatorError.
@@ -195,7 +195,7 @@ class ClusterMember:
         self.own_report = own_report
         if self.config() is None or sock is None:
             return
-        self._methods.update(methods)
+        self._handlers.extend(handlers)
         try:
             await self._start_transport(sock)
         except OperatorError as error:
@@ -224,7 +224,7 @@ class ClusterMember:
             self._own_peer_identity,
             self._security,
             self._on_message,
-            self._methods,
+            self._handlers,
             self._peer_rejection_reason,
             self._on_peer_exited,
         )
@@ -551,8 +551,7 @@ class ClusterMember:
             address=self.address,
             version=__version__,
             build=BUILD_ID,
-            protocol=PROTOCOL,
-            level=FEATURE_LEVEL,
+            feature_level=FEATURE_LEVEL,
         )
 
     def _peer_rejection_reason(self, claim: PeerIdentity) -> str:
@@ -678,25 +677,27 @@ class ClusterMember:
 
     # --- Calls to other members ---------------------------------------------------------------
 
-    async def call_all_members(self, method: str, params: JsonDict, seconds: float) -> Mapping[str, JsonDict]:
-        """
-        Call `method` on all other members concurrently, with a timeout of `seconds`.
-
-        Returns results by member name. A failed call yields `{"error": text}`.
-        """
+    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
+        """Send a request to all other members concurrently, with a timeout of `seconds`."""
+        replies: Replies[R] = Replies({}, {})
         if self.peers is None or self.replica is None:
-            return {}
+            return replies
         peers = self.peers
 
-        async def call(member: int) -> JsonDict:
+        async def call(member: int) -> R | AccordError:
             try:
-                return await peers.call(member, method, params, seconds)
+                return await peers.call(member, request, seconds)
             except (PeerRefused, PeerUnreachable, PeerTimeout) as error:
-                return {"error": error.message}
+                return error
 
         others = [each for each in self.active.registry.members.values() if each.id != self.own_id]
-        replies = await asyncio.gather(*(call(each.id) for each in others))
-        return {each.name: reply for each, reply in zip(others, replies, strict=True)}
+        results = await asyncio.gather(*(call(each.id) for each in others))
+        for member, result in zip(others, results, strict=True):
+            if isinstance(result, AccordError):
+                replies.errors[member.name] = result.message
+            else:
+                replies.received[member.name] = result
+        return replies
 
 
 def _store_settings(config: ClusterConfig | None) -> tuple[Any, ...]:

@@ -6,9 +6,10 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Protocol
 
 from lb.cluster.bootstrap import Bootstrap
+from lb.cluster.calls import GetStatus, StatusReport
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.feature_level import common_feature_level
 from lb.cluster.leader_tasks import MemberReport
@@ -17,6 +18,7 @@ from lb.cluster.member_state import MemberState
 from lb.cluster.peer_diagnosis import ClusterIdAndStore, MemberDiagnosis, diagnose_from_report, probe_member
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.replica import Replica
+from lb.cluster.transport.rpc import Call, R, Replies
 from lb.registry import (
     Actor,
     BumpRevision,
@@ -28,7 +30,6 @@ from lb.registry import (
     SetElection,
 )
 from lb.support.aligned_timers import aligned_delay
-from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
@@ -74,15 +75,16 @@ class MonitorHost(MemberState, Protocol):
     def update_peer_connections(self) -> bool:
         """Maintain connections to all other members. Return False if no members are known yet."""
 
-    async def call_all_members(self, method: str, params: JsonDict, seconds: float) -> Mapping[str, JsonDict]:
-        """Call `method` on all other members concurrently, with a timeout of `seconds`."""
+    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
+        """Send a request to all other members concurrently, with a timeout of `seconds`."""
 
 
 class MemberMonitor:
     """The latest status of the other members, which `run` refreshes periodically."""
 
     def __init__(self, cluster: MonitorHost) -> None:
-        self.reports: dict[str, dict[str, Any]] = {}  # The latest report, by member name.
+        self.reports: dict[str, StatusReport] = {}  # From the members that responded, by name.
+        self.admin_addresses: dict[str, tuple[str, ...]] = {}  # From `reports`, and replaced with it.
         self.divergence = DivergenceCheck()
         self.mismatch = ""  # Describes a divergence in which no registry has a majority.
         self.clock_skew = ""  # Describes any wall-clock skew between members.
@@ -126,7 +128,8 @@ class MemberMonitor:
 
     async def poll_members(self) -> None:
         """Refresh `reports` from all other members."""
-        self.reports = dict(await self._cluster.call_all_members("standing", {}, POLL_INTERVAL_S))
+        self.reports = (await self._cluster.call_all_members(GetStatus(), POLL_INTERVAL_S)).received
+        self.admin_addresses = {name: each.instance.admin_addresses for name, each in self.reports.items()}
 
     def _has_learner_without_report(self) -> bool:
         """
@@ -136,7 +139,7 @@ class MemberMonitor:
         if cluster.replica is None or not cluster.replica.is_leader:
             return False
         learners = [each for each in cluster.active.registry.members.values() if not each.voter]
-        return any("voter" not in self.reports.get(each.name, {}) for each in learners)
+        return any(each.name not in self.reports for each in learners)
 
     async def halt_if_diverged(self) -> None:
         """
@@ -149,13 +152,9 @@ class MemberMonitor:
             await self.divergence.hash_registry_if_idle(replica.status().applied, replica.registry)
         members = cluster.active.registry.members.values()
         ours = self.divergence.log
-        report = {
-            name: each["hashes"]
-            for name, each in self.reports.items()
-            if "hashes" in each and each.get("log", ours) == ours  # Older versions omit "log".
-        }
+        hashes = {name: each.registry_hashes for name, each in self.reports.items() if each.log_id == ours}
         voters = {each.name for each in members if each.voter}
-        found = self.divergence.compare_hashes(cluster.name, report, voters)
+        found = self.divergence.compare_hashes(cluster.name, hashes, voters)
         self.mismatch = found.describe_mismatch(cluster.name)
         if replica is None or cluster.replica is not replica or cluster.halted is not None:
             return
@@ -207,10 +206,9 @@ class MemberMonitor:
 
     def _highest_reported_revision(self) -> int:
         """Return the highest revision of this cluster that another member has reported."""
-        report = [each.get("knows", ("", 0)) for each in self.reports.values()]
-        report += [diagnosis.last_seen for diagnosis in self.diagnoses.values()]
-        ours = self._cluster.registry.id
-        return max((revision for cluster, revision in report if cluster == ours), default=0)
+        seen = [each.identity.last_good for each in self.reports.values()]
+        seen += [diagnosis.last_seen for diagnosis in self.diagnoses.values()]
+        return max((each.revision for each in seen if each.cluster == self._cluster.registry.id), default=0)
 
     async def update_election_algorithm(self) -> None:
         """On the leader, switch the election algorithm once all members' config files agree."""
@@ -219,8 +217,8 @@ class MemberMonitor:
         if rule is None or replica is None or not replica.has_embedded_log or not replica.is_ready_leader:
             return
         others = {each.name for each in replica.registry.members.values()} - {cluster.name}
-        named = {self.reports.get(name, {}).get("election") for name in others} | {rule}
-        if rule != replica.registry.election and named == {rule}:
+        agreeing = {name for name, report in self.reports.items() if report.election == rule}
+        if rule != replica.registry.election and others <= agreeing:
             by = Actor(member=cluster.name, source="cluster")
             with suppress(*PROPOSAL_ERRORS):  # The next round tries again.
                 await cluster.propose(SetElection(by=by, at=cluster.wall(), algorithm=rule))
@@ -247,9 +245,11 @@ class MemberMonitor:
 
         async def diagnose(member: Member) -> MemberDiagnosis | None:
             if member.id in up:
-                diagnosis = diagnose_from_report(self.reports.get(member.name, {}), ours)
+                if member.name not in self.reports:
+                    return None
+                diagnosis = diagnose_from_report(self.reports[member.name].identity, ours)
                 return None if diagnosis.stuck else diagnosis  # `ClusterStatus.stuck` reports it instead.
-            if (refusal := refusals.get(member.id)) and refusal.code == "second":
+            if (refusal := refusals.get(member.id)) and refusal.code == "duplicate-member":
                 return MemberDiagnosis(f"{refusal.message} ({refusal.hint})")
             return await probe_member(peers, member, ours)
 
@@ -302,15 +302,15 @@ class MemberMonitor:
         )  # The local registry may be stale after a join or an outage.
         deadline = self._loop.time() + LEVEL_TIMEOUT_S
         while (replica := cluster.require_replica()).registry.feature_level < level:
-            known = self._common_feature_level()
+            known = common_feature_level(self._feature_levels().values())
             if known >= level:
                 await self.poll_members()  # A member may have been downgraded since its last report.
-                known = self._common_feature_level()
+                known = common_feature_level(self._feature_levels().values())
             if known >= level:
                 await replica.propose(RaiseFeatureLevel(by=by, at=cluster.wall(), level=known))
                 return
             if self._loop.time() > deadline:
-                old = [name for name, report in self.reports.items() if report.get("level", 0) < level]
+                old = [name for name, supported in self._feature_levels().items() if supported < level]
                 named = f": {', '.join(sorted(old))}" if old else ""
                 raise RefusedError(
                     "needs-upgrade",
@@ -322,32 +322,32 @@ class MemberMonitor:
     def are_all_voter_disks_full(self) -> bool:
         """Return whether every voter has a disk problem, so that no leader could accept a write."""
         cluster = self._cluster
-        own = bool(cluster.replica and cluster.replica.disk_problem)
-        voters = [each.name for each in cluster.registry.members.values() if each.voter]
-        return bool(voters) and all(
-            own if name == cluster.name else bool(self.reports.get(name, {}).get("full")) for name in voters
-        )
+        full = {name for name, report in self.reports.items() if report.disk_problem}
+        if cluster.replica is not None and cluster.replica.disk_problem:
+            full.add(cluster.name)
+        voters = {each.name for each in cluster.registry.members.values() if each.voter}
+        return bool(voters) and voters <= full
 
-    def _common_feature_level(self) -> int:
-        """Return the feature level that all members support, according to their last reports."""
-        reports = self.member_reports()
+    def _feature_levels(self) -> dict[str, int]:
+        """Return the feature level that each other member last reported, or 0 if it did not."""
         others = {each.name for each in self._cluster.require_replica().registry.members.values()}
         others.discard(self._cluster.name)
-        return common_feature_level(reports[each].level if each in reports else 0 for each in others)
+        return {
+            name: self.reports[name].identity.feature_level if name in self.reports else 0 for name in others
+        }
 
     def member_reports(self) -> Mapping[str, MemberReport]:
         return {
             name: MemberReport(
-                report["voter"], report["level"], bool(report.get("full")), report.get("up_s", 0.0)
+                each.voter, each.identity.feature_level, bool(each.disk_problem), each.participating_s
             )
-            for name, report in self.reports.items()
-            if "voter" in report and "level" in report
+            for name, each in self.reports.items()
         }
 
 
-def describe_clock_skew(reports: Mapping[str, Mapping[str, Any]], wall: float) -> str:
+def describe_clock_skew(reports: Mapping[str, StatusReport], wall: float) -> str:
     """Describe wall-clock skew, which affects the `until` times shown. Empty if there is none."""
-    skews = {name: report["at"] - wall for name, report in reports.items() if "at" in report}
+    skews = {name: report.wall_time - wall for name, report in reports.items()}
     parts = [
         f"{name} is {abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"
         for name, seconds in sorted(skews.items())

@@ -12,16 +12,24 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Literal, cast
 
-from lb.cluster import recovery
-from lb.cluster.leader_rpc import LeaderRpc, with_rpc_errors
+from lb.cluster import calls, recovery
+from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.member_identity import MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.peer_diagnosis import MemberDiagnosis, explain_no_quorum, format_diagnoses
-from lb.cluster.registry_store import DISK_FULL, DISK_HUNG, NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.registry_store import (
+    DISK_FULL,
+    DISK_HUNG,
+    DISK_NEARLY_FULL,
+    NoQuorum,
+    RefusedError,
+    UnknownOutcome,
+)
 from lb.cluster.status import NO_SYNCS, ClusterState, ClusterStatus, MemberStatus
 from lb.cluster.status import Role as RoleName
-from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable, RpcHandler
+from lb.cluster.transport.peers import PeerIdentity, PeerRefused, PeerTimeout, PeerUnreachable
+from lb.cluster.transport.rpc import Call, R, Replies, RpcHandler
 from lb.raft.messages import Role, Status
 from lb.registry import FEATURE_LEVEL, Actor, Member, find_member, to_dict
 from lb.registry.migration import registry_moved_reply
@@ -29,7 +37,7 @@ from lb.support.json_types import JsonDict
 
 BOOTSTRAP_TIMEOUT_S = 16.0  # Covers a query to all peers, whose DNS lookups may take 12 s.
 
-Progress = dict[str, tuple[int | None, int | None]]  # By name; see `ClusterOperations.replication_progress`.
+Progress = dict[str, calls.ReplicationProgress]  # By member name.
 
 ROLES: Mapping[Role, RoleName] = {
     Role.LEADER: "leader",
@@ -136,23 +144,29 @@ class ClusterOperations(LeaderRpc):
 
     def _stuck_member_reasons(self) -> dict[str, str]:
         """Return the reasons, by name, of members that have stopped or cannot write to disk."""
-        report = self._problems_by_member()
-        return {name: reason for name in sorted(report) if (reason := _unavailable_reason(report[name]))}
+        problems = sorted(self._problems_by_member().items())
+        return {name: reason for name, each in problems if (reason := _unavailable_reason(*each))}
 
     def _disk_full_warning(self) -> str:
         """Warn about members whose disk is nearly full, which has no other early symptom."""
-        known = sorted(self._problems_by_member().items())
-        stuck = ("", DISK_HUNG, DISK_FULL)
-        names = ", ".join(name for name, report in known if report.get("full", "") not in stuck)
+        problems = sorted(self._problems_by_member().items())
+        names = ", ".join(name for name, (_, disk) in problems if disk == DISK_NEARLY_FULL)
         reason = "the disk of node.data_dir is nearly full; free some space, or changes will soon be rejected"
         return f"{names}: {reason}" if names else ""
 
-    def _problems_by_member(self) -> dict[str, JsonDict]:
-        return {**self._cluster.monitor.reports, self._cluster.name: self._own_problems()}
+    def _problems_by_member(self) -> dict[str, tuple[str, str]]:
+        """Return the halted state and the disk problem of each member that reports, by name."""
+        cluster = self._cluster
+        others = {
+            name: (each.identity.halted, each.disk_problem) for name, each in cluster.monitor.reports.items()
+        }
+        return {
+            **others,
+            cluster.name: (cluster.halted.state if cluster.halted else "", self._disk_problem()),
+        }
 
-    def _own_problems(self) -> JsonDict:
-        trouble, replica = self._cluster.halted, self._cluster.replica
-        return {"trouble": trouble.state if trouble else "", "full": replica.disk_problem if replica else ""}
+    def _disk_problem(self) -> str:
+        return self._cluster.replica.disk_problem if self._cluster.replica else ""
 
     def _registry_age_s(self) -> float:
         """Return the seconds since the registry in use was last known to be current."""
@@ -170,33 +184,24 @@ class ClusterOperations(LeaderRpc):
         return tuple(self._member_status(each, status, progress) for each in members)
 
     def _member_status(self, member: Member, status: Status, progress: Progress) -> MemberStatus:
-        cluster, base = self._cluster, _base_member_status(member)
-        report = cluster.monitor.reports.get(member.name, {})
-        match, contact = progress.get(member.name, (None, None))
+        report = self._cluster.monitor.reports.get(member.name)
         if member.id == status.id:
-            return replace(
-                base,
-                match=status.stable,
-                lag=max(status.commit - status.stable, 0),
-                last_contact_ms=0,
-                version=cluster.own_report().get("version", ""),
-                uptime_s=cluster.own_report().get("uptime_s"),
-                config_hash=cluster.own_report().get("config_hash", ""),
-                live=True,
-                alarms=cluster.own_report().get("alarms", {}),
-            )
-        own_contact = self._last_contact_ms(member.id)
+            instance, known = self._cluster.own_report(), calls.ReplicationProgress(status.stable, 0)
+        else:
+            instance = report.instance if report else calls.InstanceReport()
+            known = progress.get(member.name, calls.ReplicationProgress())
+        # Use the more recent of the leader's contact with the member and this instance's.
+        contacts = known.last_contact_ms, self._last_contact_ms(member.id)
         return replace(
-            base,
-            match=match,
-            lag=None if match is None else max(status.commit - match, 0),
-            # Use the more recent of the leader's contact with the member and this instance's.
-            last_contact_ms=min((ago for ago in (contact, own_contact) if ago is not None), default=None),
-            version=report.get("version", ""),
-            uptime_s=report.get("uptime_s"),
-            config_hash=report.get("config_hash", ""),
-            live=bool(report) and "error" not in report,
-            alarms=report.get("alarms", {}),
+            _base_member_status(member),
+            match=known.match,
+            lag=None if known.match is None else max(status.commit - known.match, 0),
+            last_contact_ms=min((ago for ago in contacts if ago is not None), default=None),
+            version=instance.version,
+            uptime_s=instance.uptime_s,
+            config_hash=instance.config_hash,
+            live=member.id == status.id or report is not None,
+            alarms=instance.alarms,
         )
 
     def _last_contact_ms(self, member: int) -> int | None:
@@ -221,15 +226,12 @@ class ClusterOperations(LeaderRpc):
             member = self._cluster.registry.members.get(id_)
             if member is not None:
                 match = peer.match if replica.has_embedded_log else None
-                found[member.name] = (match, self._last_contact_ms(id_))
-        found[self._cluster.name] = (status.stable, 0)
+                found[member.name] = calls.ReplicationProgress(match, self._last_contact_ms(id_))
+        found[self._cluster.name] = calls.ReplicationProgress(status.stable, 0)
         return found
 
     def _progress_from_leader(self) -> Progress:
-        for report in self._cluster.monitor.reports.values():
-            if report.get("progress"):
-                return {name: (match, ago) for name, match, ago in report["progress"]}
-        return {}
+        return next((each.progress for each in self._cluster.monitor.reports.values() if each.progress), {})
 
     # --- Operator commands --------------------------------------------------------------------
 
@@ -255,8 +257,7 @@ class ClusterOperations(LeaderRpc):
         if cluster.peers is None or leader is None:
             raise NoQuorum("the cluster currently has no leader", "try again in a moment")
         try:
-            invitation = {"group": cluster.registry.id, "leader": leader.address}
-            report = await cluster.peers.call(address, "invite", invitation, BOOTSTRAP_TIMEOUT_S)
+            report = await cluster.peers.call(address, calls.Invite(leader.address), BOOTSTRAP_TIMEOUT_S)
         except (PeerUnreachable, PeerTimeout) as error:
             raise RefusedError(
                 "not-found",
@@ -266,10 +267,8 @@ class ClusterOperations(LeaderRpc):
             ) from None
         except PeerRefused as error:
             raise RefusedError(error.code, error.message, error.hint) from None
-        if report["name"] != name:
-            raise RefusedError(
-                "conflict", f'the instance at {address} has a different name, "{report["name"]}"'
-            )
+        if report.name != name:
+            raise RefusedError("conflict", f'the instance at {address} has a different name, "{report.name}"')
         return {"revision": cluster.registry.revision, "member": name, "state": "joining"}
 
     async def remove_member(self, name: str, by: Actor, *, force: bool) -> JsonDict:
@@ -277,17 +276,16 @@ class ClusterOperations(LeaderRpc):
         Remove a member. A leader first transfers leadership, as it cannot report its own removal.
         """
         if self.status().leader == name and len(self._cluster.registry.members) > 1:
-            await self.transfer(None, by)
+            await self.call_leader(calls.TransferLeadership(None, by))
             # The removal can be forwarded only once this instance knows the new leader.
             await self._cluster.wait_until(lambda: self.status().leader not in ("", name), 1.0)
         try:
-            return await self.remove(name, force, by)
+            return {"revision": (await self.call_leader(calls.RemoveMember(name, force, by))).revision}
         except UnknownOutcome:
             cluster = self._cluster
             if name == cluster.name and await cluster.wait_until(lambda: cluster.halted is not None, 1.0):
-                return {
-                    "revision": cluster.registry.revision
-                }  # This member was removed, and was disconnected before the response arrived.
+                # This member was removed, and was disconnected before the response arrived.
+                return {"revision": cluster.registry.revision}
             raise
 
     async def bootstrap(self, by: Actor) -> JsonDict:
@@ -329,90 +327,85 @@ class ClusterOperations(LeaderRpc):
                 "see docs/how-to/external-stores.md for what to do instead",
             )
 
-    async def call_all_members(self, method: str, params: JsonDict, seconds: float) -> Mapping[str, JsonDict]:
-        return await self._cluster.call_all_members(method, params, seconds)
+    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
+        return await self._cluster.call_all_members(request, seconds)
 
     def backup(self) -> JsonDict:
         return to_dict(self._cluster.registry)
 
     # --- Peer RPCs ----------------------------------------------------------------------------
 
-    def rpc_handlers(self) -> Mapping[str, RpcHandler]:
-        """Return the RPC handlers that peers may call, by method name."""
-        own = {"who": self._handle_identity_query, "join": self._handle_join, "invite": self._handle_invite}
-        return {**{name: with_rpc_errors(each) for name, each in own.items()}, **self.leader_rpc_handlers()}
+    def rpc_handlers(self) -> list[RpcHandler]:
+        """Return the handlers for the calls in `calls`."""
+        return [
+            calls.GetIdentity.handled_by(self._handle_identity),
+            calls.GetStatus.handled_by(self._handle_status),
+            calls.Invite.handled_by(self._handle_invite),
+            RpcHandler(calls.Join, self._handle_join),
+            *self._leader_handlers,
+        ]
 
-    def status_report_for_peers(self) -> JsonDict:
-        """Return the cluster-related part of the status sent to peers; see `MemberMonitor`."""
-        config, registry = self._cluster.config(), self._cluster.registry
-        return {
-            "voter": config.voter if config else "auto",
-            "store": self._store_url(),
-            "election": config.election if config else None,
-            "level": FEATURE_LEVEL,
-            "at": self._cluster.wall(),
-            **self._own_problems(),
-            "up_s": tasks.up_s if (tasks := self._cluster.leader_tasks) else 0.0,
-            "progress": [[name, *each] for name, each in self.replication_progress().items()],
-            "knows": (registry.id, registry.revision),
-            "log": self._cluster.monitor.divergence.log,
-            "hashes": self._cluster.monitor.divergence.export_hashes(),
-        }
+    async def _handle_identity(self, _: calls.GetIdentity) -> calls.IdentityReport:
+        return self._identity_report()
 
-    def _store_url(self) -> str:
-        """Return the URL of the external store in use, or an empty string."""
-        config, replica = self._cluster.config(), self._cluster.replica
-        return ((config and config.store) or "") if replica and not replica.has_embedded_log else ""
+    async def _handle_status(self, _: calls.GetStatus) -> calls.StatusReport:
+        cluster, config = self._cluster, self._cluster.config()
+        return calls.StatusReport(
+            identity=self._identity_report(),
+            instance=cluster.own_report(),
+            wall_time=cluster.wall(),
+            voter=config.voter if config else "auto",
+            election=config.election if config else None,
+            disk_problem=self._disk_problem(),
+            participating_s=cluster.leader_tasks.up_s if cluster.leader_tasks else 0.0,
+            progress=self.replication_progress(),
+            log_id=cluster.monitor.divergence.log,
+            registry_hashes=cluster.monitor.divergence.export_hashes(),
+        )
 
-    async def _handle_identity_query(self, _: PeerIdentity, __: JsonDict) -> JsonDict:
-        cluster = self._cluster
-        replica = cluster.replica
+    def _identity_report(self) -> calls.IdentityReport:
+        cluster, config, replica = self._cluster, self._cluster.config(), self._cluster.replica
         leader = cluster.registry.members.get(cluster.leader)
-        at = cluster.address if replica and replica.is_leader else leader.address if leader else ""
+        leader_address = leader.address if leader else ""
         identity = cluster.identity  # Reported even if the member is not participating.
-        return {
-            "name": cluster.name,
-            "group": identity.cluster
+        return calls.IdentityReport(
+            name=cluster.name,
+            cluster=identity.cluster
             if identity and identity.stage is MemberStage.MEMBER and not cluster.has_migrated_from_store
             else "",
-            "leader": at,
-            "knows": (cluster.registry.id, cluster.registry.revision),
-            "level": FEATURE_LEVEL,
-            "trouble": cluster.halted.state if cluster.halted else "",
-            "store": self._store_url(),
-        }
+            leader_address=cluster.address if replica and replica.is_leader else leader_address,
+            last_good=calls.RegistryVersion(cluster.registry.id, cluster.registry.revision),
+            feature_level=FEATURE_LEVEL,
+            halted=cluster.halted.state if cluster.halted else "",
+            store=(config.store or "") if config and replica and not replica.has_embedded_log else "",
+        )
 
-    async def _handle_join(self, claim: PeerIdentity, params: JsonDict) -> JsonDict:
+    async def _handle_join(self, request: calls.Join, claim: PeerIdentity) -> calls.Joined:
         self._require_embedded_log("add")
         replica, leader_tasks = self.require_leader()
-        name, address, id_ = params["name"], params["address"], params["member"]
-        if claim.name != name:
-            raise RefusedError(
-                "forbidden", f'instance "{claim.name}" cannot join under the different name "{name}"'
-            )
-        now = replica.registry
-        if claim.level < now.feature_level:
+        name, now = claim.name, replica.registry
+        if claim.feature_level < now.feature_level:
             raise RefusedError(
                 "needs-upgrade",
-                f"{name} supports feature level {claim.level}, "
-                f"but this cluster requires level {now.feature_level}",
+                f"{name} supports feature level {claim.feature_level}, but this cluster requires "
+                f"level {now.feature_level}",
                 f"upgrade {name} to the version that the other members run",
             )
         by = Actor(member=name, source="cluster")
         changed = replace(next(iter(now.members.values())).changed, by=by)
-        await leader_tasks.add_learner(Member(id_, name, address, voter=False, changed=changed), by)
+        await leader_tasks.add_learner(
+            Member(request.member, name, request.address, voter=False, changed=changed), by
+        )
         members = replica.registry.members.values()
-        return {
-            "group": replica.registry.id,
-            "members": [[each.id, each.name, each.address] for each in members],
-        }
+        contacts = tuple(calls.MemberContact(each.id, each.name, each.address) for each in members)
+        return calls.Joined(replica.registry.id, contacts)
 
-    async def _handle_invite(self, _: PeerIdentity, params: JsonDict) -> JsonDict:
+    async def _handle_invite(self, request: calls.Invite) -> calls.IdentityReport:
         cluster = self._cluster
         if cluster.replica is not None or cluster.halted is not None:
             raise RefusedError("conflict", f"{cluster.name} already belongs to a cluster")
-        cluster.bootstrap.add_inviter_address(params["leader"])
-        return {"name": cluster.name}
+        cluster.bootstrap.add_inviter_address(request.leader_address)
+        return self._identity_report()
 
 
 def _base_member_status(member: Member) -> MemberStatus:
@@ -421,13 +414,13 @@ def _base_member_status(member: Member) -> MemberStatus:
     return MemberStatus(member.name, member.address, role, member.id)
 
 
-def _unavailable_reason(report: JsonDict) -> str:
+def _unavailable_reason(halted: str, disk_problem: str) -> str:
     """Return why a running member is unavailable according to its report, or an empty string."""
-    if report.get("trouble"):
-        return f"is not participating ({report['trouble']}); run `lb cluster status` on it for details"
-    if report.get("full") == DISK_HUNG:
+    if halted:
+        return f"is not participating ({halted}); run `lb cluster status` on it for details"
+    if disk_problem == DISK_HUNG:
         return "cannot apply changes until the disk of its node.data_dir responds again"
-    if report.get("full") == DISK_FULL:
+    if disk_problem == DISK_FULL:
         return "cannot apply changes until the disk of its node.data_dir has free space"
     return ""
 

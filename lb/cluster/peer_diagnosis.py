@@ -8,10 +8,16 @@ address over a separate connection, regardless of the state of the persistent pe
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass, field, replace
 
-from lb.cluster.transport.peers import PeerRefused, PeerTimeout, PeerTransport, PeerUnreachable
+from lb.cluster.calls import GetIdentity, IdentityReport, RegistryVersion
+from lb.cluster.transport.peers import (
+    MALFORMED_REPLY,
+    PeerRefused,
+    PeerTimeout,
+    PeerTransport,
+    PeerUnreachable,
+)
 from lb.registry import Member
 
 PROBE_TIMEOUT_S = 2.0
@@ -44,7 +50,7 @@ class MemberDiagnosis:
     reason: str
     can_vote: bool = True
     stuck: bool = False
-    last_seen: tuple[str, int] = ("", 0)  # Cluster ID and latest revision that the member has seen.
+    last_seen: RegistryVersion = field(default_factory=RegistryVersion)  # The member's newest registry.
 
 
 async def probe_member(
@@ -52,11 +58,12 @@ async def probe_member(
 ) -> MemberDiagnosis | None:
     """Probe a member's address. Return None if the member appears to be down."""
     try:
-        report = await peers.call(member.address, "who", {}, PROBE_TIMEOUT_S)
+        report = await peers.call(member.address, GetIdentity(), PROBE_TIMEOUT_S)
     except PeerRefused as error:
         hint = f" ({error.hint})" if error.hint else ""
+        problem = "is running, but" if error.code == MALFORMED_REPLY else "rejects this instance:"
         return MemberDiagnosis(
-            f"the member rejects this instance: {error.message}{hint}", can_vote=error.code != "not-admitted"
+            f"the member {problem} {error.message}{hint}", can_vote=error.code != "not-admitted"
         )
     except PeerUnreachable as error:
         if error.dns_failed:
@@ -68,31 +75,31 @@ async def probe_member(
         )
     except PeerTimeout:
         return None
-    if report["name"] != member.name:
+    if report.name != member.name:
         return None
-    last_seen: list[Any] = report.get("knows") or ["", 0]
-    return replace(diagnose_from_report(report, local), last_seen=(last_seen[0], last_seen[1]))
+    diagnosis = diagnose_from_report(report, local)
+    if not diagnosis.reason and report.cluster != local.cluster:
+        reason = (
+            f"the member belongs to a different cluster, {report.cluster}"
+            if report.cluster
+            else "the instance has not joined the cluster; run `lb cluster status` on it for details"
+        )
+        diagnosis = MemberDiagnosis(reason, can_vote=False)
+    return replace(diagnosis, last_seen=report.last_good)
 
 
-def diagnose_from_report(report: Mapping[str, Any], local: ClusterIdAndStore) -> MemberDiagnosis:
-    """Derive a diagnosis from the status that a member reports about itself."""
-    if report.get("store") and report["store"] != local.store:
+def diagnose_from_report(report: IdentityReport, local: ClusterIdAndStore) -> MemberDiagnosis:
+    """Diagnose a member of this cluster from its own report."""
+    if report.store and report.store != local.store:
         return MemberDiagnosis(
-            f"the cluster state was migrated to {report['store']}: set cluster.store to "
-            "that value on "
+            f"the cluster state was migrated to {report.store}: set cluster.store to that value on "
             "this instance too, and run `lb reload`"
         )
-    if problem := report.get("trouble"):
-        reason = f"the member is not participating ({problem}); run `lb cluster status` on it for details"
-        return MemberDiagnosis(reason, can_vote=False, stuck=True)
-    if report.get("group", local.cluster) != local.cluster:
-        if report["group"]:
-            return MemberDiagnosis(
-                f"the member belongs to a different cluster, {report['group']}", can_vote=False
-            )
-        return MemberDiagnosis(
-            "the instance has not joined the cluster; run `lb cluster status` on it for details", False
+    if report.halted:
+        reason = (
+            f"the member is not participating ({report.halted}); run `lb cluster status` on it for details"
         )
+        return MemberDiagnosis(reason, can_vote=False, stuck=True)
     return MemberDiagnosis("")
 
 

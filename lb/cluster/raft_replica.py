@@ -27,6 +27,7 @@ from lb.cluster.raft_driver import TickScheduler, batching_delay, can_sleep_thro
 from lb.cluster.registry_store import (
     DISK_FULL,
     DISK_HUNG,
+    DISK_NEARLY_FULL,
     NoQuorum,
     WriteNotStored,
     check_entry_size,
@@ -248,7 +249,7 @@ class RaftReplica:
     def disk_problem(self) -> str:
         if self._disk.waiting_for_space:
             return DISK_FULL
-        return DISK_HUNG if self._disk.is_hung else "is nearly full" * self._disk.full
+        return DISK_HUNG if self._disk.is_hung else DISK_NEARLY_FULL if self._disk.full else ""
 
     def status(self) -> Status:
         return self.node.status()

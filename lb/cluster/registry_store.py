@@ -14,14 +14,10 @@ from lb.registry import Command, Registry, Reply
 
 OnChange = Callable[[Registry], None]
 
-# The values that members report for a disk that hangs or has no free space. They are part of the
-# peer protocol and must not change; `describe_disk_problem` provides the wording for operators.
-DISK_HUNG, DISK_FULL = "does not answer", "is full"
-
-
-def describe_disk_problem(problem: str) -> str:
-    """Return the words that follow "the disk" in a message about a reported disk state."""
-    return "is not responding" if problem == DISK_HUNG else problem
+# The disk problems that members report to each other. The values are part of the peer protocol.
+DISK_HUNG: Final = "unresponsive"
+DISK_FULL: Final = "full"
+DISK_NEARLY_FULL: Final = "nearly-full"
 
 
 class NoQuorum(OperatorError):  # noqa: N818  # Named after the familiar term.

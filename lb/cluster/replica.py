@@ -74,7 +74,7 @@ class Replica(Protocol):
 
     @property
     def disk_problem(self) -> str:
-        """`DISK_HUNG`, `DISK_FULL`, or an empty string if the disk works."""
+        """`DISK_HUNG`, `DISK_FULL`, `DISK_NEARLY_FULL`, or an empty string if the disk works."""
 
     def status(self) -> Status:
         """Return this member's role and the progress of replication."""

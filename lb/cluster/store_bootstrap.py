@@ -171,7 +171,7 @@ class StoreBootstrap(Bootstrap):
         addresses = {each.address for each in members if each.name != self._cluster.name}
         replies = await asyncio.gather(*map(self.query_instance, addresses))
         known = [reply.last_good for reply in replies if reply is not None]
-        newest = max((at for id_, at in known if id_ == replica.registry.id), default=0)
+        newest = max((each.revision for each in known if each.cluster == replica.registry.id), default=0)
         if newest > replica.registry.revision:
             await replica.read_barrier()  # The revision may have been written since the last read.
             if newest > replica.registry.revision:

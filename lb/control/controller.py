@@ -23,19 +23,21 @@ import orjson
 
 from lb import __version__
 from lb.admin import api_types as api
+from lb.admin.client_blocks import GetBusiestClients
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
-from lb.admin.middleware import wall_time
-from lb.admin.peer_calls import VIEW_TIMEOUT_S, PeerCallHandlers, query_members
-from lb.admin.peer_field_names import wrap_with_peer_field_names
+from lb.admin.overview import GetSummary
+from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
+from lb.admin.request_history import FindRequest
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected
+from lb.cluster.calls import GetStatus, InstanceReport
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.registry_store import RefusedError
-from lb.cluster.transport.peers import PeerIdentity
 from lb.config.schema import Config
 from lb.control import certificates
 from lb.control.acme import renewal
+from lb.control.acme.renewal import GetCertificate
 from lb.control.active_config import PART, ActiveConfig, read_saved_snapshot, via_pseudonym
 from lb.control.audit import format_requester, write_audit_lines
 from lb.control.backend_sync import LastAppliedStore
@@ -46,7 +48,7 @@ from lb.control.parser_client import ParserClient
 from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
 from lb.control.readiness import IsolationDetector
 from lb.control.reloader import Reloader, ReloaderDeps, Wait, listener_addresses, summarize_changes
-from lb.control.rollouts import RolloutManager
+from lb.control.rollouts import RolloutManager, WaitForRollout
 from lb.control.supervisor_client import SupervisorClient
 from lb.control.ticket_secrets import TicketSecretRotator
 from lb.control.worker_links import WorkerConnections
@@ -69,9 +71,9 @@ from lb.ipc.purge_history import PurgeHistory, Scope
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
-from lb.support.json_types import JsonDict
 from lb.support.linux import malloc_trim
 from lb.support.tasks import RestartingTasks
+from lb.support.wall_clock import wall_time
 from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)
@@ -219,25 +221,29 @@ class Controller:
         self, sock: socket.socket | None, admin: AdminServer, *, serving: bool
     ) -> None:
         """Start serving peer requests and connect to the other members."""
-        views = PeerCallHandlers(self)
 
-        def own() -> JsonDict:
-            return {**views.local_status(), "alarms": admin.alarms.for_peers}
+        def own_report() -> InstanceReport:
+            status = self.status()
+            return InstanceReport(
+                version=__version__,
+                uptime_s=round(max(0.0, wall_time() - status.started), 1),
+                config_hash=status.config_hash,
+                upstreams=tuple(self.config.upstream),
+                alarms=admin.alarms.for_peers,
+                admin_addresses=tuple(self._admins.own_admin_addresses()),
+                can_reach_backends=self._isolation.can_reach,
+            )
 
-        async def standing(_: PeerIdentity, __: JsonDict) -> JsonDict:
-            admins = self._admins.own_admin_addresses()
-            shared = self.cluster.status_report_for_peers() | self._isolation.status_for_peers()
-            return {**own(), **shared, "admins": admins}
-
-        methods = {**self.cluster.rpc_handlers(), **views.methods(), "standing": standing}
-        methods |= {"rollout": self.rollouts.wait_applied, "summary": admin.overview.summary}
-        methods |= {"certificate": self._acme.share_certificate_with_peer}
-        methods |= {
-            "exchange": admin.requests.find_local_request_record,
-            "clients": admin.clients.local_busiest_clients,
-        }
-        methods = {name: wrap_with_peer_field_names(name, method) for name, method in methods.items()}
-        await self._cluster.serve(sock, methods, own, serving=serving)
+        handlers = [
+            *self.cluster.rpc_handlers(),
+            *backend_rpc_handlers(self),
+            WaitForRollout.handled_by(self.rollouts.wait_applied),
+            GetCertificate.handled_by(self._acme.share_certificate_with_peer),
+            GetSummary.handled_by(admin.overview.summary),
+            FindRequest.handled_by(admin.requests.find_local_request_record),
+            GetBusiestClients.handled_by(admin.clients.local_busiest_clients),
+        ]
+        await self._cluster.serve(sock, handlers, own_report, serving=serving)
 
     async def _initial_config(self, saved: ConfigSnapshot | None) -> ActiveConfig:
         """Return the previously active config. The file is read only when the instance starts."""
@@ -259,9 +265,9 @@ class Controller:
             log.warning("%s", warning)
         self._cluster = ClusterMember(directory, self.name, lambda: self.config.cluster, wall_time)
         self.cluster = ClusterOperations(self._cluster)
-        group = self._cluster
+        member = self._cluster
         self._admins = AdminEndpointTracker(
-            lambda: (self.config, group.monitor.reports, group.registry.members)
+            lambda: (self.config, member.monitor.admin_addresses, member.registry.members)
         )
         self._closers.append(self._cluster.close)
         await self._cluster.open(DISK_FAILED if disk_failed else "", serving=serving)
@@ -315,7 +321,7 @@ class Controller:
             publisher=self._publisher,
             resolver=self._resolver,
             wall=wall_time,
-            query_members=lambda: query_members(self, "standing", {}, VIEW_TIMEOUT_S),
+            query_members=lambda: query_members(self, GetStatus(), VIEW_TIMEOUT_S),
             member=self.name,
         )
         self._reloader = Reloader(parts, self._active)

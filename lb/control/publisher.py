@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from lb.admin.middleware import wall_time
 from lb.ipc.config_snapshot import (
     CONFIG,
     CONTROL,
@@ -28,6 +27,7 @@ from lb.ipc.config_snapshot import (
 )
 from lb.registry import Registry
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.wall_clock import wall_time
 
 UNACKED_MAX = 2  # Maximum unacknowledged config snapshots per worker.
 WAITERS_MAX = 1024  # Maximum concurrent requests waiting for workers.

@@ -12,11 +12,12 @@ import logging
 from collections.abc import Callable, Mapping
 from itertools import islice
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 from lb.admin.backend_status import backend_status
 from lb.admin.controller_api import ControllerApi
 from lb.admin.read_endpoints import upstream_entry
+from lb.cluster.calls import StatusReport
 from lb.support.aligned_timers import sleep_aligned
 
 log = logging.getLogger(__name__)
@@ -33,12 +34,10 @@ class IsolationDetector:
     def __init__(
         self,
         instance: ControllerApi,
-        others: Callable[[], Mapping[str, Mapping[str, Any]]],
+        others: Callable[[], Mapping[str, StatusReport]],
         changed: Callable[[], None],
     ) -> None:
-        """
-        `others` returns each other member's latest status, which includes its `status_for_peers` fields.
-        """
+        """`others` returns each other member's latest status."""
         self._instance = instance
         self._peer_statuses = others
         self._on_change = changed
@@ -54,15 +53,13 @@ class IsolationDetector:
                 self.check(monotonic())
             await sleep_aligned(POLL_S)
 
-    def status_for_peers(self) -> dict[str, Any]:
-        """Return the status fields to share with other members."""
-        return {"reaches": self.can_reach}
-
     def check(self, now: float) -> None:
         """Update `can_reach` and `reason`. `now` is monotonic time, in seconds."""
         before, self.reason = self.reason, ""
         self.can_reach = has_usable_backend(self._instance)
-        able = sorted(name for name, status in self._peer_statuses().items() if status.get("reaches"))
+        able = sorted(
+            name for name, status in self._peer_statuses().items() if status.instance.can_reach_backends
+        )
         if self.can_reach or not (able or self._instance.config.node.needs_backends):
             self._since = None
         else:

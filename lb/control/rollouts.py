@@ -16,12 +16,13 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import cast
 
 from lb.admin import api_types as api
+from lb.cluster.calls import GetStatus
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored, raise_if_refused
 from lb.cluster.transport.peers import IDLE_TIMEOUT_S
+from lb.cluster.transport.rpc import Call
 from lb.config.load import ConfigErrors, LoadedConfig, read_shared_sections_digest
 from lb.config.rollout import CANDIDATE_FILE, ROLLOUT_FILE, StoredRollout, read_stored_rollout
 from lb.control.backend_sync import FileUpstreams
@@ -40,7 +41,6 @@ from lb.registry import (
 )
 from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_TIMEOUT_S, pending_rollout_id
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
-from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +53,21 @@ DECIDE_TIMEOUT_S = VOTE_TIMEOUT_S + 10.0  # Allows for a leader change.
 # silent peer sooner than this, so a member that is merely slow is still included.
 PEER_TIMEOUT_S = 2 * IDLE_TIMEOUT_S
 APPLY_TIMEOUT_S = 8.0  # How long a response waits for all members to apply the decision.
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveRollout:
+    """The rollout that a member runs (0 for its own file), and why it could not apply a newer one."""
+
+    rollout: int
+    problem: str
+
+
+class WaitForRollout(Call[ActiveRollout], method="wait_for_rollout"):
+    """Wait until a member has handled the rollout decision as of `revision`."""
+
+    revision: int
+    timeout_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,9 +330,8 @@ class RolloutManager:
         """
         name, config = command.name, command.config
         await self._cluster.require_replica().read_barrier()  # Fail early if there is no leader.
-        responses = await self._cluster.call_all_members("standing", {}, PEER_TIMEOUT_S)
-        live = [each for each, status in responses.items() if "error" not in status]
-        command = replace(command, voters=(self._cluster.name, *live))
+        replies = await self._cluster.call_all_members(GetStatus(), PEER_TIMEOUT_S)
+        command = replace(command, voters=(self._cluster.name, *replies.received))
         _, dry_reply = apply(self._cluster.registry, command)
         raise_if_refused(dry_reply)
         self._offering.add(config)
@@ -369,19 +383,21 @@ class RolloutManager:
 
         Instances that have not yet applied the current decision get up to `seconds` to do so.
         """
-        params = {"revision": self._cluster.registry.revision, "seconds": seconds}
-        timeout = seconds + PEER_TIMEOUT_S
+        request = WaitForRollout(self._cluster.registry.revision, seconds)
         own, others = await asyncio.gather(
-            self.wait_applied(None, params), self._cluster.call_all_members("rollout", params, timeout)
+            self.wait_applied(request), self._cluster.call_all_members(request, seconds + PEER_TIMEOUT_S)
         )
-        return cast(JsonDict, dict(sorted({self._cluster.name: own, **others}.items())))
+        states: dict[str, api.MemberRollout] = {name: {"error": text} for name, text in others.errors.items()}
+        for name, each in {self._cluster.name: own, **others.received}.items():
+            states[name] = {"rollout": each.rollout, "problem": each.problem}
+        return dict(sorted(states.items()))
 
-    async def wait_applied(self, _: object, params: JsonDict) -> JsonDict:
+    async def wait_applied(self, request: WaitForRollout) -> ActiveRollout:
         """Return this instance's rollout state once it has applied the decision or failed to."""
-        until = self._loop.time() + min(params["seconds"], APPLY_TIMEOUT_S)
-        while not self._has_handled_decision(params["revision"]) and (left := until - self._loop.time()) > 0:
+        until = self._loop.time() + min(request.timeout_s, APPLY_TIMEOUT_S)
+        while not self._has_handled_decision(request.revision) and (left := until - self._loop.time()) > 0:
             await asyncio.wait({self._applied}, timeout=min(left, POLL_S))
-        return {"rollout": self._active_rollout_id, "problem": self.problem}
+        return ActiveRollout(self._active_rollout_id, self.problem)
 
     def _has_handled_decision(self, revision: int) -> bool:
         """Return whether this instance has handled the decision as of `revision` or later."""

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
+from lb.cluster.calls import StatusReport
 from lb.cluster.registry_store import PROPOSAL_ERRORS, RegistryStore
+from lb.cluster.transport.rpc import Replies
 from lb.registry import ApplyFile, Registry, RemoveUpstream, Source
 from lb.registry.values import UPSTREAMS_MAX
 
@@ -23,7 +24,7 @@ log = logging.getLogger(__name__)
 REMOVAL_BATCH = 256
 
 # Queries the status of every other member.
-QueryMembers = Callable[[], Awaitable[Mapping[str, Mapping[str, Any]]]]
+QueryMembers = Callable[[], Awaitable[Replies[StatusReport]]]
 
 
 def count_excess_upstreams(registry: Registry, commands: Sequence[ApplyFile]) -> int:
@@ -58,16 +59,15 @@ async def plan_evictions(
     """Return the removals needed, or none if a member does not report its upstreams."""
     if count_excess_upstreams(registry, commands) <= 0:
         return []
-    in_use = set(own)
-    for member, status in (await query()).items():
-        if not isinstance(names := status.get("upstreams"), list):
-            log.warning(
-                "cannot evict unused upstreams from the registry (the cluster's backend "
-                "list) to free space: member %s did not report which upstreams it uses",
-                member,
-            )
-            return []
-        in_use.update(names)
+    replies = await query()
+    if replies.errors:
+        log.warning(
+            "cannot evict unused upstreams from the registry (the cluster's backend "
+            "list) to free space: member %s did not report which upstreams it uses",
+            min(replies.errors),
+        )
+        return []
+    in_use = set(own).union(*(report.instance.upstreams for report in replies.received.values()))
     return select_evictions(registry, commands, in_use)
 
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import is_not
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_listen_address
 from lb.ipc.dial_policy import Ip, endpoint_ip
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from lb.config.schema import Config
     from lb.registry import Member
 
-PeerStatuses = Mapping[str, Mapping[str, Any]]  # The latest status that each other member reported.
+ReportedAddresses = Mapping[str, Sequence[str]]  # The other members' admin addresses, by member name.
 DISCARD_PORT: Final = 9  # Any port works, since nothing is sent.
 
 
@@ -85,7 +85,9 @@ class AdminEndpoints:
 class AdminEndpointTracker:
     """Tracks all members' known admin endpoints. `current` is a new object after a change."""
 
-    def __init__(self, get_inputs: Callable[[], tuple[Config, PeerStatuses, Mapping[int, Member]]]) -> None:
+    def __init__(
+        self, get_inputs: Callable[[], tuple[Config, ReportedAddresses, Mapping[int, Member]]]
+    ) -> None:
         self._get_inputs = get_inputs
         # Cache: the raw inputs, the addresses derived from them, and the resulting
         # `AdminEndpoints`.
@@ -102,10 +104,10 @@ class AdminEndpointTracker:
 
     @property
     def current(self) -> AdminEndpoints:
-        inputs = _, statuses, members = self._get_inputs()
+        inputs = _, by_member, members = self._get_inputs()
         before, cache_key, current = self._cache
         if any(map(is_not, inputs, before)):  # The inputs are replaced, never mutated.
-            reported = [each for one in statuses.values() for each in one.get("admins", ())]
+            reported = [each for addresses in by_member.values() for each in addresses]
             listening = frozenset([*self.own_admin_addresses(), *filter(_is_valid_listen_address, reported)])
             named = {each.address for each in members.values()} - {""}  # "" if standalone.
             hosts = frozenset(parse_backend_address(each).host for each in named)
@@ -115,8 +117,8 @@ class AdminEndpointTracker:
         return current
 
 
-def _is_valid_listen_address(text: object) -> bool:
+def _is_valid_listen_address(text: str) -> bool:
     try:
-        return isinstance(text, str) and bool(str(parse_listen_address(text)))
+        return bool(str(parse_listen_address(text)))
     except BadAddressError:
         return False

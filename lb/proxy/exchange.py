@@ -3,11 +3,11 @@ The life cycle of one proxied request and its response.
 
 An `Exchange` moves through these states:
 
-    CONNECTING  An endpoint is selected and connected to; the request body is held.
-    SENT        The request headers have been sent; the response is awaited.
-    RESPONDING  The response headers have been sent to the client; the body follows.
-    ANSWERING   Instead of RESPONDING: plugins are processing a local reply.
-    DONE        The request is counted and logged; connections are released or closed.
+    CONNECTING   An endpoint is selected and connected to; the request body is held.
+    SENT         The request headers have been sent; the response is awaited.
+    RESPONDING   The response headers have been sent to the client; the body follows.
+    LOCAL_REPLY  Instead of RESPONDING: plugins are processing a local reply.
+    DONE         The request is counted and logged; connections are released or closed.
 
 Before an endpoint is selected, a chunked request body may be buffered so that it can be forwarded
 with Content-Length. A failed attempt returns from CONNECTING or SENT to CONNECTING if the retry

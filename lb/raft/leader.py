@@ -118,8 +118,8 @@ class Leader:
         Append a command and return its index.
 
         Raises:
-            Deferred: Leadership is being transferred, or this leader is being removed.
-            Dropped: Too many bytes are uncommitted.
+            LeaderChanging: Leadership is being transferred, or this leader is being removed.
+            ProposalDropped: Too many bytes are uncommitted.
         """
         entry_bytes = len(data)
         if self.transferee:
@@ -141,7 +141,7 @@ class Leader:
 
         Raises:
             BadConfChangeError: The change is invalid for the current configuration.
-            Dropped: The change is not safe at the moment.
+            ProposalDropped: The change is not safe at the moment.
         """
         state = self._state
         members = state.members

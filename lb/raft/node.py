@@ -218,7 +218,7 @@ class Node:
 
         Raises:
             NotLeader: This member is not the leader, and no leader is known or forwarding is off.
-            Dropped: The proposal was rejected, for example because a limit was reached.
+            ProposalDropped: The proposal was rejected, for example because a limit was reached.
         """
         if len(data) > self.config.max_entry_bytes:
             raise ProposalDropped(
@@ -242,7 +242,7 @@ class Node:
 
         Raises:
             NotLeader: This member is not the leader.
-            Dropped: The change is invalid or cannot be made now.
+            ProposalDropped: The change is invalid or cannot be made now.
         """
         if self._leadership is None:
             raise NotLeader(self.leader)

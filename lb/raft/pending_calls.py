@@ -71,7 +71,7 @@ class PendingCalls:
             deadline: The tick at which the call times out.
 
         Raises:
-            Dropped: Too many calls are pending.
+            ProposalDropped: Too many calls are pending.
         """
         self.check_capacity()
         self._last_id += 1

@@ -27,6 +27,7 @@ from lb.admin.middleware import BODY_BYTES_MAX, strip_port
 from lb.admin.problem_details import PROBLEM_KINDS, ApiProblem
 from lb.admin.read_endpoints import upstream_entry
 from lb.admin.recent_stats import WINDOW_SAMPLES, RecentStats
+from lb.admin.request_history import FindRequest, RequestRecord
 from lb.admin.server import openapi_document
 from lb.config.schema import Admin
 from lb.ipc.config_snapshot import ConfigSnapshot
@@ -248,7 +249,7 @@ def test_request_lookup_lists_unreachable_members(admin_api: AdminHarness) -> No
     """The client got the ID from a response, so some member served the request."""
     for name in "bc":
         admin_api.instance.cluster.add_fake_member(name)
-    admin_api.instance.cluster.said["exchange"] = {"b": {}, "c": {"error": "no timely reply"}}
+    admin_api.instance.cluster.replies[FindRequest] = {"b": RequestRecord(None), "c": "no timely reply"}
 
     detail = admin_api.get("/v1/requests/1-1").plain["detail"]
     assert detail == "no record of request 1-1 was found; these members could not be reached: c"

@@ -9,9 +9,10 @@ import pytest
 from admin_harness import AdminHarness
 from click.testing import CliRunner, Result
 
-from lb.admin.middleware import wall_time
+from lb.admin.client_blocks import GetBusiestClients
 from lb.cli.root import lb
 from lb.ipc.config_snapshot import BLOCKS
+from lb.support.wall_clock import wall_time
 
 HOUR = 3600
 
@@ -80,15 +81,15 @@ def test_invalid_block_is_rejected(admin_api: AdminHarness, words: list[str], sa
 
 
 def test_busiest_clients_across_instances_come_first(admin_api: AdminHarness) -> None:
-    def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
-        return {"client": client, "requests_per_s": often, "failures_per_s": errors, "connections": 0}
+    def traffic(client: str, rate: float, errors: float = 0.0) -> dict[str, object]:
+        return {"client": client, "requests_per_s": rate, "failures_per_s": errors, "connections": 0}
 
-    own = asks("192.0.2.1", 5.0), asks("192.0.2.2", 4.0, 4.0), asks("198.51.100.9", 1.0)
-    admin_api.instance.clients = [*own, asks("unix:", 0.5)]
-    group = admin_api.instance.cluster
-    group.add_fake_member("b")
-    group.add_fake_member("c")
-    group.said["clients"] = {"b": {"clients": [asks("192.0.2.2", 3.0)]}}
+    own = traffic("192.0.2.1", 5.0), traffic("192.0.2.2", 4.0, 4.0), traffic("198.51.100.9", 1.0)
+    admin_api.instance.clients = [*own, traffic("unix:", 0.5)]
+    cluster = admin_api.instance.cluster
+    cluster.add_fake_member("b")
+    cluster.add_fake_member("c")
+    cluster.replies[GetBusiestClients] = {"b": {"clients": [traffic("192.0.2.2", 3.0)]}}
     run(admin_api, "block", "192.0.2.1")
     run(admin_api, "block", "198.51.100.0/24")
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from admin_harness import AdminHarness, AdminResponse
 
+from lb.cluster.calls import RenewLock
 from lb.registry import AcquireLock, Actor, EndLocks
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.locks import acme_lock_name
@@ -169,16 +170,16 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(admin_api: 
     token = take(admin_api, "first").plain["token"]
     waiter = Waiter(admin_api, "second", "10s")
     request = admin_api.instance.store.registry.locks["nightly"].waiting[0].request
-    renew = admin_api.instance.cluster.renew_lock
+    renew = admin_api.instance.cluster.call_leader
 
     missed: list[int] = []
 
-    async def ends_first(name: str, held: int) -> None:
-        missed.append(held)
+    async def ends_first(call: RenewLock) -> None:
+        missed.append(call.token)
         await admin_api.instance.store.propose(EndLocks(requests=(("nightly", request),), at=1.0))
-        await renew(name, held)
+        await renew(call)
 
-    admin_api.instance.cluster.renew_lock = ends_first  # type: ignore[assignment]
+    admin_api.instance.cluster.call_leader = ends_first  # type: ignore[assignment]
     admin_api.ask("DELETE", f"{LOCK}?token={token}")
 
     answer = waiter.wait()

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 from admin_harness import APP, FIRST, AdminHarness
+from peer_reports import status_report
 
-from lb import __version__
 from lb.admin import peer_calls
 from lb.admin import read_endpoints as reads
-from lb.admin.peer_calls import PeerCallHandlers, config_hash
-from lb.admin.problem_details import ApiProblem
+from lb.admin.peer_calls import GetBackendViews, Routed, WaitRouted, config_hash, local_backend_views
+from lb.cluster.calls import GetStatus
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.config.load import load
 from lb.model import Health
@@ -46,9 +46,9 @@ def test_a_consistent_read_is_confirmed_first(admin_api: AdminHarness, path: str
     assert admin_api.instance.cluster.called == [("confirm",)]
 
     admin_api.instance.cluster.error = NoQuorum("nobody leads")
-    answer = admin_api.get(f"{path}?consistent=true")
-    assert (answer.status, answer.code) == (503, "no-quorum")
-    assert answer.headers["Retry-After"] == "1"
+    response = admin_api.get(f"{path}?consistent=true")
+    assert (response.status, response.code) == (503, "no-quorum")
+    assert response.headers["Retry-After"] == "1"
     assert admin_api.get(path).status == 200, "what is known is shown without a quorum"
 
 
@@ -64,30 +64,33 @@ def seen(health: str, in_flight: int = 0) -> dict[str, Any]:
 
 
 def test_cluster_view_shows_each_member(admin_api: AdminHarness) -> None:
-    group = admin_api.instance.cluster
+    cluster = admin_api.instance.cluster
     for name in ("b", "c", "d"):
-        group.add_fake_member(name, live=name != "d")
-    said = {"revision": 1, "backends": {"127.0.0.1:9001": seen("unhealthy", 3)}}
-    group.said["view"] = {"b": said, "c": {"error": "it is slow"}}
+        cluster.add_fake_member(name, live=name != "d")
+    backends = {"127.0.0.1:9001": seen("unhealthy", 3)}
+    cluster.replies[GetBackendViews] = {
+        "b": {"revision": 1, "upstreams": {"app": backends}},
+        "c": "it is slow",
+    }
     admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
 
     members = admin_api.get(f"{APP}?view=cluster").plain["members"]
 
-    assert group.called == [("view", {"upstream": "app"})]
+    assert cluster.called == [(GetBackendViews("app"),)]
     assert members["a"] == {
         "revision": 2,
         "backends": {"127.0.0.1:9001": seen("healthy"), "127.0.0.1:9002": seen("checking")},
     }
-    assert members["b"] == said
+    assert members["b"] == {"revision": 1, "backends": backends}
     assert members["c"] == {"error": "it is slow"}
     assert "error" in members["d"], "unreachable members are listed too"
 
 
 def test_cluster_view_covers_one_backend_or_all_upstreams(admin_api: AdminHarness) -> None:
-    group = admin_api.instance.cluster
-    group.add_fake_member("b")
+    cluster = admin_api.instance.cluster
+    cluster.add_fake_member("b")
     one = {"127.0.0.1:9001": seen("unhealthy", 3)}
-    group.said["view"] = {"b": {"revision": 1, "backends": one}}
+    cluster.replies[GetBackendViews] = {"b": {"revision": 1, "upstreams": {"app": one}}}
 
     assert admin_api.get(f"{FIRST}?view=cluster").plain["members"] == {
         "a": {"revision": 2, **seen("checking")},
@@ -96,7 +99,6 @@ def test_cluster_view_covers_one_backend_or_all_upstreams(admin_api: AdminHarnes
     second = admin_api.get(f"{APP}/backends/127.0.0.1:9002?view=cluster").plain["members"]
     assert second["b"] == {"revision": 1, "health": None, "in_flight": 0}
 
-    group.said["view"] = {"b": {"revision": 1, "upstreams": {"app": one}}}
     app, images = admin_api.get("/v1/upstreams?view=cluster").plain["upstreams"]
     assert app["members"]["b"] == {"revision": 1, "backends": one}
     assert images["members"]["b"] == {"revision": 1, "backends": {}}
@@ -111,51 +113,30 @@ def test_unknown_view_is_rejected(admin_api: AdminHarness) -> None:
 
 
 def test_member_reports_its_view_of_the_backends(admin_api: AdminHarness) -> None:
-    views = PeerCallHandlers(admin_api.instance)
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     meters = admin_api.instance.meters
     meters.view[meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
 
-    shown = admin_api.run(views.get_backend_statuses(None, {"upstream": "app"}))
-    everything = admin_api.run(views.get_backend_statuses(None, {"upstream": ""}))
+    shown = admin_api.run(local_backend_views(admin_api.instance, "app"))
+    everything = admin_api.run(local_backend_views(admin_api.instance, ""))
 
-    assert shown["revision"] == 2
-    assert shown["backends"]["127.0.0.1:9001"] == seen("checking", 4)
-    assert everything["upstreams"]["app"] == shown["backends"]
-    assert admin_api.run(views.get_backend_statuses(None, {"upstream": "nope"})) == {
-        "revision": 2,
-        "backends": {},
-    }
+    assert (shown.revision, list(shown.upstreams)) == (2, ["app"])
+    assert shown.upstreams["app"]["127.0.0.1:9001"] == seen("checking", 4)
+    assert everything.upstreams["app"] == shown.upstreams["app"]
+    assert not admin_api.run(local_backend_views(admin_api.instance, "nope")).upstreams
     assert MetricsSnapshot([admin_api.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
 
 
 def test_member_reports_whether_its_workers_applied_a_revision(admin_api: AdminHarness) -> None:
-    views = PeerCallHandlers(admin_api.instance)
+    [handler] = [
+        each for each in peer_calls.backend_rpc_handlers(admin_api.instance) if each.call is WaitRouted
+    ]
 
-    assert admin_api.run(views.wait_routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
-    assert admin_api.run(views.wait_routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
+    async def call(revision: int) -> object:
+        return await handler.run(WaitRouted(revision, 0.5), None)
 
-
-@pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
-def test_invalid_call_from_a_member_gets_an_error(admin_api: AdminHarness, params: dict[str, Any]) -> None:
-    views = PeerCallHandlers(admin_api.instance)
-
-    with pytest.raises(ApiProblem):
-        admin_api.run(views.wait_routed(None, params))
-    with pytest.raises(ApiProblem):
-        admin_api.run(views.get_backend_statuses(None, params))
-
-
-def test_member_reports_what_it_runs(admin_api: AdminHarness) -> None:
-    views = PeerCallHandlers(admin_api.instance)
-
-    shown = admin_api.run(views.get_status(None, {}))
-
-    assert shown["version"] == __version__
-    assert shown["uptime_s"] >= 0
-    assert shown["upstreams"] == ["app", "images"]
-    assert shown["config_hash"] == config_hash(admin_api.instance.config)
-    assert {"routed", "view", "standing"} <= set(views.methods())
+    assert admin_api.run(call(2)) == Routed(True)
+    assert admin_api.run(call(3)) == Routed(False)
 
 
 def test_config_hash_ignores_per_instance_settings(admin_api: AdminHarness) -> None:
@@ -189,16 +170,14 @@ def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:
 
 
 def test_write_that_waits_for_all_lists_lagging_members(admin_api: AdminHarness) -> None:
-    group = admin_api.instance.cluster
+    cluster = admin_api.instance.cluster
     for name in ("b", "c", "d", "e"):
-        group.add_fake_member(name)
-    group.said["routed"] = {"b": {"routed": True}, "c": {"routed": False}, "d": {"error": "it is slow"}}
+        cluster.add_fake_member(name)
+    cluster.replies[WaitRouted] = {"b": Routed(True), "c": Routed(False), "d": "it is slow"}
 
     plain = admin_api.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2}).plain
 
-    [(method, params)] = group.called
-    assert (method, params["revision"]) == ("routed", 3)
-    assert params["seconds"] <= peer_calls.WAIT_ALL_TIMEOUT_S
+    assert cluster.called == [(WaitRouted(3, peer_calls.WAIT_ALL_TIMEOUT_S),)]
     assert (plain["behind"], plain["unreachable"]) == (["c"], ["d", "e"])
     admin_api.instance.routes_by_newest = False
     assert admin_api.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]
@@ -230,20 +209,20 @@ def test_unknown_outcome_returns_the_key_for_a_retry(admin_api: AdminHarness, ow
     admin_api.instance.store = FailingStore(admin_api.instance.store.registry, error)
     headers: dict[str, Any] = {} if own is None else {"Idempotency_Key": own}
 
-    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, **headers)
+    response = admin_api.ask("PATCH", FIRST, {"weight": 2}, **headers)
 
-    assert (answer.status, answer.code) == (504, "unknown-outcome")
-    key = answer.plain["idempotency_key"]
+    assert (response.status, response.code) == (504, "unknown-outcome")
+    key = response.plain["idempotency_key"]
     assert key == own if own else len(key) >= 16
 
 
 def test_missing_quorum_is_reported(admin_api: AdminHarness) -> None:
     admin_api.instance.store = FailingStore(admin_api.instance.store.registry, NoQuorum("nobody leads"))
 
-    answer = admin_api.ask("DELETE", FIRST)
+    response = admin_api.ask("DELETE", FIRST)
 
-    assert (answer.status, answer.code) == (503, "no-quorum")
-    assert answer.headers["Retry-After"] == "1"
+    assert (response.status, response.code) == (503, "no-quorum")
+    assert response.headers["Retry-After"] == "1"
 
 
 # --- Leases -----------------------------------------------------------------------------------
@@ -252,10 +231,10 @@ def test_missing_quorum_is_reported(admin_api: AdminHarness) -> None:
 def test_a_backend_may_be_leased(admin_api: AdminHarness) -> None:
     leased = f"{APP}/backends/127.0.0.1:9009"
 
-    answer = admin_api.ask("PUT", leased, {"ttl": "15s"})
+    response = admin_api.ask("PUT", leased, {"ttl": "15s"})
 
-    assert (answer.status, answer.plain["backend"]["ttl"]) == (201, 15.0)
-    assert answer.plain["backend"]["suspect"] is False
+    assert (response.status, response.plain["backend"]["ttl"]) == (201, 15.0)
+    assert response.plain["backend"]["suspect"] is False
     assert admin_api.ask("PATCH", leased, {"ttl": "1m"}).plain["backend"]["ttl"] == 60.0
     assert admin_api.backend("127.0.0.1:9001")["ttl"] is None
 
@@ -278,9 +257,9 @@ def test_repeated_registration_keeps_operator_changes(admin_api: AdminHarness) -
 def test_a_lease_is_renewed_without_a_revision(admin_api: AdminHarness) -> None:
     admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"ttl": "15s"})
 
-    answer = admin_api.ask("POST", f"{APP}/backends/127.0.0.1:9009/renew")
+    response = admin_api.ask("POST", f"{APP}/backends/127.0.0.1:9009/renew")
 
-    assert answer.plain == {"ttl": 15.0, "suspect": False, "expires": answer.plain["expires"]}
+    assert response.plain == {"ttl": 15.0, "suspect": False, "expires": response.plain["expires"]}
     assert admin_api.instance.cluster.called == [("renew", "app", "127.0.0.1:9009")]
     assert admin_api.instance.store.registry.revision == 3
 
@@ -288,10 +267,10 @@ def test_a_lease_is_renewed_without_a_revision(admin_api: AdminHarness) -> None:
 def test_expired_lease_must_be_registered_again(admin_api: AdminHarness) -> None:
     admin_api.instance.cluster.error = RefusedError("not-found", "it has ended", "register the backend again")
 
-    answer = admin_api.ask("POST", f"{FIRST}/renew", {})
+    response = admin_api.ask("POST", f"{FIRST}/renew", {})
 
-    assert (answer.status, answer.code) == (404, "not-found")
-    assert answer.plain["hint"] == "register the backend again"
+    assert (response.status, response.code) == (404, "not-found")
+    assert response.plain["hint"] == "register the backend again"
     assert admin_api.ask("POST", "/v1/upstreams/nope/backends/x/renew").status == 404
     assert admin_api.ask("POST", FIRST).status in (404, 405)
 
@@ -310,20 +289,20 @@ def drop_images(admin_api: AdminHarness) -> None:
 def test_upstream_in_the_config_of_another_member_is_kept(admin_api: AdminHarness) -> None:
     drop_images(admin_api)
     admin_api.instance.cluster.add_fake_member("b")
-    admin_api.instance.cluster.said["standing"] = {"b": {"upstreams": ["images"]}}
+    admin_api.instance.cluster.replies[GetStatus] = {"b": status_report(upstreams=("images",))}
 
     for query in ("", "?force=true"):
-        answer = admin_api.ask("DELETE", f"/v1/upstreams/images{query}")
+        response = admin_api.ask("DELETE", f"/v1/upstreams/images{query}")
 
-        assert (answer.status, answer.code) == (409, "upstream-in-use")
-        assert "b" in answer.plain["detail"]
+        assert (response.status, response.code) == (409, "upstream-in-use")
+        assert "b" in response.plain["detail"]
 
 
 def test_unreachable_member_may_still_use_the_upstream(admin_api: AdminHarness) -> None:
     drop_images(admin_api)
     for name in ("b", "c", "d"):
         admin_api.instance.cluster.add_fake_member(name)
-    admin_api.instance.cluster.said["standing"] = {"b": {"upstreams": ["app"]}, "c": {"error": "slow"}}
+    admin_api.instance.cluster.replies[GetStatus] = {"b": status_report(upstreams=("app",)), "c": "slow"}
 
     refused = admin_api.ask("DELETE", "/v1/upstreams/images")
     named = admin_api.instance.memory_store.proposed[-1]
@@ -339,11 +318,11 @@ def test_unreachable_member_may_still_use_the_upstream(admin_api: AdminHarness) 
 def test_removal_can_be_retried_by_key_whichever_members_respond(admin_api: AdminHarness) -> None:
     drop_images(admin_api)
     admin_api.instance.cluster.add_fake_member("b")
-    admin_api.instance.cluster.said["standing"] = {"b": {"upstreams": []}}
+    admin_api.instance.cluster.replies[GetStatus] = {"b": status_report()}
     path = "/v1/upstreams/images"
 
     first = admin_api.ask("DELETE", path, Idempotency_Key="one")
-    admin_api.instance.cluster.said.clear()
+    admin_api.instance.cluster.replies.clear()
     again = admin_api.ask("DELETE", path, Idempotency_Key="one")
 
     assert (first.status, again.status) == (200, 200)

@@ -21,13 +21,13 @@ from admin.dashboard_fixture import exchange
 from cli.harness import json_of, run
 from lb import __version__
 from lb.admin import api_types as api
-from lb.admin.middleware import wall_time
 from lb.cli.admin_client import AdminClient, UnreachableError, exit_code_for_status, resolve_admin_client
 from lb.cli.lifecycle import print_reload_result
 from lb.cli.output import format_short_duration
 from lb.cli.param_types import DURATION
 from lb.cli.root import LazyGroup, lb
 from lb.model import Health
+from lb.support.wall_clock import wall_time
 
 ROOT = Path(__file__).resolve().parents[2]
 

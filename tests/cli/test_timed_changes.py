@@ -9,10 +9,10 @@ import pytest
 from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner
 
-from lb.admin.middleware import wall_time
 from lb.cli.root import lb
 from lb.model import State
 from lb.registry import Actor, BackendFields, PatchBackend
+from lb.support.wall_clock import wall_time
 
 ONE, TWO = "127.0.0.1:9001", "127.0.0.1:9002"
 

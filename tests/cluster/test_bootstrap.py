@@ -12,7 +12,8 @@ from typing import Any, cast
 import pytest
 
 from cluster.test_member import BY, alone, backends, file, put
-from lb.cluster.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap, WhoReply
+from lb.cluster.bootstrap import DEFAULT_ELECTION, QUERY_INTERVAL_S, QUERY_TIMEOUT_S, Bootstrap
+from lb.cluster.calls import GetIdentity, IdentityReport
 from lb.cluster.member import ClusterMember
 from lb.cluster.member_state import HaltReason
 from lb.cluster.operations import BOOTSTRAP_TIMEOUT_S, ClusterOperations
@@ -29,17 +30,17 @@ CONFIG = ClusterConfig.model_validate(
 
 @asynccontextmanager
 async def forming(
-    workdir: Path, answers: dict[str, WhoReply]
+    workdir: Path, replies: dict[str, IdentityReport]
 ) -> AsyncIterator[tuple[ClusterMember, Bootstrap]]:
     """An instance that has not joined a cluster yet, and its peers' responses."""
     workdir.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
     group = ClusterMember(workdir, "a", lambda: CONFIG, lambda: 1_000.0)
     await group.open()
 
-    async def ask(address: str) -> WhoReply | None:
-        return answers.get(address)
+    async def query(address: str) -> IdentityReport | None:
+        return replies.get(address)
 
-    cast(Any, group.bootstrap).query_instance = ask
+    cast(Any, group.bootstrap).query_instance = query
     try:
         yield group, group.bootstrap
     finally:
@@ -47,8 +48,8 @@ async def forming(
 
 
 async def test_bootstrap_is_rejected_if_a_leaderless_cluster_exists(tmp_path: Path) -> None:
-    answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
-    async with forming(tmp_path / "d", answers) as (group, formation):
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", replies) as (group, formation):
         formation._forced = True
         await formation._attempt_join_or_bootstrap()
         assert group.replica is None
@@ -63,12 +64,12 @@ def test_bootstrap_request_outlasts_a_discovery_round() -> None:
 async def test_rejected_bootstrap_request_does_not_run_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
-    async with forming(tmp_path / "d", answers) as (group, formation):
+    replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", replies) as (group, formation):
         monkeypatch.setattr("lb.cluster.operations.BOOTSTRAP_TIMEOUT_S", 0.05)
         with pytest.raises(RefusedError, match="cannot bootstrap the cluster"):
             await ClusterOperations(group).bootstrap(BY)
-        answers.clear()
+        replies.clear()
         await formation._attempt_join_or_bootstrap()
         assert group.replica is None
         assert formation.waiting.awaited == ("b",)
@@ -77,10 +78,10 @@ async def test_rejected_bootstrap_request_does_not_run_later(
 async def test_recovering_member_still_reports_that_it_has_a_cluster(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
-        desk = ClusterOperations(group)
+        operations = ClusterOperations(group)
         await group.stop_replica()
-        said = await desk.rpc_handlers()["who"](group._own_peer_identity(), {})
-        assert said["group"] == group.registry.id
+        report = await operations._handle_identity(GetIdentity())
+        assert report.cluster == group.registry.id
 
 
 async def test_failed_recovery_leaves_the_member_unchanged(

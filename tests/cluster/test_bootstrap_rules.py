@@ -11,16 +11,16 @@ from lb.cluster.bootstrap import (
     Decision,
     JoinCluster,
     WaitForPeers,
-    WhoReply,
     choose_peer_address,
     decide_join_or_bootstrap,
 )
+from lb.cluster.calls import IdentityReport, RegistryVersion
 
 LISTED = {"a": "h1:1", "b": "h2:1", "c": "h3:1"}
-EMPTY = {address: WhoReply(name) for name, address in LISTED.items()}
+EMPTY = {address: IdentityReport(name) for name, address in LISTED.items()}
 
 
-def without(name: str) -> dict[str, WhoReply]:
+def without(name: str) -> dict[str, IdentityReport]:
     return {address: answer for address, answer in EMPTY.items() if answer.name != name}
 
 
@@ -30,11 +30,13 @@ def test_first_name_bootstraps_if_all_others_are_empty() -> None:
 
 def test_member_with_the_newest_state_bootstraps_after_log_loss() -> None:
     known = {"a": 5, "b": 70, "c": 7}
-    answers = {at: WhoReply(name, last_good=("g", known[name])) for name, at in LISTED.items()}
+    replies = {
+        at: IdentityReport(name, last_good=RegistryVersion("g", known[name])) for name, at in LISTED.items()
+    }
 
-    assert decide_join_or_bootstrap("b", LISTED, (), answers, 70) == CreateCluster()
+    assert decide_join_or_bootstrap("b", LISTED, (), replies, 70) == CreateCluster()
     for name in "ac":
-        decision = decide_join_or_bootstrap(name, LISTED, (), answers, known[name])
+        decision = decide_join_or_bootstrap(name, LISTED, (), replies, known[name])
         assert isinstance(decision, WaitForPeers)
         assert decision.awaited == ("b",)
 
@@ -47,40 +49,40 @@ def test_other_members_wait_for_the_bootstrap() -> None:
 
 
 def test_no_bootstrap_while_a_listed_member_is_unresponsive() -> None:
-    answers = {"h2:1": WhoReply("b")}
+    replies = {"h2:1": IdentityReport("b")}
 
-    assert decide_join_or_bootstrap("a", LISTED, (), answers) == WaitForPeers(("c",))
+    assert decide_join_or_bootstrap("a", LISTED, (), replies) == WaitForPeers(("c",))
 
 
 def test_existing_cluster_is_joined_despite_unresponsive_members() -> None:
-    answers = {"h2:1": WhoReply("b", cluster="g", leader="h2:1")}
+    replies = {"h2:1": IdentityReport("b", cluster="g", leader_address="h2:1")}
 
-    assert decide_join_or_bootstrap("a", LISTED, (), answers) == JoinCluster("g", "h2:1")
+    assert decide_join_or_bootstrap("a", LISTED, (), replies) == JoinCluster("g", "h2:1")
 
 
 def test_leaderless_cluster_is_awaited_and_not_bootstrapped_again() -> None:
-    answers = {"h2:1": WhoReply("b", cluster="g"), "h3:1": WhoReply("c")}
+    replies = {"h2:1": IdentityReport("b", cluster="g"), "h3:1": IdentityReport("c")}
 
-    assert isinstance(decide_join_or_bootstrap("a", LISTED, (), answers), WaitForPeers)
+    assert isinstance(decide_join_or_bootstrap("a", LISTED, (), replies), WaitForPeers)
 
 
 def test_cluster_is_also_found_through_a_join_address() -> None:
-    assert decide_join_or_bootstrap("z", {}, ("h9:1",), {"h9:1": WhoReply("x", "g", "h8:1")}) == JoinCluster(
-        "g", "h8:1"
-    )
+    assert decide_join_or_bootstrap(
+        "z", {}, ("h9:1",), {"h9:1": IdentityReport("x", "g", "h8:1")}
+    ) == JoinCluster("g", "h8:1")
 
 
 def test_join_only_instance_never_bootstraps() -> None:
-    decision = decide_join_or_bootstrap("z", {}, ("h9:1",), {"h9:1": WhoReply("x")})
+    decision = decide_join_or_bootstrap("z", {}, ("h9:1",), {"h9:1": IdentityReport("x")})
 
     assert isinstance(decision, WaitForPeers)
     assert decision.awaited == ("h9:1",)
 
 
 def test_two_clusters_are_reported_with_a_hint_to_wipe_one() -> None:
-    answers = {"h2:1": WhoReply("b", "g", "h2:1"), "h3:1": WhoReply("c", "k", "h3:1")}
+    replies = {"h2:1": IdentityReport("b", "g", "h2:1"), "h3:1": IdentityReport("c", "k", "h3:1")}
 
-    decision = decide_join_or_bootstrap("a", LISTED, (), answers)
+    decision = decide_join_or_bootstrap("a", LISTED, (), replies)
 
     assert isinstance(decision, WaitForPeers)
     assert "b (h2:1) is in cluster g" in decision.reason
@@ -89,9 +91,9 @@ def test_two_clusters_are_reported_with_a_hint_to_wipe_one() -> None:
 
 
 def test_address_with_the_wrong_identity_does_not_count_as_a_member() -> None:
-    answers = {**without("a"), "h3:1": WhoReply("d")}
+    replies = {**without("a"), "h3:1": IdentityReport("d")}
 
-    decision = decide_join_or_bootstrap("a", LISTED, (), answers)
+    decision = decide_join_or_bootstrap("a", LISTED, (), replies)
 
     assert isinstance(decision, WaitForPeers)
     assert 'but that instance is named "d"' in decision.reason
@@ -109,17 +111,17 @@ def test_instance_that_lists_only_itself_bootstraps() -> None:
 
 
 @given(st.dictionaries(st.sampled_from(sorted(LISTED)), st.booleans()))
-def test_at_most_one_member_bootstraps_and_only_if_all_respond(heard: dict[str, bool]) -> None:
+def test_at_most_one_member_bootstraps_and_only_if_all_respond(responded: dict[str, bool]) -> None:
     def decision_of(own: str) -> Decision:
-        answers = {LISTED[name]: WhoReply(name) for name, up in heard.items() if up and name != own}
-        return decide_join_or_bootstrap(own, LISTED, (), answers)
+        replies = {LISTED[name]: IdentityReport(name) for name, up in responded.items() if up and name != own}
+        return decide_join_or_bootstrap(own, LISTED, (), replies)
 
     founders = [own for own in LISTED if decision_of(own) == CreateCluster()]
 
     assert founders in ([], ["a"])
     if founders:
-        assert heard.get("b")
-        assert heard.get("c")
+        assert responded.get("b")
+        assert responded.get("c")
 
 
 @pytest.mark.parametrize(

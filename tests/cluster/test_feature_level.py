@@ -9,6 +9,7 @@ from typing import cast
 
 import pytest
 from next_version import NEXT, next_version
+from peer_reports import status_report
 
 from lb.cluster.member import ClusterMember
 from lb.cluster.member_monitor import MemberMonitor
@@ -35,15 +36,17 @@ class UnappliedReplica:
         self.proposed.append(command)
 
 
-def others_of(replica: UnappliedReplica, say: Callable[[], int] = lambda: FEATURE_LEVEL) -> MemberMonitor:
-    """Return the view that `c` has of `a` and `b`; `say` is the level that `b` reports."""
+def monitor_for(
+    replica: UnappliedReplica, level_of_b: Callable[[], int] = lambda: FEATURE_LEVEL
+) -> MemberMonitor:
+    """Return the view that `c` has of `a` and `b`; `level_of_b` returns the level that `b` reports."""
 
-    class Others(MemberMonitor):
+    class Monitor(MemberMonitor):
         async def poll_members(self) -> None:
-            self.reports["b"]["level"] = say()
+            self.reports["b"] = status_report(feature_level=level_of_b())
 
-    group = SimpleNamespace(name="c", require_replica=lambda: replica, wall=lambda: 1.0)
-    return Others(cast(ClusterMember, group))
+    member = SimpleNamespace(name="c", require_replica=lambda: replica, wall=lambda: 1.0)
+    return Monitor(cast(ClusterMember, member))
 
 
 def test_new_member_does_not_assume_it_is_alone() -> None:
@@ -51,23 +54,26 @@ def test_new_member_does_not_assume_it_is_alone() -> None:
 
     async def work() -> None:
         replica = UnappliedReplica()
-        others = others_of(replica)
-        others.reports = {"a": {"level": FEATURE_LEVEL}, "b": {"level": FEATURE_LEVEL}}
+        monitor = monitor_for(replica)
+        monitor.reports = {
+            "a": status_report(feature_level=FEATURE_LEVEL),
+            "b": status_report(feature_level=FEATURE_LEVEL),
+        }
         with pytest.raises(RefusedError, match=r"some members do not support this .*: a, b"):
-            await others.raise_feature_level_or_refuse(NEXT, BY)
+            await monitor.raise_feature_level_or_refuse(NEXT, BY)
         assert not replica.proposed
 
     run_virtually(work())
 
 
-@pytest.mark.parametrize("put_back", [True, False])
-def test_members_are_queried_again_before_raising_the_level(put_back: bool) -> None:
+@pytest.mark.parametrize("downgraded", [True, False])
+def test_members_are_queried_again_before_raising_the_level(downgraded: bool) -> None:
     async def work() -> None:
         replica = UnappliedReplica()
-        others = others_of(replica, lambda: FEATURE_LEVEL if put_back else NEXT)
-        others.reports = {name: {"voter": True, "level": NEXT} for name in "ab"}
-        with next_version(), pytest.raises(RefusedError) if put_back else nullcontext():
-            await others.raise_feature_level_or_refuse(NEXT, BY)
-        assert bool(replica.proposed) is not put_back
+        monitor = monitor_for(replica, lambda: FEATURE_LEVEL if downgraded else NEXT)
+        monitor.reports = {name: status_report(feature_level=NEXT) for name in "ab"}
+        with next_version(), pytest.raises(RefusedError) if downgraded else nullcontext():
+            await monitor.raise_feature_level_or_refuse(NEXT, BY)
+        assert bool(replica.proposed) is not downgraded
 
     run_virtually(work())

@@ -15,7 +15,7 @@ from next_version import NEXT, next_version
 
 from lb.cluster.leader_tasks import LeaderTasks, MemberReport
 from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum
+from lb.cluster.registry_store import DISK_NEARLY_FULL, NoQuorum
 from lb.cluster.state_machine import AppliedEntry
 from lb.model import State
 from lb.raft.membership import MemberChange
@@ -318,7 +318,7 @@ async def test_replacement_is_promoted_before_the_old_voter_is_removed(
 async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> None:
     fake_leader = FakeLeader(leased())
     fake_leader.is_ready_leader = False  # As with a disk that has hung since the election.
-    fake_leader.disk_problem = "is nearly full"
+    fake_leader.disk_problem = DISK_NEARLY_FULL
     fake_leader.conf = ConfState(frozenset({1, 2, 3}))
     others = {n: Member(n, name, "", True, STAMP) for n, name in ((2, "b"), (3, "c"))}
     fake_leader.registry = Registry("g", 1, members={1: OWN, **others})

@@ -13,25 +13,27 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 import pytest
 from next_version import NEXT, next_version
+from peer_reports import status_report
 
 from cluster.fake_stores import MemoryJournal, Store
 from cluster.transport.test_security import Files
 from lb.admin.middleware import error_to_api_problem
 from lb.cluster import leader_logging, store_bootstrap
-from lb.cluster.bootstrap import WhoReply
+from lb.cluster.calls import GetStatus, IdentityReport, RegistryVersion, RenewBackendLease, StatusReport
 from lb.cluster.divergence import DivergenceCheck
 from lb.cluster.member import SELF_ELECTION_TIMEOUT_S, ClusterMember
 from lb.cluster.member_identity import IdentityAndLogFiles, MemberIdentity, MemberStage
 from lb.cluster.migration import migrate_registry
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.raft_replica import RaftReplica
-from lb.cluster.registry_store import NoQuorum, RefusedError, WriteNotStored
+from lb.cluster.registry_store import DISK_NEARLY_FULL, NoQuorum, RefusedError, WriteNotStored
 from lb.cluster.replica import Replica
 from lb.cluster.store_bootstrap import StoreBootstrap
+from lb.cluster.transport.rpc import Replies
 from lb.config.schema import Cluster as ClusterConfig
 from lb.errors import AccordError, OperatorError
 from lb.registry import (
@@ -85,8 +87,8 @@ async def test_failing_subscriber_does_not_block_registry_updates(tmp_path: Path
 
 
 def file(*addresses: str) -> ApplyFile:
-    said = tuple(FileBackend(address) for address in addresses)
-    return ApplyFile(upstream="app", by=BY, at=1.0, previous=None, declared=said)
+    detail = tuple(FileBackend(address) for address in addresses)
+    return ApplyFile(upstream="app", by=BY, at=1.0, previous=None, declared=detail)
 
 
 def put(address: str, weight: int = 2) -> PutBackend:
@@ -132,13 +134,13 @@ async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
         before = group.replica.machine.registry
         other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
         group.replica.machine.registry = replace(before, members={**before.members, 2: other})
-        said: dict[str, dict[str, Any]] = {"b": {"voter": "auto", "level": NEXT}}
+        reports = {"b": status_report(feature_level=NEXT)}
 
-        async def ask_all(*_: object) -> dict[str, dict[str, Any]]:
-            return said
+        async def call_all_members(*_: object) -> Replies[StatusReport]:
+            return Replies(reports, {})
 
-        monkeypatch.setattr(group, "call_all_members", ask_all)
-        asyncio.get_running_loop().call_later(0.2, group.monitor.reports.update, said)
+        monkeypatch.setattr(group, "call_all_members", call_all_members)
+        asyncio.get_running_loop().call_later(0.2, lambda: group.monitor.reports.update(reports))
         with next_version():
             assert (await group.propose(lock("x"))).refusal is None
             assert group.registry.feature_level == NEXT
@@ -167,7 +169,7 @@ async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) 
     await group.close()
 
 
-@pytest.mark.parametrize("others", ["is nearly full", ""])
+@pytest.mark.parametrize("others", [DISK_NEARLY_FULL, ""])
 async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others: str
 ) -> None:
@@ -178,9 +180,9 @@ async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
         machine = group.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
         group.active.update(machine.registry)
-        group.monitor.reports = {"b": {"full": others}}
+        group.monitor.reports = {"b": status_report(disk_problem=others)}
         monkeypatch.setattr(RaftReplica, "is_leader", False)
-        monkeypatch.setattr(RaftReplica, "disk_problem", "is nearly full")
+        monkeypatch.setattr(RaftReplica, "disk_problem", DISK_NEARLY_FULL)
         if others:
             with pytest.raises(WriteNotStored, match="nearly full"):
                 await group.propose(file("10.0.0.1:80"))
@@ -196,9 +198,8 @@ async def test_leader_continues_above_the_revisions_of_all_members(
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         group.monitor.reports = {
-            "b": {"knows": [group.registry.id, known]},
-            "c": {"knows": ["another group", 5_000]},
-            "old": {},
+            "b": status_report(last_good=RegistryVersion(group.registry.id, known)),
+            "c": status_report(last_good=RegistryVersion("another cluster", 5_000)),
         }
         await group.monitor.bump_revision_if_behind()
         assert (group.registry.revision >= known + 1_000_000) is raised
@@ -216,12 +217,11 @@ async def test_election_algorithm_changes_once_all_members_configure_it(tmp_path
         other = Member(2, "b", "", voter=False, changed=ChangeStamp(BY, 0, 0.0))
         machine = group.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
-        news: list[dict[str, Any]] = [{}, {"election": None}, {"election": "paxos"}]
-        for said in news:
-            group.monitor.reports = {"b": said}
+        for reports in ({}, {"b": status_report()}, {"b": status_report(election="paxos")}):
+            group.monitor.reports = reports
             await group.monitor.update_election_algorithm()
             assert group.replica.node.config.election == "paxos"
-        group.monitor.reports = {"b": {"election": "raft"}}
+        group.monitor.reports = {"b": status_report(election="raft")}
         await group.monitor.update_election_algorithm()
         assert group.registry.election == "raft"
         assert group.replica.node.config.election == "raft"
@@ -331,32 +331,36 @@ async def test_only_a_member_that_differs_from_the_majority_is_diverged(
 ) -> None:
     async with alone(tmp_path / "d") as group:
         ours = (await _hashed(group)).export_hashes()
-        said = {
-            name: ours if said == "ours" else [[at, said] for at, _ in ours] for name, said in others.items()
+        hashes = {
+            name: ours if each == "ours" else dict.fromkeys(ours, each) for name, each in others.items()
         }
-        found = group.monitor.divergence.compare_hashes("a", said, {"a", "b", "c"})
+        found = group.monitor.divergence.compare_hashes("a", hashes, {"a", "b", "c"})
         assert (found.outvoted, found.undecided) == (outvoted, undecided)
-        differ = {name for name, said in others.items() if said != "ours"}
+        differ = {name for name, each in others.items() if each != "ours"}
         assert set(found.others) == (differ if outvoted or undecided else set())
 
 
 async def test_outvoted_member_halts_permanently_even_as_leader(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        [[index, _]] = (await _hashed(group)).export_hashes()
+        [index] = (await _hashed(group)).export_hashes()
         voters = {
             id_: Member(id_, name, "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
             for id_, name in enumerate("abc", 1)
         }
         group.active.registry = replace(group.registry, members=voters)
-        group.monitor.reports = {"b": {"hashes": [[index, "another"]]}}
+        group.monitor.reports = {
+            "b": status_report(log_id=group.monitor.divergence.log, registry_hashes={index: "another"})
+        }
         await group.monitor.halt_if_diverged()
         assert group.replica is not None
         assert group.replica.running  # Perhaps b is wrong.
-        said = ClusterOperations(group).status().detail
-        assert "registries of a and b differ" in said
-        assert "neither version has a majority of voters" in said
+        detail = ClusterOperations(group).status().detail
+        assert "registries of a and b differ" in detail
+        assert "neither version has a majority of voters" in detail
 
-        group.monitor.reports["c"] = {"hashes": [[index, "another"]]}
+        group.monitor.reports["c"] = status_report(
+            log_id=group.monitor.divergence.log, registry_hashes={index: "another"}
+        )
         await group.monitor.halt_if_diverged()
         assert not group.replica.is_leader
         assert group.identity is not None
@@ -369,20 +373,21 @@ async def test_outvoted_member_halts_permanently_even_as_leader(tmp_path: Path) 
 async def test_members_on_another_log_do_not_count_for_divergence(tmp_path: Path) -> None:
     """During a move to a store, some members still use the old log: its indexes are unrelated."""
     async with alone(tmp_path / "d") as group:
-        [[index, _]] = (await _hashed(group)).export_hashes()
+        [index] = (await _hashed(group)).export_hashes()
         voters = {
             id_: Member(id_, name, "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
             for id_, name in enumerate("abc", 1)
         }
         group.active.registry = replace(group.registry, members=voters)
-        said = ClusterOperations(group).status_report_for_peers() | {"hashes": [[index, "another"]]}
-        moved = said | {"log": f"{group.registry.id} etcd://10.0.0.9"}
+        own = await ClusterOperations(group)._handle_status(GetStatus())
+        report = replace(own, registry_hashes={index: "another"})
+        moved = replace(report, log_id=f"{group.registry.id} etcd://10.0.0.9")
         group.monitor.reports = {"b": moved, "c": moved}
         await group.monitor.halt_if_diverged()
         assert group.halted is None
         assert not group.monitor.mismatch
 
-        group.monitor.reports = {"b": said, "c": said}
+        group.monitor.reports = {"b": report, "c": report}
         await group.monitor.halt_if_diverged()
         assert "differs from that of most voters" in ClusterOperations(group).status().detail
 
@@ -404,10 +409,10 @@ async def test_lease_not_yet_applied_by_the_leader_is_not_denied(
             machine.registry = after
 
         monkeypatch.setattr(group.replica, "read_barrier", confirm)
-        told = await ClusterOperations(group).renew("app", "10.0.0.2:80", BY)
-        assert told["ttl"] == 15.0
+        lease = await ClusterOperations(group).call_leader(RenewBackendLease("app", "10.0.0.2:80", BY))
+        assert lease.ttl == 15.0
         with pytest.raises(RefusedError, match="no leased backend"):
-            await ClusterOperations(group).renew("app", "10.0.0.1:80", BY)
+            await ClusterOperations(group).call_leader(RenewBackendLease("app", "10.0.0.1:80", BY))
 
 
 async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Path) -> None:
@@ -445,7 +450,7 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
     config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
     group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
-    await group.serve(socket.create_server(("127.0.0.1", 0)), {})
+    await group.serve(socket.create_server(("127.0.0.1", 0)), [])
     group.replica = cast("Replica", Leaving())
     for path in "bc":
         config = config.model_copy(update={"store": f"etcd://127.0.0.1:1/{path}"})
@@ -473,8 +478,8 @@ async def test_serving_instance_waits_for_unreadable_certificates(
     await group.open()
     sock = socket.create_server(("127.0.0.1", 0))
     with pytest.raises(OperatorError, match=r"a\.key"):
-        await group.serve(sock, {})
-    await group.serve(sock, {}, serving=True)
+        await group.serve(sock, [])
+    await group.serve(sock, [], serving=True)
     assert "a.key" in group.transport_error
     assert group.peers is None
     (tmp_path / "away").rename(files.key)
@@ -520,9 +525,9 @@ async def test_no_bootstrap_after_a_reload_configures_a_store(
     group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
     await group.open()
 
-    async def ask(address: str) -> WhoReply:
+    async def ask(address: str) -> IdentityReport:
         group.bootstrap = StoreBootstrap(group)
-        return WhoReply("b")
+        return IdentityReport("b")
 
     monkeypatch.setattr(group.bootstrap, "query_instance", ask)
     await group.bootstrap.run()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from peer_reports import status_report
+
 from lb.cluster.member_monitor import describe_clock_skew
 
 
 def test_clock_skew_is_reported() -> None:
-    news = {"c": {"at": 4_600.0}, "b": {"at": 940.0}, "d": {"at": 998.0}, "old": {}}
+    clocks = {"c": 4_600.0, "b": 940.0, "d": 998.0}
+    reports = {name: status_report(wall_time=at) for name, at in clocks.items()}
 
-    told = describe_clock_skew(news, 1_000.0)
-
-    assert "b is 60 s behind, c is 3600 s ahead;" in told
-    assert describe_clock_skew({"d": news["d"], "old": {}}, 1_000.0) == ""
+    assert "b is 60 s behind, c is 3600 s ahead;" in describe_clock_skew(reports, 1_000.0)
+    assert describe_clock_skew({"d": reports["d"]}, 1_000.0) == ""

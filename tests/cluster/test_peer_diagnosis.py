@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from lb.cluster.calls import GetIdentity, IdentityReport
 from lb.cluster.peer_diagnosis import (
     ClusterIdAndStore,
     MemberDiagnosis,
@@ -49,53 +50,56 @@ B = Member(2, "b", "10.0.0.2:9901", voter=True, changed=ChangeStamp(Actor(), 1, 
 OURS = ClusterIdAndStore("g", None)
 
 
-def asking(answer: Any) -> PeerTransport:
+def peers_replying(reply: Any) -> PeerTransport:
     """Return this response to every call."""
 
-    async def call(address: str, method: str, *_: object) -> Any:
-        assert (address, method) == (B.address, "who")
-        if isinstance(answer, Exception):
-            raise answer
-        return {"name": "b", "group": "g", "leader": "", **answer}
+    async def call(address: str, request: object, *_: object) -> Any:
+        assert (address, request) == (B.address, GetIdentity())
+        if isinstance(reply, Exception):
+            raise reply
+        return IdentityReport(**{"name": "b", "cluster": "g", **reply})
 
     return cast(PeerTransport, SimpleNamespace(call=call))
 
 
 @pytest.mark.parametrize(
-    ("answer", "why", "votes"),
+    ("reply", "reason", "votes"),
     [
         ({}, "", True),
-        ({"trouble": "damaged"}, "not participating (damaged)", False),
+        ({"halted": "damaged"}, "not participating (damaged)", False),
         ({"store": "etcd://10.0.0.9"}, "was migrated to etcd://10.0.0.9: set cluster.store", True),
-        ({"group": "k"}, "the member belongs to a different cluster, k", False),
-        (PeerRefused("not-admitted", "b belongs to group k"), "b belongs to group k", False),
+        ({"cluster": "k"}, "the member belongs to a different cluster, k", False),
+        (PeerRefused("not-admitted", "b belongs to cluster k"), "b belongs to cluster k", False),
+        (PeerRefused("malformed-reply", "b sent a malformed reply"), "is running, but b sent", True),
         (PeerRefused("secret", "the secret is another"), "the secret is another", True),
         (PeerUnreachable("certificate has expired", tls_untrusted=True), "is running, but certificate", True),
         (PeerUnreachable("no name server answers", dns_failed=True), "may be running, but no", True),
     ],
 )
-async def test_running_member_reports_why_it_does_not_participate(answer: Any, why: str, votes: bool) -> None:
-    sign = await probe_member(asking(answer), B, OURS)
+async def test_running_member_reports_why_it_does_not_participate(
+    reply: Any, reason: str, votes: bool
+) -> None:
+    diagnosis = await probe_member(peers_replying(reply), B, OURS)
 
-    assert sign is not None
-    assert why in sign.reason
-    assert bool(sign.reason) is bool(why)
-    assert sign.can_vote is votes
+    assert diagnosis is not None
+    assert reason in diagnosis.reason
+    assert bool(diagnosis.reason) is bool(reason)
+    assert diagnosis.can_vote is votes
 
 
-@pytest.mark.parametrize("answer", [PeerUnreachable("refused"), PeerTimeout("silent"), {"name": "another"}])
-async def test_member_is_not_found_without_a_matching_response(answer: Any) -> None:
-    assert await probe_member(asking(answer), B, OURS) is None
+@pytest.mark.parametrize("reply", [PeerUnreachable("refused"), PeerTimeout("silent"), {"name": "another"}])
+async def test_member_is_not_found_without_a_matching_response(reply: Any) -> None:
+    assert await probe_member(peers_replying(reply), B, OURS) is None
 
 
 def test_members_with_the_same_reason_are_listed_together() -> None:
-    signs = {
+    diagnoses = {
         "c": MemberDiagnosis("its clock is wrong"),
         "b": MemberDiagnosis("its clock is wrong"),
         "d": MemberDiagnosis(""),
     }
 
-    assert format_diagnoses(signs) == "b, c: its clock is wrong"
+    assert format_diagnoses(diagnoses) == "b, c: its clock is wrong"
 
 
 def test_recovery_is_suggested_only_if_no_running_member_can_vote() -> None:

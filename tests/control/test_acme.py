@@ -15,8 +15,8 @@ from acme import errors
 from requests import Response
 
 from e2e.harness import WAIT_TIMEOUT_S
-from lb.admin.middleware import wall_time
 from lb.cluster.member import ClusterMember
+from lb.cluster.transport.rpc import Replies
 from lb.config.certificates import CertKeyPair
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
@@ -24,13 +24,16 @@ from lb.control.acme.order import format_error
 from lb.control.acme.renewal import (
     AcmeManager,
     CaRefusedError,
+    GetCertificate,
     OrderFailure,
+    SharedCertificate,
     TransientError,
     most_urgent_hostname,
 )
 from lb.control.acme.schedule import needs_renewal
 from lb.control.certificates import CertificateStore
 from lb.registry import AcquireLock, Actor, Lock, LockRequest, Outcome, Refusal, RefusalCode, Reply
+from lb.support.wall_clock import wall_time
 from waiting import async_until
 
 NOW, DAY = 1_764_000_000.0, 86_400.0
@@ -126,12 +129,12 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     finally:
         running.cancel()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
-    assert (await one.share_certificate_with_peer(None, {"name": "a.example"}))["failure"] is None
+    assert (await one.share_certificate_with_peer(GetCertificate("a.example"))).refusal is None
 
     refused = OrderFailure(directory, 1, wall_time(), "no", refused=True)
     one.restore(orjson.dumps({"a.example": astuple(refused)}))
-    told = await one.share_certificate_with_peer(None, {"name": "a.example"})
-    assert OrderFailure(*told["failure"]) == refused
+    shared = await one.share_certificate_with_peer(GetCertificate("a.example"))
+    assert shared.refusal == refused
 
 
 @pytest.mark.parametrize(
@@ -163,8 +166,8 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
         refusal = Refusal(RefusalCode.LOCK_HELD, "the lock has another holder")
         return Reply(Outcome.REFUSED, 9, refusal, locks={command.lock: lock} if lock else {})
 
-    async def no_reply(*_: object) -> dict[str, object]:
-        return {}
+    async def no_reply(*_: object) -> Replies[SharedCertificate]:
+        return Replies({}, {})
 
     async def order(self: AcmeManager, name: str, account: AcmeAccount) -> None:
         asked.append(name)
@@ -212,10 +215,9 @@ class Member:
     def record_refusal(self) -> None:
         self.manager._record_failure("a.example", self.config.acme.directory, CaRefusedError("no"))
 
-    async def call_all_members(self, method: str, params: Any, timeout_s: float) -> dict[int, Any]:
-        return dict(
-            enumerate([await each.manager.share_certificate_with_peer(None, params) for each in self.peers])
-        )
+    async def call_all_members(self, request: GetCertificate, seconds: float) -> Replies[SharedCertificate]:
+        replies = [await each.manager.share_certificate_with_peer(request) for each in self.peers]
+        return Replies({str(number): reply for number, reply in enumerate(replies)}, {})
 
     async def defers_order(self) -> bool:
         return await self.manager._copy_from_peers_or_defer("a.example", cast(Any, None))

@@ -22,14 +22,14 @@ from josepy.b64 import b64decode
 from control.test_acme import DAY, NOW, SECRET, lasts
 from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, question_for
 from control.test_acme_retries import problem
-from lb.admin.middleware import wall_time
 from lb.cluster.member import ClusterMember
 from lb.config.schema import Config
 from lb.control.acme import renewal
 from lb.control.acme.order import RetryingAcmeHttpClient, ari_identifier, run_order
-from lb.control.acme.renewal import AcmeManager, is_newer_certificate
+from lb.control.acme.renewal import AcmeManager, SharedCertificate, is_newer_certificate
 from lb.control.acme.schedule import RenewalInfo
 from lb.control.certificates import CertificateStore
+from lb.support.wall_clock import wall_time
 from waiting import async_until
 
 __all__ = ["faulty_ca"]
@@ -170,12 +170,19 @@ def test_only_an_unusually_early_window_is_overdue() -> None:
 
 def test_latest_certificate_is_copied_even_if_it_expires_sooner() -> None:
     old, short = lasts(80), lasts(5, whole=6)
-    assert is_newer_certificate({"starts": short.not_before, "ends": short.not_after}, old, NOW)
-    assert not is_newer_certificate({"starts": old.not_before, "ends": old.not_after}, short, NOW)
-    assert not is_newer_certificate({"starts": old.not_before, "ends": old.not_after}, old, NOW)
-    assert not is_newer_certificate({"starts": NOW - 7 * DAY, "ends": NOW - DAY}, old, NOW), "it has expired"
-    assert is_newer_certificate({"ends": old.not_after}, short, NOW), "older versions send no start"
-    assert not is_newer_certificate({"starts": 0.0, "ends": 0.0}, None, NOW)
+    assert is_newer_certificate(
+        SharedCertificate(not_before=short.not_before, not_after=short.not_after), old, NOW
+    )
+    assert not is_newer_certificate(
+        SharedCertificate(not_before=old.not_before, not_after=old.not_after), short, NOW
+    )
+    assert not is_newer_certificate(
+        SharedCertificate(not_before=old.not_before, not_after=old.not_after), old, NOW
+    )
+    assert not is_newer_certificate(
+        SharedCertificate(not_before=NOW - 7 * DAY, not_after=NOW - DAY), old, NOW
+    ), "it has expired"
+    assert not is_newer_certificate(SharedCertificate(not_before=0.0, not_after=0.0), None, NOW)
 
 
 class Standalone:

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from lb.admin.middleware import wall_time
 from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.load import LoadedConfig, load
 from lb.config.schema import Config
 from lb.control.file_watcher import POLL_S, RETRY_POLLS, FileWatcher
 from lb.control.parser_process import loaded_config_from_dict, loaded_config_to_dict
 from lb.errors import OperatorError
+from lb.support.wall_clock import wall_time
 
 
 def loaded_of(path: Path, text: str) -> LoadedConfig:

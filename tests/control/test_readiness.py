@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 from admin_harness import FakeInstance
+from peer_reports import status_report
 
 from lb.admin.read_endpoints import upstream_entry
+from lb.cluster.calls import StatusReport
 from lb.control import readiness
 from lb.control.readiness import ISOLATED_AFTER_S, IsolationDetector
 from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, response, response_script
@@ -19,22 +20,22 @@ from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, response, response_
 class Member(IsolationDetector):
     """A member that gets its peers' status instantly; `up` is whether it reaches a backend."""
 
-    def __init__(self, instance: FakeInstance, news: dict[str, dict[str, Any]]) -> None:
+    def __init__(self, instance: FakeInstance, reports: dict[str, StatusReport]) -> None:
         self.up = True
         self.changes = 0
-        super().__init__(instance, lambda: news, self._count)
+        super().__init__(instance, lambda: reports, self._count)
 
     def _count(self) -> None:
         self.changes += 1
 
 
-def why(member: Member) -> str:
+def reason_of(member: Member) -> str:
     return member.reason
 
 
 @pytest.fixture
-def news() -> dict[str, dict[str, Any]]:
-    return {"b": {"reaches": True}}
+def reports() -> dict[str, StatusReport]:
+    return {"b": status_report(can_reach_backends=True)}
 
 
 @pytest.fixture
@@ -46,9 +47,9 @@ def instance(tmp_path: Path) -> Iterator[FakeInstance]:
 
 @pytest.fixture
 def member(
-    instance: FakeInstance, news: dict[str, dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+    instance: FakeInstance, reports: dict[str, StatusReport], monkeypatch: pytest.MonkeyPatch
 ) -> Member:
-    made = Member(instance, news)
+    made = Member(instance, reports)
     monkeypatch.setattr(readiness, "has_usable_backend", lambda instance: made.up)
     return made
 
@@ -56,39 +57,43 @@ def member(
 def test_only_isolated_instance_becomes_unready_after_a_delay(member: Member) -> None:
     member.up = False
     member.check(100.0)
-    assert member.status_for_peers() == {"reaches": False}
+    assert not member.can_reach
     member.check(100.0 + ISOLATED_AFTER_S - 1)
-    assert not why(member)
+    assert not reason_of(member)
     member.check(100.0 + ISOLATED_AFTER_S)
-    assert why(member) == "this instance cannot reach any usable backend, although member b can reach some"
+    assert (
+        reason_of(member) == "this instance cannot reach any usable backend, although member b can reach some"
+    )
     member.up = True
     member.check(200.0)
-    assert not why(member)
+    assert not reason_of(member)
     assert member.changes == 2, "workers are notified of each change"
 
 
-def test_all_stay_ready_if_none_reaches_a_backend(member: Member, news: dict[str, dict[str, Any]]) -> None:
+def test_all_stay_ready_if_none_reaches_a_backend(member: Member, reports: dict[str, StatusReport]) -> None:
     member.up = False
     for at in range(100):
-        news["b"] = {"reaches": at < 5}  # Member b lost them too, and reports it later.
+        reports["b"] = status_report(
+            can_reach_backends=at < 5
+        )  # Member b lost them too, and reports it later.
         member.check(float(at))
-        assert not why(member)
-    news.clear()
+        assert not reason_of(member)
+    reports.clear()
     member.check(1_000.0)
-    assert not why(member)
+    assert not reason_of(member)
 
 
 def test_needs_backends_applies_regardless_of_other_members(
-    member: Member, news: dict[str, dict[str, Any]]
+    member: Member, reports: dict[str, StatusReport]
 ) -> None:
-    news.clear()
+    reports.clear()
     member.up = False
     config = member._instance.config
     node = config.node.model_copy(update={"needs_backends": True})
     member._instance.config = config.model_copy(update={"node": node})  # type: ignore[misc]
     member.check(0.0)
     member.check(ISOLATED_AFTER_S)
-    assert why(member) == "this instance cannot reach any usable backend"
+    assert reason_of(member) == "this instance cannot reach any usable backend"
 
 
 def test_backend_state_decides_whether_it_counts_as_reachable(instance: FakeInstance) -> None:
@@ -102,9 +107,9 @@ def test_backend_state_decides_whether_it_counts_as_reachable(instance: FakeInst
 
 def test_workers_report_isolation_on_the_ready_path() -> None:
     listener = replace(LISTENER, ready_path="/-/ready")
-    ask = b"GET /-/ready HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
+    request = b"GET /-/ready HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
     with Origin(response_script(response())) as origin, Proxy([origin], listener=listener) as proxy:
-        assert proxy.talk(ask).startswith(b"HTTP/1.1 200")
+        assert proxy.talk(request).startswith(b"HTTP/1.1 200")
         proxy.install(replace(proxy._plans, isolated=True))
-        assert proxy.talk(ask).startswith(b"HTTP/1.1 503")
+        assert proxy.talk(request).startswith(b"HTTP/1.1 503")
         assert proxy.talk(GET_CLOSE).endswith(b"ok"), "requests that still arrive are served"

@@ -12,9 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from peer_reports import status_report
 
 from cluster.fake_stores import FileStore
+from lb.cluster.calls import StatusReport
 from lb.cluster.registry_store import RefusedError, WriteNotStored
+from lb.cluster.transport.rpc import Replies
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.rollout import AppliedRollout
 from lb.config.schema import Config
@@ -106,7 +109,7 @@ class ReloaderRig:
         self.store = FileStore(self.data_dir)
         self.adopted: list[int] = []
         self.times = itertools.count(1_000.0)
-        self.others: dict[str, dict[str, Any]] = {}  # The status reported by other members.
+        self.others: Replies[StatusReport] = Replies({}, {})  # The status reported by other members.
 
     def write(self, text: str) -> None:
         self.path.write_text(text)
@@ -114,7 +117,7 @@ class ReloaderRig:
     async def parse(self) -> LoadedConfig:
         return load(str(self.path), {})
 
-    async def ask(self) -> dict[str, dict[str, Any]]:
+    async def query_members(self) -> Replies[StatusReport]:
         return self.others
 
     async def prepare(self, config: Config) -> None:
@@ -141,7 +144,7 @@ class ReloaderRig:
         self.resolver = Resolver(lambda: None, self.look_up)
         self.publisher = SnapshotPublisher(SnapshotBuilder("a", "lb-0"), self.sources, lambda *_: None)
         self.store.subscribe(lambda _: self.publisher.schedule_publish())
-        hands = ReloaderDeps(
+        dependencies = ReloaderDeps(
             parse=self.parse,
             prepare=self.prepare,
             activate=self.adopt,
@@ -151,10 +154,10 @@ class ReloaderRig:
             publisher=self.publisher,
             resolver=self.resolver,
             wall=partial(next, self.times),  # Every command gets a distinct timestamp.
-            query_members=self.ask,
+            query_members=self.query_members,
             member="a",
         )
-        self.reloader = Reloader(hands, self.in_force)
+        self.reloader = Reloader(dependencies, self.in_force)
         await self.reloader.start()
         self.worker = Worker(self, 0)
         self.publisher.attach(0, self.worker.send)
@@ -525,10 +528,10 @@ async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
         await rig.store.propose(weight)
-        foreseen = await rig.reloader.sync(BY, dry_run=True)
-        assert foreseen["dry_run"]
+        dry_run_reply = await rig.reloader.sync(BY, dry_run=True)
+        assert dry_run_reply["dry_run"]
         reply = await rig.reloader.sync(BY)
-        assert reply["changed"] == foreseen["changed"]
+        assert reply["changed"] == dry_run_reply["changed"]
         assert (reply["refused"], reply["dry_run"]) == ([], False)
         assert reply["revision"] == rig.store.registry.revision
 
@@ -568,9 +571,9 @@ async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) 
     async with house_of(tmp_path, preview("a0", "a1")) as rig:
         for build in range(1, 6):
             rig.write(preview(f"b{build}", f"c{build}"))
-            foreseen = await rig.reloader.reload(BY, dry_run=True)
+            dry_run_reply = await rig.reloader.reload(BY, dry_run=True)
             reply = await rig.reloader.reload(BY)
-            assert foreseen["refused"] == reply["refused"] == []
+            assert dry_run_reply["refused"] == reply["refused"] == []
         known = rig.store.registry.upstreams
         assert {"app", "b5", "c5"} <= set(known)
         assert len(known) == 5
@@ -580,7 +583,7 @@ async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) 
 @pytest.mark.usefixtures("small")
 async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -> None:
     async with house_of(tmp_path, preview("theirs", "filled", "free")) as rig:
-        rig.others = {"b": {"upstreams": ["app", "theirs"]}}
+        rig.others.received["b"] = status_report(upstreams=("app", "theirs"))
         by = Actor(member="a", source="api")
         put = PutBackend(upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=BackendFields())
         await rig.store.propose(put)
@@ -589,7 +592,7 @@ async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -
         assert set(rig.store.registry.upstreams) == {"app", "theirs", "filled", "new1", "new2"}
 
         rig.write(preview("new3", "new4"))
-        rig.others["c"] = {"error": "it does not answer"}
+        rig.others.errors["c"] = "no response"
         refused = (await rig.reloader.reload(BY))["refused"]
         assert [each["upstream"] for each in refused] == ["new3", "new4"]
         assert "theirs" in rig.store.registry.upstreams

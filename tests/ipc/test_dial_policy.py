@@ -106,7 +106,7 @@ def test_every_resolved_address_of_a_name_is_checked() -> None:
 
 
 def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
-    class Slow(dict[str, dict[str, list[str]]]):
+    class Slow(dict[str, list[str]]):
         def values(self) -> Any:
             if not meanwhile:
                 meanwhile.append(True)
@@ -114,9 +114,9 @@ def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
             return super().values()
 
     meanwhile: list[Any] = []
-    news = Slow(b={"admins": ["10.0.0.2:9000"]})
+    reports = Slow(b=["10.0.0.2:9000"])
     config, members = Config(), dict[int, Member]()
-    known = AdminEndpointTracker(lambda: (config, news, members))
+    known = AdminEndpointTracker(lambda: (config, reports, members))
 
     assert "10.0.0.2:9000" in known.current
     assert "10.0.0.2:9000" in meanwhile[0]

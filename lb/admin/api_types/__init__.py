@@ -7,8 +7,12 @@ in `/openapi.json` from them. Class names and docstrings are therefore published
 Import this package as `api`. At runtime each of its classes is just `dict`, so that neither the daemon
 nor the CLI spends startup time on them. `lb.admin.openapi` imports the submodules at the first
 request for `/openapi.json`.
+
+Peer calls are validated at runtime, so they name the real class, as in `api.routing.Request`. Before
+Python 3.12, pydantic can validate only the `TypedDict` of `typing_extensions`.
 """
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -21,6 +25,8 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name):
+        if name in ("dashboard", "registry", "routing"):
+            return import_module(f"{__name__}.{name}")
         if not name[0].isupper():  # The import system then loads the submodule of that name.
             raise AttributeError(name)
         return dict

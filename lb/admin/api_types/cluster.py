@@ -1,6 +1,8 @@
 """Responses about the cluster: its status, membership, recovery and config rollouts."""
 
-from typing import Annotated, Literal, NotRequired, TypedDict, get_args
+from typing import Annotated, Literal, NotRequired, get_args
+
+from typing_extensions import TypedDict
 
 from lb.admin.api_types.registry import Actor, ChangeStamp, Revision, RolloutRef, UnixTime
 from lb.admin.json_schema import SchemaKeywords

@@ -1,6 +1,8 @@
 """Responses about one instance: its status, config, plugins, probes and errors."""
 
-from typing import Annotated, NotRequired, Required, TypedDict
+from typing import Annotated, NotRequired, Required
+
+from typing_extensions import TypedDict
 
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
 from lb.admin.api_types.registry import Change, ChangeStamp, Latency, LockHolder, UnixTime

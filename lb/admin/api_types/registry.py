@@ -1,6 +1,8 @@
 """Responses about the registry: upstreams, backends, splits, clients, locks and their changes."""
 
-from typing import Annotated, NotRequired, Required, TypedDict
+from typing import Annotated, NotRequired, Required
+
+from typing_extensions import TypedDict
 
 from lb.admin.json_schema import SchemaKeywords
 from lb.model import REPORTED_HEALTHS, State

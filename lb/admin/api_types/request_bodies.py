@@ -1,6 +1,8 @@
 """Request bodies. The handlers parse them by hand, so that each error can have a hint."""
 
-from typing import Annotated, Literal, Required, TypedDict
+from typing import Annotated, Literal, Required
+
+from typing_extensions import TypedDict
 
 from lb.admin.api_types.registry import BackendState
 from lb.admin.json_schema import SchemaKeywords

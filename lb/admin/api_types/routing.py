@@ -1,6 +1,8 @@
 """Responses that explain the routing of a hypothetical or a recent request."""
 
-from typing import NotRequired, TypedDict
+from typing import NotRequired
+
+from typing_extensions import TypedDict
 
 from lb.admin.api_types.registry import BackendHealth, BackendState
 

@@ -20,8 +20,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Protocol, cast
 
-import orjson
-
 from lb.cluster.transport.frames import BODY_BYTES_MAX, BadFrameError, FrameKind, FrameReader, encode_frame
 from lb.cluster.transport.handshake import (
     AuthMode,
@@ -34,7 +32,6 @@ from lb.cluster.transport.handshake import (
 )
 from lb.cluster.transport.security import cert_fingerprint, cert_names, describe_tls_error
 from lb.errors import AccordError, InternalError
-from lb.support.json_types import JsonDict
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
 CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
@@ -89,9 +86,9 @@ class ConnectedPeer:
 
 
 class ConnectionState(Enum):
-    """The lifecycle state of a connection. `HANDSHAKE` is the handshake."""
+    """The lifecycle state of a connection."""
 
-    HANDSHAKE = "greeting"
+    HANDSHAKE = "handshake"
     OPEN = "open"
     CLOSED = "closed"
 
@@ -111,7 +108,7 @@ class ConnectionOwner(Protocol):
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
         """Deliver a message after checking its sender and recipient against the connection."""
 
-    def on_call(self, connection: PeerConnection, call_id: int, method: str, params: JsonDict) -> None:
+    def on_call(self, connection: PeerConnection, call_id: int, method: str, body: bytes) -> None:
         """Run the RPC handler for `method`, and send its result or an error."""
 
     def on_connection_closed(self, connection: PeerConnection, reason: Refusal | None) -> None:
@@ -139,7 +136,7 @@ class PeerConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        self._calls: dict[int, asyncio.Future[JsonDict]] = {}
+        self._calls: dict[int, asyncio.Future[bytes]] = {}
         self._last_call_id = 0
         self._buffered: list[bytes] | None = None  # Frames buffered after the first of this iteration.
         self._buffered_bytes = 0
@@ -191,7 +188,8 @@ class PeerConnection(asyncio.Protocol):
                 handler = self._handlers.get(kind)
                 if handler is None:
                     raise Refusal(
-                        "garbage", f"the peer violated the cluster protocol: unexpected frame of type {kind}"
+                        "malformed",
+                        f"the peer violated the cluster protocol: unexpected frame of type {kind}",
                     )
                 self.last_contact = self.last_byte_at
                 handler(body)
@@ -212,7 +210,7 @@ class PeerConnection(asyncio.Protocol):
         """Fail pending calls and resolve the lifecycle futures."""
         if isinstance(error, ssl.SSLError):
             # The peer rejected our certificate, or the data was modified in transit.
-            self.close(Refusal("lost", f"the connection was lost: {describe_tls_error(error)}"))
+            self.close(Refusal("tls-error", f"the connection was lost: {describe_tls_error(error)}"))
         self.close(self.reason)
         self._transport = None
         if not self.socket_closed.done():
@@ -290,16 +288,15 @@ class PeerConnection(asyncio.Protocol):
             self._flushed, self._flushed_at = flushed, now
         return now - self._flushed_at
 
-    async def call(self, method: str, params: JsonDict) -> JsonDict:
+    async def call(self, method: str, body: bytes) -> bytes:
         """
-        Call `method` on the peer and return its result. The caller must apply a timeout.
+        Send an encoded request and return the encoded reply. The caller must apply a timeout.
 
         Raises:
             PeerRefused: The peer rejected the call.
             PeerUnreachable: The connection is closed or lost, or too many calls are pending.
-            InternalError: The parameters do not fit in a frame.
+            InternalError: The request does not fit in a frame.
         """
-        body = orjson.dumps(params)
         name = method.encode()
         assert len(name) <= METHOD_CHARS_MAX, "internal error: a cluster call's name is too long"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
@@ -313,7 +310,7 @@ class PeerConnection(asyncio.Protocol):
                 f"too many calls to cluster member {self.address} are waiting for a response"
             )
         self._last_call_id = call_id = (self._last_call_id + 1) % _CALL_ID_LIMIT
-        future: asyncio.Future[JsonDict] = self._loop.create_future()
+        future: asyncio.Future[bytes] = self._loop.create_future()
         self._calls[call_id] = future
         self._write_frame(FrameKind.CALL, _CALL.pack(call_id, len(name)) + name + body)
         try:
@@ -321,8 +318,7 @@ class PeerConnection(asyncio.Protocol):
         finally:
             self._calls.pop(call_id, None)
 
-    def send_response(self, call_id: int, result: JsonDict) -> None:
-        body = orjson.dumps(result)
+    def send_response(self, call_id: int, body: bytes) -> None:
         if len(body) + _CALL_ID.size > BODY_BYTES_MAX:
             self.send_call_error(
                 call_id,
@@ -332,7 +328,7 @@ class PeerConnection(asyncio.Protocol):
                 ),
             )
         elif self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
-            self.close(Refusal("slow", "the peer is not reading the responses to its calls"))
+            self.close(Refusal("slow-reader", "the peer is not reading the responses to its calls"))
         elif self.state is ConnectionState.OPEN:
             self._write_frame(FrameKind.RESPONSE, _CALL_ID.pack(call_id) + body)
 
@@ -462,14 +458,12 @@ class PeerConnection(asyncio.Protocol):
             raise BadFrameError("a cluster member sent an incomplete request")
         call_id, size = _CALL.unpack_from(body)
         name = body[_CALL.size : _CALL.size + size]
-        params = _parse_json_object(body[_CALL.size + size :])
-        self._peers.on_call(self, call_id, name.decode("ascii", "replace"), params)
+        self._peers.on_call(self, call_id, name.decode("ascii", "replace"), body[_CALL.size + size :])
 
     def _on_response(self, body: bytes) -> None:
-        result = _parse_json_object(body[_CALL_ID.size :])
         future = self._pop_pending_call(body)
         if future is not None:
-            future.set_result(result)
+            future.set_result(body[_CALL_ID.size :])
 
     def _on_call_error(self, body: bytes) -> None:
         future = self._pop_pending_call(body)
@@ -477,7 +471,7 @@ class PeerConnection(asyncio.Protocol):
             error = decode_refusal(body[_CALL_ID.size :])
             future.set_exception(PeerRefused(error.code, error.message, error.hint))
 
-    def _pop_pending_call(self, body: bytes) -> asyncio.Future[JsonDict] | None:
+    def _pop_pending_call(self, body: bytes) -> asyncio.Future[bytes] | None:
         """Remove and return the future for a response, or None if the response is too late."""
         if len(body) < _CALL_ID.size:
             raise BadFrameError("truncated response from a cluster member")
@@ -506,13 +500,3 @@ class PeerConnection(asyncio.Protocol):
         frames, self._buffered, self._buffered_bytes = self._buffered, None, 0
         if frames and self._transport is not None:
             self._transport.write(b"".join(frames))
-
-
-def _parse_json_object(text: bytes) -> JsonDict:
-    try:
-        parsed = orjson.loads(text)
-    except orjson.JSONDecodeError:
-        raise BadFrameError("a cluster member's call or response is not valid JSON") from None
-    if not isinstance(parsed, dict):
-        raise BadFrameError("a cluster member's call or response is not a JSON object")
-    return parsed

@@ -1,18 +1,18 @@
 """
 The mutual authentication handshake that starts every peer connection.
 
-    dialer -> answerer   HELLO    protocol range, authentication mode, nonce, identity claim
-    answerer -> dialer   WELCOME  the same fields for the answerer
-    dialer -> answerer   PROOF    HMAC of the transcript
-    answerer -> dialer   PROOF    HMAC of the transcript
-    both ways            READY    the peer is admitted (or REFUSED, with a reason)
+    initiator -> responder   HELLO    protocol range, authentication mode, nonce, identity claim
+    responder -> initiator   WELCOME  the same fields for the responder
+    initiator -> responder   PROOF    HMAC of the transcript
+    responder -> initiator   PROOF    HMAC of the transcript
+    both ways                READY    the peer is admitted (or REFUSED, with a reason)
 
 The handshake runs inside TLS, but TLS alone may not authenticate the peer, because the certificate
 can be self-signed at startup. Each proof is therefore an HMAC-SHA256, keyed with the cluster
-secret, over HELLO, WELCOME and the fingerprint of the answerer's certificate. This binds both
+secret, over HELLO, WELCOME and the fingerprint of the responder's certificate. This binds both
 nonces, claims and protocol ranges to the connection (channel binding): a man in the middle must
-present its own certificate, and so receives a proof that the real answerer rejects. The two proofs
-use different labels, which prevents reflection. The dialer proves first, so an attacker that merely
+present its own certificate, and so receives a proof that the real responder rejects. The two proofs
+use different labels, which prevents reflection. The initiator proves first, so an attacker that merely
 connects obtains nothing from which to guess the secret.
 
 With certificates from the cluster CA, or on loopback without a secret, the same handshake runs with
@@ -27,17 +27,18 @@ from __future__ import annotations
 import hashlib
 import hmac
 import struct
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
 from enum import IntEnum
-from typing import Any, Final
+from typing import Annotated, Final
 
-import orjson
+from pydantic import AfterValidator, Field
 
+from lb.cluster.transport.rpc import MalformedMessageError, decode_message, encode_message
 from lb.errors import AccordError
 
 MAGIC: Final = b"accrdgrp"
-PROTOCOL: Final = (1, 1)  # The oldest and newest protocol versions supported.
+PROTOCOL: Final = (2, 2)  # The oldest and newest protocol versions supported.
 NONCE_BYTES: Final = 32
 BOOT_BYTES: Final = 8
 ID_MAX: Final = (1 << 63) - 1
@@ -47,10 +48,22 @@ ADDRESS_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 64
 LEVEL_MAX: Final = 1 << 16
 DETAIL_CHARS_MAX: Final = 500
+UPGRADE_HINT: Final = "run the same version of Accord on both instances"
 
 # Magic, oldest and newest protocol version, mode, purpose, boot ID, nonce, length of the claim.
 _GREETING: Final = struct.Struct("<8sHHBB8s32sH")
-_LABEL: Final = b"accord members 1: "
+_LABEL: Final = b"accord peer protocol: "
+
+
+def _check_printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("the text must be printable")
+    return text
+
+
+_PRINTABLE: Final = AfterValidator(_check_printable)
+ClusterId = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
+FeatureLevel = Annotated[int, Field(ge=0, le=LEVEL_MAX)]
 
 
 class AuthMode(IntEnum):
@@ -72,14 +85,14 @@ class ConnectionPurpose(IntEnum):
 class PeerIdentity:
     """The identity that an instance presents. It is trusted only after the handshake."""
 
-    cluster: str  # The cluster ID, or empty before joining.
-    member: int  # The member ID, or 0 before joining.
-    name: str
-    address: str
-    version: str
-    build: str
-    protocol: tuple[int, int]
-    level: int
+    cluster: Annotated[str, Field(max_length=CLUSTER_ID_CHARS_MAX), _PRINTABLE]  # Empty before joining.
+    member: Annotated[int, Field(ge=0, le=ID_MAX)]  # The member ID, or 0 before joining.
+    name: Annotated[str, Field(min_length=1, max_length=NAME_CHARS_MAX), _PRINTABLE]
+    address: Annotated[str, Field(max_length=ADDRESS_CHARS_MAX), _PRINTABLE]
+    version: Annotated[str, Field(max_length=VERSION_CHARS_MAX), _PRINTABLE]
+    build: Annotated[str, Field(max_length=VERSION_CHARS_MAX), _PRINTABLE]
+    feature_level: FeatureLevel
+    protocol: tuple[int, int] = PROTOCOL
 
     @property
     def is_member(self) -> bool:
@@ -88,17 +101,16 @@ class PeerIdentity:
 
     def to_bytes(self) -> bytes:
         """Encode the claim as JSON, without the protocol range, which is in the fixed header."""
-        return orjson.dumps(
-            {
-                "group": self.cluster,
-                "member": self.member,
-                "name": self.name,
-                "address": self.address,
-                "version": self.version,
-                "build": self.build,
-                "level": self.level,
-            }
-        )
+        return encode_message({key: value for key, value in asdict(self).items() if key != "protocol"})
+
+
+@dataclass(frozen=True, slots=True)
+class _RefusalBody:
+    """The JSON in a REFUSED or FAILURE frame. Every protocol version must be able to read it."""
+
+    code: str
+    detail: str
+    hint: str = ""
 
 
 class Refusal(AccordError):  # noqa: N818  # Primarily a protocol response.
@@ -115,23 +127,21 @@ class Refusal(AccordError):  # noqa: N818  # Primarily a protocol response.
 
     def to_bytes(self) -> bytes:
         """Encode the body of a REFUSED frame."""
-        return orjson.dumps(
-            {
-                "code": self.code,
-                "detail": self.message[:DETAIL_CHARS_MAX],
-                "hint": self.hint[:DETAIL_CHARS_MAX],
-            }
-        )
+        detail, hint = self.message[:DETAIL_CHARS_MAX], self.hint[:DETAIL_CHARS_MAX]
+        return encode_message(_RefusalBody(self.code, detail, hint))
 
 
 def decode_refusal(body: bytes) -> Refusal:
     """Decode the body of a REFUSED frame. Its text comes from the peer and is untrusted."""
-    fields = _parse_json_object(body)
-    code, detail, hint = (fields.get(key) for key in ("code", "detail", "hint"))
-    if not isinstance(code, str) or not isinstance(detail, str):
+    try:
+        sent = decode_message(_RefusalBody, body)
+    except MalformedMessageError:
         return Refusal("refused", "no reason was given", from_peer=True)
-    hint = hint if isinstance(hint, str) else ""
-    return Refusal(code[:64], detail[:DETAIL_CHARS_MAX], hint[:DETAIL_CHARS_MAX], from_peer=True)
+    if sent.code == "garbage":  # Protocol 1 rejects the claim before it compares the versions.
+        message = f"the peer supports only peer protocol 1, but this instance supports {PROTOCOL[1]}"
+        return Refusal("protocol", message, UPGRADE_HINT, from_peer=True)
+    detail, hint = sent.detail[:DETAIL_CHARS_MAX], sent.hint[:DETAIL_CHARS_MAX]
+    return Refusal(sent.code[:64], detail, hint, from_peer=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +150,7 @@ class HandshakeParams:
     The local inputs to a handshake.
 
     Attributes:
-        secrets: The accepted secrets; a dialer uses the first. In modes without a secret, this
+        secrets: The accepted secrets; an initiator uses the first. In modes without a secret, this
             holds one empty value.
         boot_id: A random ID per process, which also detects a connection to the process itself.
     """
@@ -163,15 +173,27 @@ class Greeting:
     claim: PeerIdentity
 
     @classmethod
-    def decode(cls, body: bytes) -> Greeting:
-        """Decode a frame body. Raise Refusal if it is malformed."""
+    def decode(cls, body: bytes, local: PeerIdentity) -> Greeting:
+        """Decode a frame body. Raise Refusal if it is malformed, or if `local` lacks its protocol."""
         if body[: len(MAGIC)] != MAGIC[: len(body)] or len(body) < _GREETING.size:
-            raise Refusal("garbage", "the peer did not send a cluster handshake")
+            raise Refusal("malformed", "the peer did not send a cluster handshake")
         _, oldest, newest, mode, purpose, boot_id, nonce, size = _GREETING.unpack_from(body)
         text = body[_GREETING.size :]
         if len(text) != size or purpose not in tuple(ConnectionPurpose) or oldest > newest:
-            raise Refusal("garbage", "the peer sent a malformed cluster handshake")
-        claim = _decode_peer_identity(_parse_json_object(text), (oldest, newest))
+            raise Refusal("malformed", "the peer sent a malformed cluster handshake")
+        # The versions are compared first, because another version may have a different claim.
+        if newest < local.protocol[0] or oldest > local.protocol[1]:
+            raise Refusal(
+                "protocol",
+                f"{local.name} (Accord {local.version}) supports peer protocol "
+                f"{_format_protocol_range(*local.protocol)}, but the other instance supports "
+                f"{_format_protocol_range(oldest, newest)}",
+                UPGRADE_HINT,
+            )
+        try:
+            claim = replace(decode_message(PeerIdentity, text), protocol=(oldest, newest))
+        except MalformedMessageError as error:
+            raise Refusal("malformed", f"the peer's cluster handshake is invalid: {error.message}") from None
         return cls(mode, ConnectionPurpose(purpose), boot_id, nonce, claim)
 
 
@@ -192,18 +214,18 @@ class _Handshake:
         self.purpose = ConnectionPurpose.LINK
         self.protocol = 0
         self.secret: bytes | None = None  # The secret with which both sides authenticated.
-        self._certificate = b""  # The answerer's certificate fingerprint, as seen by this side.
+        self._certificate = b""  # The responder's certificate fingerprint, as seen by this side.
         self._hello = b""
         self._welcome = b""
 
     def _validate_greeting(self, body: bytes) -> Greeting:
         """Decode and validate the peer's greeting, which is not authenticated yet."""
-        greeting = Greeting.decode(body)
+        greeting = Greeting.decode(body, self.local.claim)
         claim, local = greeting.claim, self.local
         self.peer, self.boot_id = claim, greeting.boot_id
         if greeting.mode != local.mode:
             raise Refusal(
-                "security",
+                "auth-mismatch",
                 "authentication mismatch: one side uses "
                 f"{_format_auth_mode(greeting.mode)}, and the other "
                 f"uses {_format_auth_mode(local.mode)}",
@@ -211,29 +233,20 @@ class _Handshake:
             )
         if greeting.boot_id == local.boot_id:
             raise Refusal(
-                "ourselves", "the address of the other cluster member belongs to this instance itself"
+                "self-connection", "the address of the other cluster member belongs to this instance itself"
             )
         if claim.is_member and (claim.cluster, claim.member) == (local.claim.cluster, local.claim.member):
             raise Refusal(
-                "same-member",
+                "same-member-id",
                 f"{claim.name} has the same member ID as {local.claim.name}",
                 "one of the two data_dirs is a copy: empty the copied directory, and "
                 "restart its instance to rejoin",
             )
-        newest = min(claim.protocol[1], local.claim.protocol[1])
-        if newest < max(claim.protocol[0], local.claim.protocol[0]):
-            raise Refusal(
-                "protocol",
-                f"{claim.name} supports peer protocol "
-                f"{_format_protocol_range(claim)}, but {local.claim.name} "
-                f"supports {_format_protocol_range(local.claim)}",
-                "upgrade the older instance; only consecutive versions are compatible",
-            )
-        self.protocol = newest
+        self.protocol = min(claim.protocol[1], local.claim.protocol[1])
         return greeting
 
     def _compute_proof(self, secret: bytes, role: bytes) -> bytes:
-        """Return the transcript's HMAC for `role`: b"dialer" or b"answerer"."""
+        """Return the transcript's HMAC for `role`: b"initiator" or b"responder"."""
         sizes = struct.pack("<II", len(self._hello), len(self._welcome))
         transcript = hashlib.sha256(sizes + self._hello + self._welcome + self._certificate).digest()
         return hmac.digest(secret, _LABEL + role + transcript, "sha256")
@@ -255,12 +268,12 @@ class ClientHandshake(_Handshake):
         """Process WELCOME and return the body of this side's PROOF."""
         self._validate_greeting(body)
         self._welcome = body
-        return self._compute_proof(self.local.secrets[0], b"dialer")
+        return self._compute_proof(self.local.secrets[0], b"initiator")
 
     def verify_proof(self, body: bytes) -> None:
-        """Verify the answerer's PROOF, or raise Refusal."""
+        """Verify the responder's PROOF, or raise Refusal."""
         secret = self.local.secrets[0]
-        if not hmac.compare_digest(body, self._compute_proof(secret, b"answerer")):
+        if not hmac.compare_digest(body, self._compute_proof(secret, b"responder")):
             raise _auth_failed_error()
         self.secret = secret
 
@@ -285,17 +298,17 @@ class ServerHandshake(_Handshake):
         return self._welcome
 
     def verify_proof(self, body: bytes) -> bytes:
-        """Verify the dialer's PROOF, or raise Refusal. Return the body of this side's PROOF."""
+        """Verify the initiator's PROOF, or raise Refusal. Return the body of this side's PROOF."""
         # Try every secret, so that the timing does not reveal which one matched.
         matches = [
             secret
             for secret in self.local.secrets
-            if hmac.compare_digest(body, self._compute_proof(secret, b"dialer"))
+            if hmac.compare_digest(body, self._compute_proof(secret, b"initiator"))
         ]
         if not matches:
             raise _auth_failed_error()
         self.secret = matches[0]
-        return self._compute_proof(matches[0], b"answerer")
+        return self._compute_proof(matches[0], b"responder")
 
 
 def _auth_failed_error() -> Refusal:
@@ -306,49 +319,10 @@ def _auth_failed_error() -> Refusal:
     )
 
 
-def _decode_peer_identity(fields: Mapping[str, Any], protocol: tuple[int, int]) -> PeerIdentity:
-    claim = PeerIdentity(
-        _get_string(fields, "group", CLUSTER_ID_CHARS_MAX),
-        _get_int(fields, "member", ID_MAX),
-        _get_string(fields, "name", NAME_CHARS_MAX),
-        _get_string(fields, "address", ADDRESS_CHARS_MAX),
-        _get_string(fields, "version", VERSION_CHARS_MAX),
-        _get_string(fields, "build", VERSION_CHARS_MAX),
-        protocol,
-        _get_int(fields, "level", LEVEL_MAX),
-    )
-    if not claim.name:
-        raise Refusal("garbage", "the peer's cluster handshake has no valid member name")
-    return claim
-
-
-def _get_string(fields: Mapping[str, Any], key: str, length_max: int) -> str:
-    value = fields.get(key)
-    if not isinstance(value, str) or len(value) > length_max or not value.isprintable():
-        raise Refusal("garbage", f"the peer's cluster handshake has an invalid {key}")
-    return value
-
-
-def _get_int(fields: Mapping[str, Any], key: str, value_max: int) -> int:
-    value = fields.get(key)
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= value_max:
-        raise Refusal("garbage", f"the peer's cluster handshake has an invalid {key}")
-    return value
-
-
-def _parse_json_object(text: bytes) -> Mapping[str, Any]:
-    try:
-        fields = orjson.loads(text)
-    except orjson.JSONDecodeError:
-        return {}
-    return fields if isinstance(fields, dict) else {}
-
-
 def _format_auth_mode(mode: int) -> str:
     words: Sequence[str] = ("neither certificates nor a secret", "a secret", "certificates")
     return words[mode] if mode < len(words) else "an unknown method"
 
 
-def _format_protocol_range(claim: PeerIdentity) -> str:
-    oldest, newest = claim.protocol
+def _format_protocol_range(oldest: int, newest: int) -> str:
     return f"{oldest}" if oldest == newest else f"{oldest} to {newest}"

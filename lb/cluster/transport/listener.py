@@ -198,7 +198,9 @@ class RejectedDuplicateTracker:
     def refuse(self, name: str) -> Refusal:
         """Record a duplicate of member `name`, and return the refusal to send to it."""
         self._refused_at[name] = self._now()
-        return Refusal("second", f"{name} is already running at its registered address", COPIED_DATA_DIR_HINT)
+        return Refusal(
+            "duplicate-member", f"{name} is already running at its registered address", COPIED_DATA_DIR_HINT
+        )
 
     def describe_recent(self) -> str:
         """Describe recently rejected duplicates for the operator, or return an empty string."""

@@ -22,7 +22,7 @@ import os
 import random
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -39,6 +39,7 @@ from lb.cluster.transport.handshake import (
     BOOT_BYTES,
     NONCE_BYTES,
     PROTOCOL,
+    UPGRADE_HINT,
     AuthMode,
     ClientHandshake,
     ConnectionPurpose,
@@ -49,10 +50,17 @@ from lb.cluster.transport.handshake import (
 )
 from lb.cluster.transport.listener import PeerListener, RejectedDuplicateTracker, is_loopback
 from lb.cluster.transport.resolver import PeerResolver
+from lb.cluster.transport.rpc import (
+    Call,
+    MalformedMessageError,
+    R,
+    RpcHandler,
+    decode_message,
+    encode_message,
+)
 from lb.cluster.transport.security import PeerCredentials, describe_tls_error
 from lb.errors import AccordError, OperatorError
 from lb.raft.codec import BadMessageError, peek_sender_recipient
-from lb.support.json_types import JsonDict
 
 __all__ = [
     "PROTOCOL",
@@ -64,14 +72,11 @@ __all__ = [
     "PeerTimeout",
     "PeerTransport",
     "PeerUnreachable",
-    "RpcHandler",
 ]
 
 log = logging.getLogger(__name__)
 
-RpcHandler = Callable[[PeerIdentity, JsonDict], Awaitable[JsonDict]]
-
-OPEN_METHODS: Final = frozenset({"who", "join", "invite"})  # Non-members may call these.
+MALFORMED_REPLY: Final = "malformed-reply"  # The code of the error for a reply that fails validation.
 CONNECT_TIMEOUT_S: Final = 2.0  # Covers connecting and the whole handshake.
 CALLERS_MAX: Final = 64  # Maximum inbound RPC-only connections.
 INBOUND_CALLS_MAX: Final = 256  # Maximum concurrent inbound RPCs.
@@ -112,7 +117,7 @@ class PeerTransport:
             existing connections are reopened.
         on_message: Receives the sender's member ID and an encoded message. All messages from one read are
             delivered in one loop iteration. Raising AccordError closes the connection.
-        methods: The RPC handlers, by name.
+        handlers: The calls that this instance serves.
         rejection_reason: Returns the reason to reject a peer, or an empty string.
         on_gone: Receives the ID of a member whose address refuses connections.
     """
@@ -122,7 +127,7 @@ class PeerTransport:
         claim: Callable[[], PeerIdentity],
         security: PeerCredentials,
         on_message: Callable[[int, bytes], None],
-        methods: Mapping[str, RpcHandler],
+        handlers: Iterable[RpcHandler],
         rejection_reason: Callable[[PeerIdentity], str],
         on_gone: Callable[[int], None] = lambda _: None,
         rng: random.Random | None = None,
@@ -130,7 +135,7 @@ class PeerTransport:
         self._claim = claim
         self._security = security
         self._on_message = on_message
-        self._methods = methods
+        self._handlers = {each.call.method: each for each in handlers}
         self._rejection_reason = rejection_reason
         self._on_gone = on_gone
         self._rng = rng or random.Random()
@@ -207,9 +212,9 @@ class PeerTransport:
         conn = self._send_conns.get(to)
         return conn is not None and conn.send(data)
 
-    async def call(self, to: int | str, method: str, params: JsonDict, seconds: float) -> JsonDict:
+    async def call(self, to: int | str, request: Call[R], seconds: float) -> R:
         """
-        Call `method` on a peer and return its result.
+        Send a request to a peer and return its validated reply.
 
         Args:
             to: A member ID, or an address to connect to for this call only.
@@ -219,21 +224,28 @@ class PeerTransport:
         Raises:
             PeerUnreachable: There is no usable connection. If `sent` is set, the call may still
                 have been executed.
-            PeerRefused: The peer rejected the connection or the call.
+            PeerRefused: The peer rejected the connection or the call, or its reply is malformed.
             PeerTimeout: No response arrived, so the outcome is unknown.
         """
+        method, body = request.method, encode_message(request)
+        peer = to if isinstance(to, str) else self._name_of(to)
         addresses = await self._resolve(to) if isinstance(to, str) else []
         try:
             async with asyncio.timeout(seconds):
                 if isinstance(to, str):
-                    return await self._call_over_temporary_connection(to, addresses, method, params)
-                conn = self._send_conns.get(to)
-                if conn is None:
-                    raise PeerUnreachable(f"no connection to cluster member {self._name_of(to)}")
-                return await conn.call(method, params)
+                    body = await self._call_over_temporary_connection(to, addresses, method, body)
+                elif conn := self._send_conns.get(to):
+                    body = await conn.call(method, body)
+                else:
+                    raise PeerUnreachable(f"no connection to cluster member {peer}")
+            reply: R = decode_message(request.reply_type, body)
         except TimeoutError:
-            source = to if isinstance(to, str) else self._name_of(to)
-            raise PeerTimeout(f"{source} did not respond to the {method} call within {seconds:g} s") from None
+            raise PeerTimeout(f"{peer} did not respond to the {method} call within {seconds:g} s") from None
+        except MalformedMessageError as error:
+            detail = f"{peer} sent a malformed reply to the {method} call: {error.message}"
+            self._log_once(MALFORMED_REPLY, peer, f"{detail} ({UPGRADE_HINT})")
+            raise PeerRefused(MALFORMED_REPLY, detail, UPGRADE_HINT) from None
+        return reply
 
     # Callbacks from connections
 
@@ -249,9 +261,9 @@ class PeerTransport:
         if expected is not None and (peer.member, peer.name) != expected:
             member, name = expected
             if peer.name == name and not peer.is_member:
-                raise Refusal("no-member", f"{name} has not finished joining the cluster")
+                raise Refusal("not-joined", f"{name} has not finished joining the cluster")
             raise Refusal(
-                "somebody-else",
+                "unexpected-member",
                 f"{connection.address} is member {peer.name} (ID {peer.member:x}), but {name} (ID "
                 f"{member:x}) was expected",
             )
@@ -260,14 +272,14 @@ class PeerTransport:
         if connection.purpose is ConnectionPurpose.LINK and not connection.is_same_cluster:
             if local.is_member and peer.is_member:
                 raise Refusal(
-                    "other-group",
+                    "other-cluster",
                     f"{peer.name} belongs to cluster {peer.cluster}, but {local.name} belongs to "
                     f"cluster {local.cluster}",
                     "to move an instance to another cluster, stop it, remove raft/ from its "
                     "data_dir, and start it again",
                 )
             raise Refusal(
-                "no-member", f"{(local if peer.is_member else peer).name} has not joined the cluster yet"
+                "not-joined", f"{(local if peer.is_member else peer).name} has not joined the cluster yet"
             )
         if self._is_duplicate_member(connection):
             raise self.duplicates.refuse(peer.name)
@@ -326,19 +338,20 @@ class PeerTransport:
             )
         self._on_message(connection.peer.member, data)
 
-    def on_call(self, connection: PeerConnection, call_id: int, method: str, params: JsonDict) -> None:
-        if method not in OPEN_METHODS and not connection.is_same_cluster:
-            detail = f"only cluster members may call {method}"
-            connection.send_call_error(call_id, CallRefused("not-a-member", detail))
-        elif method not in self._methods:
+    def on_call(self, connection: PeerConnection, call_id: int, method: str, body: bytes) -> None:
+        handler = self._handlers.get(method)
+        if handler is None:
             detail = f"{connection.local.name} does not support the call {method[:64]!r}"
             connection.send_call_error(call_id, CallRefused("unknown-method", detail))
+        elif handler.call.members_only and not connection.is_same_cluster:
+            detail = f"only cluster members may call {method}"
+            connection.send_call_error(call_id, CallRefused("not-a-member", detail))
         elif self._running >= INBOUND_CALLS_MAX:
             detail = f"too many calls are in progress between cluster members (limit {INBOUND_CALLS_MAX})"
             connection.send_call_error(call_id, CallRefused("busy", detail, "try again"))
         else:
             self._running += 1
-            task = self._start_task(self._run_handler(connection, call_id, method, params))
+            task = self._start_task(self._run_handler(connection, call_id, handler, body))
             task.add_done_callback(lambda done: self._on_handler_done(done, connection, call_id, method))
 
     def on_connection_closed(self, connection: PeerConnection, reason: Refusal | None) -> None:
@@ -482,11 +495,11 @@ class PeerTransport:
         return found
 
     async def _call_over_temporary_connection(
-        self, address: str, addresses: Sequence[tuple[str, int]], method: str, params: JsonDict
-    ) -> JsonDict:
+        self, address: str, addresses: Sequence[tuple[str, int]], method: str, body: bytes
+    ) -> bytes:
         connection = await self._dial(address, addresses, ConnectionPurpose.CALLS)
         try:
-            return await connection.call(method, params)
+            return await connection.call(method, body)
         finally:
             connection.close()
 
@@ -505,19 +518,22 @@ class PeerTransport:
     # Inbound RPCs
 
     async def _run_handler(
-        self, connection: PeerConnection, call_id: int, method: str, params: JsonDict
+        self, connection: PeerConnection, call_id: int, handler: RpcHandler, body: bytes
     ) -> None:
+        method = handler.call.method
         try:
             async with asyncio.timeout(HANDLER_TIMEOUT_S):
-                result = await self._methods[method](connection.peer, params)
-        except CallRefused as refused:
-            connection.send_call_error(call_id, refused)
+                reply = await handler.run(decode_message(handler.call, body), connection.peer)
+        except MalformedMessageError as error:
+            detail = f"{connection.local.name} received a malformed {method} call: {error.message}"
+            connection.send_call_error(call_id, CallRefused("bad-request", detail, UPGRADE_HINT))
         except AccordError as error:
-            connection.send_call_error(call_id, CallRefused("failed", error.message, error.hint))
+            code = getattr(error, "code", "conflict")
+            connection.send_call_error(call_id, CallRefused(code, error.message, error.hint))
         except TimeoutError:
-            connection.send_call_error(call_id, CallRefused("slow", f"{method} timed out"))
+            connection.send_call_error(call_id, CallRefused("timeout", f"{method} timed out"))
         else:
-            connection.send_response(call_id, result)
+            connection.send_response(call_id, encode_message(reply))
 
     def _on_handler_done(
         self, done: asyncio.Task[None], connection: PeerConnection, call_id: int, method: str
@@ -529,7 +545,9 @@ class PeerTransport:
             )
             connection.send_call_error(
                 call_id,
-                CallRefused("bug", f"{method} failed; see the log of the member that handled the call"),
+                CallRefused(
+                    "internal-error", f"{method} failed; see the log of the member that handled the call"
+                ),
             )
 
     # Connection monitoring
@@ -577,7 +595,7 @@ class PeerTransport:
         elif (local.cluster, local.member) != (claim.cluster, claim.member) or (
             connection.secret is not None and connection.secret not in self._security.secrets
         ):
-            connection.close()  # Our ID or secret changed, so the dialer must reconnect.
+            connection.close()  # Our ID or secret changed, so the initiator must reconnect.
 
     async def _watch_certificates(self) -> None:
         """Reload changed certificate files periodically. Open connections are unaffected."""
@@ -644,7 +662,7 @@ class PeerTransport:
         self._log_once("unreachable", link.name, f"cannot reach {link.name}: {reason}")
 
     def _log_refusal(self, connection: PeerConnection, reason: Refusal) -> None:
-        if reason.code == "no-member":
+        if reason.code == "not-joined":
             return
         # Never deduplicate by an unauthenticated name, because a client can invent any number.
         claimed = connection.peer.name if connection.is_peer_known else ""

@@ -25,10 +25,13 @@ from typing import Final
 from uuid import uuid4
 
 import orjson
+from pydantic import NonNegativeInt
 
+from lb.cluster.calls import RenewLock
 from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
+from lb.cluster.transport.rpc import Call
 from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
 from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
@@ -94,11 +97,11 @@ class OrderFailure:
     """
 
     ca: str
-    count: int
+    count: NonNegativeInt
     at: float
     reason: str
     refused: bool  # True if the CA refused the order; False for a local disk or network error.
-    transient: int = 0  # Consecutive transient errors since then, which `count` excludes.
+    transient: NonNegativeInt = 0  # Consecutive transient errors since then, which `count` excludes.
 
     def backoff_s(self, pair: CertKeyPair | None = None) -> float:
         """Return the seconds until the next attempt; `pair` is the certificate to be renewed."""
@@ -117,8 +120,31 @@ class OrderFailure:
         return abs(now - self.at) < self.backoff_s(pair)
 
     def to_tuple(self) -> tuple[str, int, float, str, bool]:
-        """Serialise a non-transient failure in the format that older versions can also read."""
+        """Serialise a non-transient failure for the next controller."""
         return self.ca, self.count, self.at, self.reason, self.refused
+
+
+@dataclass(frozen=True, slots=True)
+class SharedCertificate:
+    """
+    A member's certificate for a hostname, and the CA's last refusal with the order's settings.
+
+    The reply is empty if the member's config lacks the hostname. The times are Unix times, or 0 if
+    there is no certificate. `encrypted_pem` holds the certificate and its key.
+    """
+
+    challenge: str = ""
+    profile: str | None = None
+    refusal: OrderFailure | None = None
+    not_before: float = 0.0
+    not_after: float = 0.0
+    encrypted_pem: str = ""
+
+
+class GetCertificate(Call[SharedCertificate], method="certificate"):
+    """Get a member's ACME certificate for a hostname."""
+
+    hostname: str
 
 
 def most_urgent_hostname(
@@ -147,17 +173,16 @@ def most_urgent_hostname(
     return min(due, key=priority, default=None)
 
 
-def is_newer_certificate(response: JsonDict, ours: CertKeyPair | None, now: float) -> bool:
+def is_newer_certificate(response: SharedCertificate, ours: CertKeyPair | None, now: float) -> bool:
     """
     Return whether a member's response has a certificate that should replace `ours`.
 
     The latest certificate wins even if it expires sooner, because the other one may have been
-    revoked or have another profile. Older versions report only the expiry.
+    revoked or have another profile.
     """
-    ends: float = response.get("ends", 0.0)
-    if ours is None or "starts" not in response or ends <= now:
-        return ends > (ours.not_after if ours else 0.0)
-    return bool((response["starts"], ends) > (ours.not_before, ours.not_after))
+    if ours is None or response.not_after <= now:
+        return response.not_after > (ours.not_after if ours else 0.0)
+    return (response.not_before, response.not_after) > (ours.not_before, ours.not_after)
 
 
 def challenge_type(name: str, dns: AcmeDns | None, acme_names: Collection[str]) -> str:
@@ -240,22 +265,22 @@ class AcmeManager:
         for name, each in self._failures.items():
             self._failures[name] = replace(each, count=min(each.count, RELOAD_FAILURES_MAX))
 
-    async def share_certificate_with_peer(self, _: object, params: JsonDict) -> JsonDict:
+    async def share_certificate_with_peer(self, request: GetCertificate) -> SharedCertificate:
         """
         Handle a peer's query: return a hostname's certificate and key (encrypted) and refusal.
         """
-        name, account = params.get("name"), self._certificates.account
-        if not isinstance(name, str) or account is None or name not in self._cert_paths():
-            return {}
+        name, account = request.hostname, self._certificates.account
+        if account is None or name not in self._cert_paths():
+            return SharedCertificate()
         pair, failure = self._served_cert(name), self._last_failure(name)
-        return {
-            "starts": pair.not_before if pair else 0.0,
-            "ends": pair.not_after if pair else 0.0,
-            "pair": account.encrypt(pair.pem, name) if pair else "",
-            "failure": failure.to_tuple() if failure and failure.refused else None,
-            "challenge": self._challenge_type(name),
-            "profile": self._config().acme.profile,
-        }
+        return SharedCertificate(
+            challenge=self._challenge_type(name),
+            profile=self._config().acme.profile,
+            refusal=replace(failure, transient=0) if failure and failure.refused else None,
+            not_before=pair.not_before if pair else 0.0,
+            not_after=pair.not_after if pair else 0.0,
+            encrypted_pem=account.encrypt(pair.pem, name) if pair else "",
+        )
 
     async def run(self) -> None:
         """Process due certificates one at a time, until cancelled."""
@@ -387,7 +412,7 @@ class AcmeManager:
         while True:
             await asyncio.sleep(LOCK_TTL_S / 6)
             with suppress(*PROPOSAL_ERRORS):  # At worst, another member orders the certificate too.
-                await LeaderRpc(self._cluster).renew_lock(lock, token)
+                await LeaderRpc(self._cluster).call_leader(RenewLock(lock, token))
 
     async def _order_without_lock_if_urgent(self, name: str, account: AcmeAccount, reason: str) -> None:
         """Order without the cluster lock if there is no time left to wait for it."""
@@ -435,10 +460,10 @@ class AcmeManager:
         That is the case if a newer certificate was copied from a member, if a backoff applies, or
         if a member cannot serve the challenge yet.
         """
-        responses = await self._cluster.call_all_members("certificate", {"name": name}, PEER_TIMEOUT_S)
+        responses = (await self._cluster.call_all_members(GetCertificate(name), PEER_TIMEOUT_S)).received
         for member, response in responses.items():
             if is_newer_certificate(response, self._served_cert(name), self._wall_clock()):
-                pem = account.decrypt(response["pair"], name)
+                pem = account.decrypt(response.encrypted_pem, name)
                 if pem is None:
                     log.warning(
                         "cannot decrypt the certificate from cluster member %s: its ACME secret "
@@ -454,7 +479,7 @@ class AcmeManager:
         if self._challenge_type(name) == DNS_01:
             return False
         # The CA may send an HTTP-01 challenge to any member, and some have not been reloaded yet.
-        unable = sorted(member for member, response in responses.items() if not response)
+        unable = sorted(member for member, response in responses.items() if not response.challenge)
         if unable and name not in self._waiting_since:
             log.info(
                 "%s: delaying the certificate request until %s can serve the ACME challenge",
@@ -463,17 +488,12 @@ class AcmeManager:
             )
         return bool(unable) and not self._has_waited_too_long(name)
 
-    def _adopt_refusal(self, name: str, response: JsonDict) -> None:
+    def _adopt_refusal(self, name: str, response: SharedCertificate) -> None:
         """Apply a member's backoff, unless its order differed from the one that this instance would place."""
-        if not response.get("failure"):
+        if (failure := response.refusal) is None:
             return
-        acme, known, failure = (
-            self._config().acme,
-            self._last_failure(name),
-            OrderFailure(*response["failure"]),
-        )
-        # Older versions use only HTTP-01 and no profile, and report neither.
-        refused_order = failure.ca, response.get("challenge", HTTP_01), response.get("profile")
+        acme, known = self._config().acme, self._last_failure(name)
+        refused_order = failure.ca, response.challenge, response.profile
         own_order = acme.directory, self._challenge_type(name), acme.profile
         if refused_order == own_order and (known is None or failure.at > known.at):
             self._record_outcome(name, failure)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +13,11 @@ from admin_harness import AdminHarness, AdminResponse, Rollouts
 from store_servers import SERVERS, Server
 
 from e2e.harness import free_ports
-from lb.admin.middleware import wall_time
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
-from lb.cluster.transport.peers import PeerIdentity
 from lb.config.schema import Cluster as ClusterConfig
+from lb.support.wall_clock import wall_time
 
 SECRET = "a-secret-of-the-tests-0123456789"
 WAIT_TIMEOUT_S = 60.0
@@ -43,9 +42,6 @@ class MemberAdmin(AdminHarness):
         await group.open()
         operations = ClusterOperations(group)
 
-        async def standing(_: PeerIdentity, __: Mapping[str, Any]) -> dict[str, Any]:
-            return operations.status_report_for_peers()
-
         self.instance.store = group
         self.instance.cluster = operations  # type: ignore[assignment]  # The fake's place.
         self.instance.rollouts = Rollouts(group)  # type: ignore[arg-type]  # It only proposes.
@@ -54,7 +50,7 @@ class MemberAdmin(AdminHarness):
         group.subscribe_applied(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
-        await group.serve(self._group_sock, {**operations.rpc_handlers(), "standing": standing})
+        await group.serve(self._group_sock, operations.rpc_handlers())
 
     async def _close(self) -> None:
         await super()._close()

@@ -7,10 +7,10 @@ import os
 import random
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -23,12 +23,11 @@ from lb.cluster.transport.handshake import (
     PeerIdentity,
 )
 from lb.cluster.transport.peers import (
-    PROTOCOL,
     CallRefused,
     PeerCredentials,
     PeerTransport,
-    RpcHandler,
 )
+from lb.cluster.transport.rpc import Call, RpcHandler
 from lb.cluster.transport.security import cert_fingerprint
 from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
@@ -36,11 +35,12 @@ from lb.raft.messages import Message, MessageType
 from lb.support.json_types import JsonDict
 from waiting import async_until
 
-GROUP = "0af1" * 8
+CLUSTER_ID = "0af1" * 8
 SECRET = b"correct horse battery staple"
 WAIT_TIMEOUT_S = 30.0
 
 Result = TypeVar("Result")
+Method = Callable[[PeerIdentity, JsonDict], Awaitable[JsonDict]]
 
 
 def run(work: Coroutine[Any, Any, Result]) -> Result:
@@ -52,10 +52,23 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
 until = partial(async_until, timeout_s=WAIT_TIMEOUT_S, step_s=0.002)
 
 
-def claim_of(name: str, member: int = 0, group: str = GROUP, **other: Any) -> PeerIdentity:
-    said: dict[str, Any] = {"version": "1.0", "build": "b1", "protocol": PROTOCOL, "level": 1}
-    address = other.pop("address", "127.0.0.1:1")
-    return PeerIdentity(group if member else "", member, name, address, **{**said, **other})
+def claim_of(name: str, member: int = 0, cluster: str = CLUSTER_ID, **other: Any) -> PeerIdentity:
+    fields: dict[str, Any] = {"address": "127.0.0.1:1", "version": "1.0", "build": "b1", "feature_level": 1}
+    return PeerIdentity(cluster if member else "", member, name, **{**fields, **other})
+
+
+@cache
+def call_type(method: str) -> Any:
+    """Return a type of call that carries any JSON object. Non-members may call `identity`."""
+
+    class AnyCall(Call[JsonDict], method=method, members_only=method != "identity"):
+        params: JsonDict
+
+    return AnyCall
+
+
+def handler_for(method: str, handle: Method) -> RpcHandler:
+    return RpcHandler(call_type(method), lambda request, caller: handle(caller, request.params))
 
 
 def message(frm: int, to: int, number: int = 0) -> bytes:
@@ -82,11 +95,12 @@ class Instance:
     claim: PeerIdentity
     security: PeerCredentials
     peers: PeerTransport = field(init=False)
-    heard: list[tuple[int, bytes]] = field(default_factory=list)
+    received: list[tuple[int, bytes]] = field(default_factory=list)
     gone: list[int] = field(default_factory=list)  # Members whose addresses had no listener.
-    turned_down: str = ""  # The reason for rejecting all peers.
-    methods: dict[str, RpcHandler] = field(default_factory=dict)
-    on_heard: Callable[[int, bytes], None] | None = None
+    rejection_reason: str = ""  # The reason for rejecting all peers.
+    methods: dict[str, Method] = field(default_factory=dict)
+    handlers: list[RpcHandler] = field(default_factory=list)  # These take precedence over `methods`.
+    on_received: Callable[[int, bytes], None] | None = None
 
     @property
     def id(self) -> int:
@@ -101,10 +115,10 @@ class Instance:
         return self.claim.address
 
     async def start(self) -> None:
-        async def who(claim: PeerIdentity, params: JsonDict) -> JsonDict:
-            return {"name": self.name, "asked_by": claim.name, **params}
+        async def identify(claim: PeerIdentity, params: JsonDict) -> JsonDict:
+            return {"name": self.name, "caller": claim.name, **params}
 
-        async def no(claim: PeerIdentity, params: JsonDict) -> JsonDict:
+        async def refuse(claim: PeerIdentity, params: JsonDict) -> JsonDict:
             raise CallRefused("never", "it does not", "ask another")
 
         sock = listening_socket()
@@ -112,22 +126,26 @@ class Instance:
             self.name, self.id, self.claim.cluster, address=address_of(sock),
             protocol=self.claim.protocol,
         )  # fmt: skip
-        self.methods = {"who": who, "join": no, "standing": who, **self.methods}
+        self.methods = {"identity": identify, "join": refuse, "status": identify, **self.methods}
         self.peers = PeerTransport(
             lambda: self.claim,
             self.security,
-            self._hear,
-            self.methods,
-            lambda claim: self.turned_down,
+            self._receive_message,
+            [*(handler_for(*each) for each in self.methods.items()), *self.handlers],
+            lambda claim: self.rejection_reason,
             self.gone.append,
             rng=random.Random(self.id),
         )
         await self.peers.open(sock)
 
-    def _hear(self, frm: int, data: bytes) -> None:
-        self.heard.append((frm, data))
-        if self.on_heard is not None:
-            self.on_heard(frm, data)
+    async def call(self, to: int | str, method: str, params: JsonDict, seconds: float) -> JsonDict:
+        reply: JsonDict = await self.peers.call(to, call_type(method)(params), seconds)
+        return reply
+
+    def _receive_message(self, frm: int, data: bytes) -> None:
+        self.received.append((frm, data))
+        if self.on_received is not None:
+            self.on_received(frm, data)
 
     def connect_to(self, *others: Instance, by: Mapping[str, str] | None = None) -> None:
         """Connect to other instances; `by` overrides addresses by name."""
@@ -269,14 +287,14 @@ class Member(RawClient):
     """A raw client that can complete the handshake; the test controls what follows."""
 
     reader: FrameReader
-    dialer: ClientHandshake
+    initiator: ClientHandshake
 
     async def prepare(
         self, claim: PeerIdentity, secret: bytes = SECRET, mode: AuthMode = AuthMode.SECRET
     ) -> Member:
         """Start TLS and choose the identity to claim."""
         nonce, boot = os.urandom(32), os.urandom(8)
-        self.dialer = ClientHandshake(HandshakeParams(claim, mode, (secret,), boot, nonce))
+        self.initiator = ClientHandshake(HandshakeParams(claim, mode, (secret,), boot, nonce))
         self.reader = FrameReader()
         return await self.start_tls()
 
@@ -286,18 +304,18 @@ class Member(RawClient):
         return list(self.reader.feed(data))
 
     def hello(self, purpose: ConnectionPurpose = ConnectionPurpose.LINK) -> bytes:
-        return encode_frame(FrameKind.HELLO, self.dialer.build_hello(purpose, self.certificate))
+        return encode_frame(FrameKind.HELLO, self.initiator.build_hello(purpose, self.certificate))
 
     async def handshake(self, purpose: ConnectionPurpose = ConnectionPurpose.LINK) -> None:
         """Complete the handshake."""
         await self.write_bytes(self.hello(purpose))
         ((kind, body),) = await self.frames()
         assert kind == FrameKind.WELCOME, body
-        await self.write_bytes(encode_frame(FrameKind.PROOF, self.dialer.handle_welcome(body)))
+        await self.write_bytes(encode_frame(FrameKind.PROOF, self.initiator.handle_welcome(body)))
         while kind != FrameKind.READY:
             for kind, body in await self.frames():
                 if kind == FrameKind.PROOF:
-                    self.dialer.verify_proof(body)
+                    self.initiator.verify_proof(body)
                     self.reader.raise_body_limit()
                     await self.write_bytes(encode_frame(FrameKind.READY, b""))
                 else:
@@ -314,7 +332,7 @@ class TcpProxy:
         self.target = target
         self.sock = listening_socket()
         self.address = address_of(self.sock)
-        self.dialled: list[bytearray] = []  # The bytes sent by each dialer.
+        self.dialled: list[bytearray] = []  # The bytes sent by each initiator.
         self.answered: list[bytearray] = []
         self.change: Callable[[bool, bytes], bytes] = lambda there, data: data
         self._flowing = {True: asyncio.Event(), False: asyncio.Event()}
@@ -391,10 +409,10 @@ class MitmProxy(TcpProxy):
             far.setblocking(False)
             host, port = self.target.split(":")
             await asyncio.get_running_loop().sock_connect(far, (host, int(port)))
-            dialer = await RawClient(near).start_tls(own, answers=True)
-            answerer = await RawClient(far).start_tls()
-            there = self._relay(dialer, answerer, True, self.dialled[-1])
-            back = self._relay(answerer, dialer, False, self.answered[-1])
+            initiator = await RawClient(near).start_tls(own, answers=True)
+            responder = await RawClient(far).start_tls()
+            there = self._relay(initiator, responder, True, self.dialled[-1])
+            back = self._relay(responder, initiator, False, self.answered[-1])
             await asyncio.gather(there, back)
 
     async def _relay(self, source: RawClient, sink: RawClient, there: bool, log: bytearray) -> None:

@@ -36,21 +36,21 @@ async def test_copy_of_a_running_member_is_rejected_everywhere(
         copy.connect_to(b)
         await until(lambda: 2 in copy.peers.refusals)
         await until(lambda: not copy.reaches(b))
-        assert copy.peers.refusals[2].code == "second"
+        assert copy.peers.refusals[2].code == "duplicate-member"
         assert "is a copy: empty the copied directory" in caplog.text
         assert "is a copy: empty the copied directory" in copy.peers.refusals[2].hint
         assert "rejected a second process that claims to be a" in b.peers.duplicates.describe_recent()
         assert a.peers.duplicates.describe_recent() == ""
         assert not copy.peers.send(2, message(1, 2))
         assert a.peers.send(2, message(1, 2, 7))
-        await until(lambda: b.heard == [(1, message(1, 2, 7))])
+        await until(lambda: b.received == [(1, message(1, 2, 7))])
 
 
 def test_stopped_copy_is_no_longer_reported() -> None:
     now = [100.0]
     copies = RejectedDuplicateTracker(lambda: now[0])
 
-    assert copies.refuse("a").code == "second"
+    assert copies.refuse("a").code == "duplicate-member"
     assert copies.describe_recent().startswith("rejected a second process that claims to be a: ")
     now[0] += DUPLICATE_REPORT_S
     assert copies.describe_recent() == ""

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cluster.transport.harness import (
-    GROUP,
+    CLUSTER_ID,
     WAIT_TIMEOUT_S,
     Instance,
     Member,
@@ -55,10 +55,10 @@ async def test_three_members_reach_each_other(security: Callable[[], PeerCredent
             assert a.peers.send(2, message(1, 2, number))
             assert a.peers.send(3, message(1, 3, number))
             assert b.peers.send(1, message(2, 1, number))
-        await until(lambda: len(a.heard) == len(b.heard) == len(c.heard) == 200)
+        await until(lambda: len(a.received) == len(b.received) == len(c.received) == 200)
 
-        assert b.heard == [(1, message(1, 2, number)) for number in range(200)]
-        assert a.heard == [(2, message(2, 1, number)) for number in range(200)]
+        assert b.received == [(1, message(1, 2, number)) for number in range(200)]
+        assert a.received == [(2, message(2, 1, number)) for number in range(200)]
         assert a.peers.connected[2].name == "b"
         assert not a.peers.send(9, message(1, 9))
 
@@ -74,11 +74,11 @@ async def test_large_messages_and_bursts_are_delivered(security: Callable[[], Pe
         a.connect_to(b)
         await until(lambda: a.reaches(b))
         sizes = [10, 1 << 20, 0, 4_000_000, 3]
-        said = [message(1, 2, size) + b"x" * size for size in sizes]
-        assert all(a.peers.send(2, each) for each in said)
-        await until(lambda: len(b.heard) == len(said))
+        sent = [message(1, 2, size) + b"x" * size for size in sizes]
+        assert all(a.peers.send(2, each) for each in sent)
+        await until(lambda: len(b.received) == len(sent))
 
-        assert [data for _, data in b.heard] == said
+        assert [data for _, data in b.received] == sent
 
 
 async def test_packets_are_small_enough_for_every_path() -> None:
@@ -105,7 +105,7 @@ async def test_messages_sent_together_are_delivered_together() -> None:
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        b.on_heard = lambda frm, data: turns.append(turn)
+        b.on_received = lambda frm, data: turns.append(turn)
         asyncio.get_running_loop().call_soon(next_turn)
         for number in range(50):
             a.peers.send(2, message(1, 2, number))
@@ -121,17 +121,17 @@ async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None
         a.connect_to(b)
         await until(lambda: b.reaches(a))
         assert b.peers.send(1, message(2, 1, 1))
-        await until(lambda: len(a.heard) == 1)
+        await until(lambda: len(a.received) == 1)
         b.connect_to(a)
         await until(lambda: open_links(a) == open_links(b) == 2)
         assert b.peers.send(1, message(2, 1, 2))
-        await until(lambda: len(a.heard) == 2)
+        await until(lambda: len(a.received) == 2)
         a.connect_to()
         await until(lambda: links_of(b) == 1)
 
         assert a.reaches(b)  # Over b's connection.
         assert a.peers.send(2, message(1, 2, 3))
-        await until(lambda: len(b.heard) == 1)
+        await until(lambda: len(b.received) == 1)
 
 
 def links_of(instance: Instance) -> int:
@@ -162,24 +162,24 @@ async def test_a_call_gets_a_reply_by_id_and_by_address() -> None:
         a.connect_to(b)
         await until(lambda: a.reaches(b))
         for to in (2, b.address):
-            said = await a.peers.call(to, "standing", {"x": [1, "ü"]}, WAIT_TIMEOUT_S)
-            assert said == {"name": "b", "asked_by": "a", "x": [1, "ü"]}
+            reply = await a.call(to, "status", {"x": [1, "ü"]}, WAIT_TIMEOUT_S)
+            assert reply == {"name": "b", "caller": "a", "x": [1, "ü"]}
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(to, "join", {}, WAIT_TIMEOUT_S)
+                await a.call(to, "join", {}, WAIT_TIMEOUT_S)
             assert (refused.value.code, refused.value.message) == ("never", "it does not")
             assert refused.value.hint == "ask another"
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(to, "dance", {}, WAIT_TIMEOUT_S)
+                await a.call(to, "dance", {}, WAIT_TIMEOUT_S)
             assert refused.value.code == "unknown-method"
         with pytest.raises(PeerUnreachable) as gone:
-            await a.peers.call(9, "who", {}, WAIT_TIMEOUT_S)
+            await a.call(9, "identity", {}, WAIT_TIMEOUT_S)
         assert not gone.value.sent
         for nowhere in ("127.0.0.1:1", "no port", "nowhere.invalid:1"):
             with pytest.raises(PeerUnreachable):
-                await a.peers.call(nowhere, "who", {}, WAIT_TIMEOUT_S)
+                await a.call(nowhere, "identity", {}, WAIT_TIMEOUT_S)
         with pytest.raises(PeerRefused) as refused:
-            await a.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
-        assert refused.value.code == "ourselves"
+            await a.call(a.address, "identity", {}, WAIT_TIMEOUT_S)
+        assert refused.value.code == "self-connection"
 
 
 async def test_non_member_may_call_only_two_methods() -> None:
@@ -187,14 +187,14 @@ async def test_non_member_may_call_only_two_methods() -> None:
     fresh = Instance(claim_of("new"), with_secret())
     stray = Instance(claim_of("stray", 7, "beef" * 8), with_secret())
     async with instances(a, fresh, stray):
-        for asks in (fresh, stray):
-            said = await asks.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
-            assert said["asked_by"] == asks.name
+        for caller in (fresh, stray):
+            reply = await caller.call(a.address, "identity", {}, WAIT_TIMEOUT_S)
+            assert reply["caller"] == caller.name
             with pytest.raises(PeerRefused) as refused:
-                await asks.peers.call(a.address, "standing", {}, WAIT_TIMEOUT_S)
+                await caller.call(a.address, "status", {}, WAIT_TIMEOUT_S)
             assert refused.value.code == "not-a-member"
-        said = await fresh.peers.call(stray.address, "who", {}, WAIT_TIMEOUT_S)
-        assert said["name"] == "stray"
+        reply = await fresh.call(stray.address, "identity", {}, WAIT_TIMEOUT_S)
+        assert reply["name"] == "stray"
 
 
 async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
@@ -211,12 +211,12 @@ async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
         a.connect_to(b)
         await until(lambda: a.reaches(b))
         with pytest.raises(PeerTimeout, match="b did not respond to the slow call"):
-            await a.peers.call(2, "slow", {}, 0.05)
+            await a.call(2, "slow", {}, 0.05)
         released.set()  # No caller waits for this response any more.
-        assert await a.peers.call(2, "who", {}, WAIT_TIMEOUT_S)
+        assert await a.call(2, "identity", {}, WAIT_TIMEOUT_S)
         released.clear()
         started.clear()
-        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123"]
+        calls = [asyncio.ensure_future(a.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123"]
         await started.wait()
         await b.peers.close()
         for call in calls:
@@ -239,13 +239,13 @@ async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> 
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "12345"]
+        calls = [asyncio.ensure_future(a.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "12345"]
         await until(lambda: sum(call.done() for call in calls) == 2)
         released.set()
         done = await asyncio.gather(*calls, return_exceptions=True)
         busy = [each for each in done if isinstance(each, PeerRefused)]
         assert [each.code for each in busy] == ["busy", "busy"]
-        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123456"]
+        calls = [asyncio.ensure_future(a.call(2, "slow", {}, WAIT_TIMEOUT_S)) for _ in "123456"]
         done = await asyncio.gather(*calls, return_exceptions=True)
         assert sum(isinstance(each, PeerUnreachable) for each in done) == 1
 
@@ -256,16 +256,16 @@ async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptur
     async def broken(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         return {"x": params["missing"]}
 
-    async def foreseen(claim: PeerIdentity, params: JsonDict) -> JsonDict:
+    async def expected_error(claim: PeerIdentity, params: JsonDict) -> JsonDict:
         raise PeerTimeout("another did not answer")
 
-    b.methods = {"broken": broken, "foreseen": foreseen}
+    b.methods = {"broken": broken, "expected_error": expected_error}
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        for method, code in (("broken", "bug"), ("foreseen", "failed")):
+        for method, code in (("broken", "internal-error"), ("expected_error", "conflict")):
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(2, method, {}, WAIT_TIMEOUT_S)
+                await a.call(2, method, {}, WAIT_TIMEOUT_S)
             assert refused.value.code == code
         assert a.reaches(b)
     assert [record.exc_info is not None for record in caplog.records if "bug" in record.msg] == [True]
@@ -281,9 +281,9 @@ async def test_oversized_response_is_rejected() -> None:
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.reaches(b))
-        assert len((await a.peers.call(2, "large", {"size": 4 << 20}, WAIT_TIMEOUT_S))["x"]) == 4 << 20
+        assert len((await a.call(2, "large", {"size": 4 << 20}, WAIT_TIMEOUT_S))["x"]) == 4 << 20
         with pytest.raises(PeerRefused) as refused:
-            await a.peers.call(2, "large", {"size": 5 << 20}, WAIT_TIMEOUT_S)
+            await a.call(2, "large", {"size": 5 << 20}, WAIT_TIMEOUT_S)
         assert refused.value.code == "too-large"
 
 
@@ -302,7 +302,7 @@ async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool)
         wire.release()
         await until(lambda: a.reaches(b) and b.reaches(a))
         assert a.peers.send(2, message(1, 2))
-        await until(lambda: b.heard)
+        await until(lambda: b.received)
 
 
 async def test_local_pause_does_not_time_out_peers() -> None:
@@ -362,11 +362,11 @@ async def test_inbound_connection_ends_the_dial_backoff(monkeypatch: pytest.Monk
     monkeypatch.setattr(peers, "RETRY_FIRST_S", 60.0)
     monkeypatch.setattr(peers, "RETRY_MAX_S", 60.0)
     a, b = make_instances(2, with_secret)
-    b.turned_down = "not yet"
+    b.rejection_reason = "not yet"
     async with instances(a, b):
         a.connect_to(b)
         await until(lambda: a.peers.refusals)
-        b.turned_down = ""
+        b.rejection_reason = ""
         b.connect_to(a)
         await until(lambda: a.reaches(b) and not a.peers.refusals)
 
@@ -411,7 +411,7 @@ async def test_connected_members_can_be_dropped_or_rejected_later() -> None:
         await until(lambda: a.reaches(b, c) and b.reaches(a))
         a.connect_to(b)
         await until(lambda: not a.reaches(c) and not c.reaches(a))
-        a.turned_down = "b was removed from the group"
+        a.rejection_reason = "b was removed from the group"
         a.connect_to()
         await until(lambda: b.peers.refusals and not b.reaches(a))
         refusal = b.peers.refusals[1]
@@ -425,10 +425,10 @@ async def test_joining_member_reconnects_with_its_new_identity() -> None:
     async with instances(a, new):
         a.peers.set_members({5: ("new", new.address)})
         await until(lambda: a.peers._links[5].task)
-        new.claim = replace(new.claim, cluster=GROUP, member=5)
+        new.claim = replace(new.claim, cluster=CLUSTER_ID, member=5)
         await until(lambda: 5 in a.peers.connected)
         assert a.peers.send(5, message(1, 5))
-        await until(lambda: new.heard)
+        await until(lambda: new.received)
         new.claim = replace(new.claim, member=6)
         await until(lambda: 5 not in a.peers.connected)
         a.peers.set_members({6: ("new", new.address)})
@@ -443,17 +443,17 @@ async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch
         first = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await first.handshake()
         await first.send(message(2, 1, 1))
-        await until(lambda: len(a.heard) == 1)
+        await until(lambda: len(a.received) == 1)
         second = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await second.handshake()
         await second.send(message(2, 1, 2))
-        await until(lambda: len(a.heard) == 2 and links_of(a) == 1)
+        await until(lambda: len(a.received) == 2 and links_of(a) == 1)
         await first.wait_closed()
         assert list(a.peers.connected) == [2]
         third = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await third.handshake(ConnectionPurpose.CALLS)  # A connection for calls only.
         await second.send(message(2, 1, 3))
-        await until(lambda: len(a.heard) == 3)
+        await until(lambda: len(a.received) == 3)
         for each in (second, third):
             each.sock.close()
 
@@ -472,7 +472,7 @@ async def test_close_during_activity_leaks_nothing() -> None:
         a.connect_to(b, c, by={"c": wire.address})
         await until(lambda: a.reaches(b) and wire.dialled)
         calls: list[Any] = [
-            asyncio.ensure_future(a.peers.call(to, "slow", {}, 60.0)) for to in (2, b.address, wire.address)
+            asyncio.ensure_future(a.call(to, "slow", {}, 60.0)) for to in (2, b.address, wire.address)
         ]
         await until(lambda: b.peers._running == 2)
         for each in range(100):

@@ -22,8 +22,8 @@ SAID = [(16, b"first"), (17, b""), (16, b"x" * 300), (19, b"last")]
 Frames = list[tuple[int, bytes]]
 
 
-def stream_of(said: Frames) -> bytes:
-    return b"".join(encode_frame(kind, body) for kind, body in said)
+def stream_of(sent: Frames) -> bytes:
+    return b"".join(encode_frame(kind, body) for kind, body in sent)
 
 
 def read(*pieces: bytes) -> tuple[Frames, str]:
@@ -57,13 +57,13 @@ def test_frames_survive_any_split_of_the_stream() -> None:
     st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=600)), max_size=8),
     st.lists(st.integers(1, 700), max_size=12),
 )
-def test_frames_round_trip(said: Frames, sizes: list[int]) -> None:
-    stream, pieces = stream_of(said), []
+def test_frames_round_trip(sent: Frames, sizes: list[int]) -> None:
+    stream, pieces = stream_of(sent), []
     for size in sizes:
         pieces.append(stream[:size])
         stream = stream[size:]
 
-    assert read(*pieces, stream) == (said, "")
+    assert read(*pieces, stream) == (sent, "")
 
 
 @pytest.mark.parametrize(

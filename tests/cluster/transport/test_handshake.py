@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.transport.harness import GROUP, claim_of
+from cluster.transport.harness import CLUSTER_ID, claim_of
 from lb.cluster.transport.handshake import (
     AuthMode,
     ClientHandshake,
@@ -25,7 +25,7 @@ from lb.cluster.transport.handshake import (
 )
 
 SHOWN = b"f" * 32  # The fingerprint of the accepting side's certificate.
-NEW, OLD, OTHER = b"the new secret", b"the old secret", b"another group's"
+NEW, OLD, OTHER = b"the new secret", b"the old secret", b"another cluster's"
 A, B = claim_of("a", 1), claim_of("b", 2)
 
 
@@ -37,9 +37,11 @@ def side(
     return HandshakeParams(claim, mode, secrets or (b"",), bytes([drawn]) * 8, bytes([drawn]) * 32)
 
 
-def shake(dialer: ClientHandshake, answerer: ServerHandshake) -> None:
-    proof = dialer.handle_welcome(answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN)))
-    dialer.verify_proof(answerer.verify_proof(proof))
+def shake(initiator: ClientHandshake, responder: ServerHandshake) -> None:
+    proof = initiator.handle_welcome(
+        responder.handle_hello(initiator.build_hello(ConnectionPurpose.LINK, SHOWN))
+    )
+    initiator.verify_proof(responder.verify_proof(proof))
 
 
 def code_of(work: Any) -> str:
@@ -51,48 +53,48 @@ def code_of(work: Any) -> str:
 @pytest.mark.parametrize("mode", AuthMode)
 def test_both_sides_learn_the_identity_of_the_other(mode: AuthMode) -> None:
     secrets = (NEW,) if mode is AuthMode.SECRET else ()
-    dialer = ClientHandshake(side(A, *secrets, mode=mode))
-    answerer = ServerHandshake(side(B, *secrets, mode=mode), SHOWN)
+    initiator = ClientHandshake(side(A, *secrets, mode=mode))
+    responder = ServerHandshake(side(B, *secrets, mode=mode), SHOWN)
 
-    shake(dialer, answerer)
+    shake(initiator, responder)
 
-    assert (dialer.peer, answerer.peer) == (B, A)
-    assert dialer.protocol == answerer.protocol == 1
+    assert (initiator.peer, responder.peer) == (B, A)
+    assert initiator.protocol == responder.protocol == 2
 
 
 def test_handshake_bytes_match_the_protocol_reference() -> None:
     """These bytes are specified in docs/reference/peer-protocol.md, and must not change."""
-    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
-    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
+    initiator, responder = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    hello = initiator.build_hello(ConnectionPurpose.LINK, SHOWN)
 
     text = (
-        f'{{"group":"{GROUP}","member":1,"name":"a","address":"127.0.0.1:1",'
-        '"version":"1.0","build":"b1","level":1}'
+        f'{{"cluster":"{CLUSTER_ID}","member":1,"name":"a","address":"127.0.0.1:1",'
+        '"version":"1.0","build":"b1","feature_level":1}'
     ).encode()
-    head = b"accrdgrp" + b"\1\0\1\0" + b"\1\1" + b"a" * 8 + b"a" * 32
+    head = b"accrdgrp" + b"\2\0\2\0" + b"\1\1" + b"a" * 8 + b"a" * 32
     assert hello == head + len(text).to_bytes(2, "little") + text
-    welcome = answerer.handle_hello(hello)
+    welcome = responder.handle_hello(hello)
     sizes = len(hello).to_bytes(4, "little") + len(welcome).to_bytes(4, "little")
     seen = hashlib.sha256(sizes + hello + welcome + SHOWN).digest()
-    proof = dialer.handle_welcome(welcome)
-    assert proof == hmac.digest(NEW, b"accord members 1: dialer" + seen, "sha256")
-    answer = answerer.verify_proof(proof)
-    assert answer == hmac.digest(NEW, b"accord members 1: answerer" + seen, "sha256")
+    proof = initiator.handle_welcome(welcome)
+    assert proof == hmac.digest(NEW, b"accord peer protocol: initiator" + seen, "sha256")
+    responder_proof = responder.verify_proof(proof)
+    assert responder_proof == hmac.digest(NEW, b"accord peer protocol: responder" + seen, "sha256")
 
 
 def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
     """If the two sides see different certificates, neither proof verifies."""
-    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
-    proof = dialer.handle_welcome(
-        answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, b"m" * 32))
+    initiator, responder = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    proof = initiator.handle_welcome(
+        responder.handle_hello(initiator.build_hello(ConnectionPurpose.LINK, b"m" * 32))
     )
 
-    assert code_of(lambda: answerer.verify_proof(proof)) == "wrong-secret"
+    assert code_of(lambda: responder.verify_proof(proof)) == "wrong-secret"
     same = ClientHandshake(side(A, NEW))
-    answer = answerer.verify_proof(
-        same.handle_welcome(answerer.handle_hello(same.build_hello(ConnectionPurpose.LINK, SHOWN)))
+    responder_proof = responder.verify_proof(
+        same.handle_welcome(responder.handle_hello(same.build_hello(ConnectionPurpose.LINK, SHOWN)))
     )
-    assert code_of(lambda: dialer.verify_proof(answer)) == "wrong-secret"
+    assert code_of(lambda: initiator.verify_proof(responder_proof)) == "wrong-secret"
 
 
 @pytest.mark.parametrize(
@@ -104,25 +106,25 @@ def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
         ([NEW], [NEW, OLD], ""),
         ([OLD], [NEW], "wrong-secret"),
         ([NEW], [OTHER], "wrong-secret"),
-        ([OTHER, NEW], [NEW], "wrong-secret"),  # A dialer uses only its first secret.
+        ([OTHER, NEW], [NEW], "wrong-secret"),  # An initiator uses only its first secret.
     ],
 )
 def test_handshake_works_during_secret_rotation(dials: list[bytes], answers: list[bytes], code: str) -> None:
-    dialer, answerer = ClientHandshake(side(A, *dials)), ServerHandshake(side(B, *answers), SHOWN)
+    initiator, responder = ClientHandshake(side(A, *dials)), ServerHandshake(side(B, *answers), SHOWN)
 
     if code:
-        assert code_of(lambda: shake(dialer, answerer)) == code
-        assert dialer.secret is answerer.secret is None
+        assert code_of(lambda: shake(initiator, responder)) == code
+        assert initiator.secret is responder.secret is None
     else:
-        shake(dialer, answerer)
-        assert dialer.secret == answerer.secret == dials[0]
+        shake(initiator, responder)
+        assert initiator.secret == responder.secret == dials[0]
 
 
 def test_proof_cannot_be_replayed() -> None:
-    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
-    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
-    proof = dialer.handle_welcome(answerer.handle_hello(hello))
-    answerer.verify_proof(proof)
+    initiator, responder = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    hello = initiator.build_hello(ConnectionPurpose.LINK, SHOWN)
+    proof = initiator.handle_welcome(responder.handle_hello(hello))
+    responder.verify_proof(proof)
     later = ServerHandshake(side(B, NEW, draw=9), SHOWN)
     later.handle_hello(hello)
 
@@ -130,38 +132,40 @@ def test_proof_cannot_be_replayed() -> None:
 
 
 def test_response_cannot_be_replayed() -> None:
-    dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
-    welcome = answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
-    answer = answerer.verify_proof(dialer.handle_welcome(welcome))
+    initiator, responder = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+    welcome = responder.handle_hello(initiator.build_hello(ConnectionPurpose.LINK, SHOWN))
+    responder_proof = responder.verify_proof(initiator.handle_welcome(welcome))
     later = ClientHandshake(side(A, NEW, draw=9))
     later.build_hello(ConnectionPurpose.LINK, SHOWN)
     later.handle_welcome(welcome)
 
-    assert code_of(lambda: later.verify_proof(answer)) == "wrong-secret"
+    assert code_of(lambda: later.verify_proof(responder_proof)) == "wrong-secret"
 
 
 def test_messages_cannot_be_reflected() -> None:
-    dialer = ClientHandshake(side(A, NEW))
-    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
-    assert code_of(lambda: dialer.handle_welcome(hello)) == "ourselves"
+    initiator = ClientHandshake(side(A, NEW))
+    hello = initiator.build_hello(ConnectionPurpose.LINK, SHOWN)
+    assert code_of(lambda: initiator.handle_welcome(hello)) == "self-connection"
 
-    dialer = ClientHandshake(side(A, NEW))
-    proof = dialer.handle_welcome(
-        ServerHandshake(side(B, NEW), SHOWN).handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
+    initiator = ClientHandshake(side(A, NEW))
+    proof = initiator.handle_welcome(
+        ServerHandshake(side(B, NEW), SHOWN).handle_hello(
+            initiator.build_hello(ConnectionPurpose.LINK, SHOWN)
+        )
     )
-    assert code_of(lambda: dialer.verify_proof(proof)) == "wrong-secret"
+    assert code_of(lambda: initiator.verify_proof(proof)) == "wrong-secret"
 
 
 def test_proof_cannot_be_relayed_to_another_peer() -> None:
     """An attacker who poses as b cannot use the proof that a gave to c."""
-    dialer, b, c = (
+    initiator, b, c = (
         ClientHandshake(side(A, NEW)),
         ServerHandshake(side(B, NEW), SHOWN),
         ServerHandshake(side(claim_of("c", 3), NEW), SHOWN),
     )
-    hello = dialer.build_hello(ConnectionPurpose.LINK, SHOWN)
+    hello = initiator.build_hello(ConnectionPurpose.LINK, SHOWN)
     c.handle_hello(hello)
-    proof = dialer.handle_welcome(b.handle_hello(hello))
+    proof = initiator.handle_welcome(b.handle_hello(hello))
 
     assert code_of(lambda: c.verify_proof(proof)) == "wrong-secret"
 
@@ -170,19 +174,19 @@ def test_tampered_message_is_rejected() -> None:
     hello = ClientHandshake(side(A, NEW)).build_hello(ConnectionPurpose.LINK, SHOWN)
     for place in range(len(hello)):
         for bit in (1, 0x20):
-            dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
-            changed = bytearray(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
+            initiator, responder = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+            changed = bytearray(initiator.build_hello(ConnectionPurpose.LINK, SHOWN))
             changed[place] ^= bit
             with pytest.raises(Refusal):
-                answerer.verify_proof(dialer.handle_welcome(answerer.handle_hello(bytes(changed))))
+                responder.verify_proof(initiator.handle_welcome(responder.handle_hello(bytes(changed))))
     welcome = ServerHandshake(side(B, NEW), SHOWN).handle_hello(hello)
     for place in range(len(welcome)):
-        dialer, answerer = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
-        answerer.handle_hello(dialer.build_hello(ConnectionPurpose.LINK, SHOWN))
+        initiator, responder = ClientHandshake(side(A, NEW)), ServerHandshake(side(B, NEW), SHOWN)
+        responder.handle_hello(initiator.build_hello(ConnectionPurpose.LINK, SHOWN))
         changed = bytearray(welcome)
         changed[place] ^= 1
         with pytest.raises(Refusal):
-            answerer.verify_proof(dialer.handle_welcome(bytes(changed)))
+            responder.verify_proof(initiator.handle_welcome(bytes(changed)))
 
 
 @pytest.mark.parametrize(
@@ -192,30 +196,30 @@ def test_tampered_message_is_rejected() -> None:
 def test_newest_common_protocol_version_is_chosen(
     ours: tuple[int, int], theirs: tuple[int, int], agreed: int
 ) -> None:
-    dialer = ClientHandshake(side(replace(A, protocol=ours), NEW))
-    answerer = ServerHandshake(side(replace(B, protocol=theirs), NEW), SHOWN)
+    initiator = ClientHandshake(side(replace(A, protocol=ours), NEW))
+    responder = ServerHandshake(side(replace(B, protocol=theirs), NEW), SHOWN)
 
     if agreed:
-        shake(dialer, answerer)
-        assert dialer.protocol == answerer.protocol == agreed
+        shake(initiator, responder)
+        assert initiator.protocol == responder.protocol == agreed
     else:
-        assert code_of(lambda: shake(dialer, answerer)) == "protocol"
+        assert code_of(lambda: shake(initiator, responder)) == "protocol"
 
 
 @pytest.mark.parametrize("theirs", [AuthMode.NONE, AuthMode.CERTIFICATES])
 def test_peer_with_a_secret_rejects_a_peer_without_one(theirs: AuthMode) -> None:
-    dialer, answerer = ClientHandshake(side(A, mode=theirs)), ServerHandshake(side(B, NEW), SHOWN)
+    initiator, responder = ClientHandshake(side(A, mode=theirs)), ServerHandshake(side(B, NEW), SHOWN)
 
-    assert code_of(lambda: shake(dialer, answerer)) == "security"
+    assert code_of(lambda: shake(initiator, responder)) == "auth-mismatch"
 
 
 def test_copied_data_dir_is_detected() -> None:
-    dialer, answerer = (
+    initiator, responder = (
         ClientHandshake(side(A, NEW)),
         ServerHandshake(side(replace(B, member=1), NEW), SHOWN),
     )
 
-    assert code_of(lambda: shake(dialer, answerer)) == "same-member"
+    assert code_of(lambda: shake(initiator, responder)) == "same-member-id"
 
 
 @pytest.mark.parametrize(
@@ -229,18 +233,18 @@ def test_copied_data_dir_is_detected() -> None:
         replace(A, member=1 << 63),
         replace(A, address="x" * 301),
         replace(A, version="\x1b[2J"),
-        replace(A, level=1 << 20),
+        replace(A, feature_level=1 << 20),
     ],
 )
 def test_out_of_range_claims_are_rejected(claim: PeerIdentity) -> None:
-    answerer = ServerHandshake(side(B, NEW), SHOWN)
+    responder = ServerHandshake(side(B, NEW), SHOWN)
     drawn = HandshakeParams(claim, AuthMode.SECRET, (NEW,), b"x" * 8, b"x" * 32)
 
     assert (
         code_of(
-            lambda: answerer.handle_hello(ClientHandshake(drawn).build_hello(ConnectionPurpose.LINK, SHOWN))
+            lambda: responder.handle_hello(ClientHandshake(drawn).build_hello(ConnectionPurpose.LINK, SHOWN))
         )
-        == "garbage"
+        == "malformed"
     )
 
 
@@ -258,7 +262,7 @@ def test_corrupted_greeting_is_rejected_or_parsed(data: st.DataObject) -> None:
         hello[place] = data.draw(st.integers(0, 255))
     cut = data.draw(st.integers(0, len(hello)))
     try:
-        claim = Greeting.decode(bytes(hello[:cut])).claim
+        claim = Greeting.decode(bytes(hello[:cut]), B).claim
     except Refusal:
         return
     assert claim.name.isprintable()
@@ -270,7 +274,7 @@ def test_newer_version_may_add_claim_fields() -> None:
     text = claim_of("a", 1).to_bytes()[:-1] + b',"colour":"blue"}'
     longer = hello[:54] + len(text).to_bytes(2, "little") + text
 
-    assert Greeting.decode(longer).claim == A
+    assert Greeting.decode(longer, B).claim == A
 
 
 @given(st.binary(max_size=200))

@@ -62,7 +62,7 @@ async def test_members_connect_though_lookups_outlast_the_dial_timeout(
         names.serve(a)
         a.connect_to(b, by={"b": named(b)})
         # Slow name resolution must not make a member count as lost.
-        assert (await a.peers.call(named(b), "who", {}, 1.2))["name"] == "b"
+        assert (await a.call(named(b), "identity", {}, 1.2))["name"] == "b"
         await until(lambda: a.reaches(b))
         assert names.asked == 1, "concurrent callers share one lookup"
 

@@ -70,13 +70,13 @@ async def test_members_with_cluster_certificates_connect(tmp_path: Path) -> None
     async with instances(a, b), TcpProxy(b.address) as wire:
         a.connect_to(b, by={"b": wire.address})
         await until(lambda: a.reaches(b) and b.reaches(a))
-        said = [message(1, 2, n) + b"x" * size for n, size in enumerate((0, 9, 1 << 20, 3))]
-        assert all(a.peers.send(2, each) for each in said)
+        sent = [message(1, 2, n) + b"x" * size for n, size in enumerate((0, 9, 1 << 20, 3))]
+        assert all(a.peers.send(2, each) for each in sent)
         assert b.peers.send(1, message(2, 1))
-        await until(lambda: len(b.heard) == len(said) and a.heard)
+        await until(lambda: len(b.received) == len(sent) and a.received)
 
-        assert [data for _, data in b.heard] == said
-        assert await a.peers.call(b.address, "standing", {}, WAIT_TIMEOUT_S)
+        assert [data for _, data in b.received] == sent
+        assert await a.call(b.address, "status", {}, WAIT_TIMEOUT_S)
         assert b"accrdgrp" not in wire.dialled[0]
 
 
@@ -96,27 +96,29 @@ async def test_mismatched_certificate_is_rejected(
     files.put(shows, by)
     b = Instance(claim_of("b", 2), files.security())
     async with instances(a, b):
-        for asks, other in ((a, b), (b, a)):
+        for caller, other in ((a, b), (b, a)):
             for _ in range(2):
                 with pytest.raises((PeerRefused, PeerUnreachable)) as refused:
-                    await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
+                    await caller.call(other.address, "identity", {}, WAIT_TIMEOUT_S)
                 assert why in str(refused.value)
         a.connect_to(b)
         b.connect_to(a)
-        await until(lambda: any("cannot" in text or "refuse" in text for text in said(caplog)))
+        await until(lambda: any("cannot" in text or "refuse" in text for text in warnings_in(caplog)))
         assert not a.peers.connected
         assert not b.peers.connected
 
     if why:
-        assert sum("127.0.0.1" in text and why in text for text in said(caplog)) >= 1
+        assert sum("127.0.0.1" in text and why in text for text in warnings_in(caplog)) >= 1
     else:
         assert (
-            sum("TLS handshake with 127.0.0.1 failed: " in text for text in said(caplog)) == 2
+            sum("TLS handshake with 127.0.0.1 failed: " in text for text in warnings_in(caplog)) == 2
         )  # One on each.
-        assert any("TLS handshake with 127.0.0.1:" in text and "issuer" in text for text in said(caplog))
+        assert any(
+            "TLS handshake with 127.0.0.1:" in text and "issuer" in text for text in warnings_in(caplog)
+        )
 
 
-def said(caplog: pytest.LogCaptureFixture) -> list[str]:
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
 
 
@@ -148,9 +150,9 @@ async def test_missing_certificate_old_tls_and_plaintext_are_rejected(tmp_path: 
         await plain.wait_closed()
         b = Instance(claim_of("b", 2), with_secret())
         async with instances(b):
-            for asks, other in ((a, b), (b, a)):
+            for caller, other in ((a, b), (b, a)):
                 with pytest.raises((PeerRefused, PeerUnreachable), match=r"`cluster\.tls`"):
-                    await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
+                    await caller.call(other.address, "identity", {}, WAIT_TIMEOUT_S)
 
 
 async def test_new_certificate_and_ca_are_loaded(
@@ -167,17 +169,17 @@ async def test_new_certificate_and_ca_are_loaded(
         await until(lambda: a.reaches(b))
         before = set(a.peers._connections)
         files.cert.write_text("half a")
-        await until(lambda: said(caplog))
-        assert await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S), "the old pair serves"
+        await until(lambda: warnings_in(caplog))
+        assert await a.call(b.address, "identity", {}, WAIT_TIMEOUT_S), "the old pair serves"
         files.put("a", OTHER_CA)
         await until(lambda: "reloaded the cluster certificates" in caplog.text)
         with pytest.raises((PeerRefused, PeerUnreachable)):
-            await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S)
+            await a.call(b.address, "identity", {}, WAIT_TIMEOUT_S)
         others.trust(CA, OTHER_CA)
         await until(lambda: caplog.text.count("reloaded the cluster certificates") == 2)
-        assert await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S)
+        assert await a.call(b.address, "identity", {}, WAIT_TIMEOUT_S)
         assert before <= a.peers._connections, "existing connections stay open"
-    assert sum("keeping the previous ones" in text for text in said(caplog)) == 1
+    assert sum("keeping the previous ones" in text for text in warnings_in(caplog)) == 1
 
 
 async def test_tls_peer_that_never_reads_is_disconnected(
@@ -249,8 +251,8 @@ async def test_secrets_change_while_members_are_connected() -> None:
             for each in (a, b):
                 before = links(each)
                 each.security.update_from(PeerCredentials.secret(secrets))
-                assert await a.peers.call(b.address, "who", {}, WAIT_TIMEOUT_S)
-                assert await b.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
+                assert await a.call(b.address, "identity", {}, WAIT_TIMEOUT_S)
+                assert await b.call(a.address, "identity", {}, WAIT_TIMEOUT_S)
                 assert links(each) == before
         for each in (a, b):
             each.security.update_from(PeerCredentials.secret((NEW,)))

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.transport.harness import (
-    GROUP,
+    CLUSTER_ID,
     SECRET,
     WAIT_TIMEOUT_S,
     Instance,
@@ -49,8 +49,8 @@ BODIES = [
     message(1, 2),
     b"\1\0\0\0{}",
     b"\1\0\0\0[",
-    b"\1\0\0\0\3who{}",
-    b'\1\0\0\0\3who{"x":1e999}',
+    b"\1\0\0\0\10identity{}",
+    b'\1\0\0\0\10identity{"x":1e999}',
     b'\1\0\0\0{"code":1}',
     b'{"code":"x","detail":"y"}',
     b"\0\0\0\0\0\0\xf0\xff",  # Minus infinity, if read as a time.
@@ -63,7 +63,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @pytest.mark.parametrize("secured", [False, True])
 @pytest.mark.parametrize(
-    "said",
+    "data",
     [
         b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"x" * 500,  # TLS.
@@ -75,7 +75,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     ],
 )
 async def test_client_with_another_protocol_is_rejected(
-    said: bytes, secured: bool, caplog: pytest.LogCaptureFixture
+    data: bytes, secured: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     (a,) = make_instances(1, with_secret)
     async with instances(a):
@@ -83,11 +83,11 @@ async def test_client_with_another_protocol_is_rejected(
             stranger = await RawClient.to(a.address)
             if secured:
                 await stranger.start_tls()
-            await stranger.write_bytes(said)
+            await stranger.write_bytes(data)
             if not secured:  # An incomplete start of TLS is awaited.
                 stranger.sock.shutdown(socket.SHUT_WR)
             await stranger.wait_closed()
-        assert a.heard == []
+        assert a.received == []
 
     assert len(warnings_in(caplog)) <= 1
     assert warnings_in(caplog) or not secured
@@ -108,7 +108,7 @@ def test_arbitrary_garbage_is_handled(pieces: list[bytes]) -> None:
             except OSError:
                 pieces.clear()  # The server has already closed the connection.
             stranger.sock.close()
-            assert a.heard == []
+            assert a.received == []
 
     run(test())
 
@@ -197,18 +197,18 @@ async def test_wrong_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> Non
     async with instances(a, b):
         a.connect_to(b)
         b.connect_to(a)
-        for asks, other in ((a, b), (b, a)):
+        for caller, other in ((a, b), (b, a)):
             for _ in range(3):
                 with pytest.raises(PeerRefused) as refused:
-                    await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
+                    await caller.call(other.address, "identity", {}, WAIT_TIMEOUT_S)
                 assert refused.value.code == "wrong-secret"
         assert not a.peers.connected
         assert not a.peers.refusals, "unauthenticated claims are not trusted"
-        said = warnings_in(caplog)  # Read now, because shutdown logs unreachable peers.
+        logged = warnings_in(caplog)  # Read now, because shutdown logs unreachable peers.
 
     # Each side logs that it rejected 127.0.0.1 and that the dialled address rejected it.
-    assert len(said) == 4
-    assert sum("127.0.0.1, which claims to be b is refused" in text for text in said) == 1
+    assert len(logged) == 4
+    assert sum("127.0.0.1, which claims to be b is refused" in text for text in logged) == 1
 
 
 @pytest.mark.parametrize("theirs", [PeerCredentials.none, lambda: PeerCredentials.secret((b"x",))])
@@ -216,10 +216,10 @@ async def test_mismatched_security_modes_are_rejected(theirs: Callable[[], PeerC
     (a,) = make_instances(1, with_secret)
     b = Instance(claim_of("b", 2), theirs())
     async with instances(a, b):
-        for asks, other in ((a, b), (b, a)):
+        for caller, other in ((a, b), (b, a)):
             with pytest.raises(PeerRefused) as refused:
-                await asks.peers.call(other.address, "who", {}, WAIT_TIMEOUT_S)
-            assert refused.value.code in ("security", "wrong-secret")
+                await caller.call(other.address, "identity", {}, WAIT_TIMEOUT_S)
+            assert refused.value.code in ("auth-mismatch", "wrong-secret")
 
 
 async def test_recorded_handshake_cannot_be_replayed() -> None:
@@ -229,14 +229,14 @@ async def test_recorded_handshake_cannot_be_replayed() -> None:
             a.connect_to(b, by={"b": wire.address})
             await until(lambda: a.reaches(b))
             a.peers.send(2, message(1, 2, 5))
-            await until(lambda: b.heard)
+            await until(lambda: b.received)
             a.connect_to()
             await until(lambda: not b.reaches(a))
-        b.heard.clear()
+        b.received.clear()
         replay = await RawClient.to(b.address)
         await replay.write_bytes(bytes(wire.dialled[0]))
         await replay.wait_closed()
-        assert b.heard == []
+        assert b.received == []
         assert not b.peers.connected
 
 
@@ -245,7 +245,7 @@ async def test_man_in_the_middle_is_detected_by_its_certificate(caplog: pytest.L
     a, b = make_instances(2, with_secret)
     async with instances(a, b), MitmProxy(b.address) as middle:
         with pytest.raises(PeerRefused) as refused:
-            await a.peers.call(middle.address, "who", {"our": "words"}, 5.0)
+            await a.call(middle.address, "identity", {"our": "words"}, 5.0)
         assert refused.value.code == "wrong-secret"
         assert b"accrdgrp" in middle.dialled[0]
         assert b"words" not in middle.dialled[0]
@@ -270,9 +270,9 @@ async def test_handshake_cannot_be_downgraded(place: int) -> None:
     async with instances(a, b), MitmProxy(b.address) as middle:
         middle.change = bend
         with pytest.raises((PeerRefused, PeerUnreachable)):
-            await a.peers.call(middle.address, "who", {"our": "words"}, 5.0)
+            await a.call(middle.address, "identity", {"our": "words"}, 5.0)
         assert b"words" not in middle.dialled[0]
-        assert not b.heard
+        assert not b.received
 
 
 async def test_connecting_client_gets_nothing_for_offline_guessing() -> None:
@@ -282,7 +282,7 @@ async def test_connecting_client_gets_nothing_for_offline_guessing() -> None:
         await member.write_bytes(member.hello())
         ((kind, body),) = await member.frames()
         assert kind == FrameKind.WELCOME
-        await member.write_bytes(encode_frame(FrameKind.PROOF, member.dialer.handle_welcome(body)))
+        await member.write_bytes(encode_frame(FrameKind.PROOF, member.initiator.handle_welcome(body)))
         assert [kind for kind, _ in await member.frames()] == [FrameKind.REFUSED]
         await member.wait_closed()
 
@@ -293,8 +293,8 @@ async def test_dialler_rejects_reflected_messages() -> None:
     async with instances(a, b):
         async with TcpProxy(a.address) as wire:
             with pytest.raises(PeerRefused) as refused:
-                await a.peers.call(wire.address, "who", {}, WAIT_TIMEOUT_S)
-            assert refused.value.code == "ourselves"
+                await a.call(wire.address, "identity", {}, WAIT_TIMEOUT_S)
+            assert refused.value.code == "self-connection"
         member = await (await Member.to(b.address)).prepare(claim_of("a", 1))
         await member.write_bytes(member.hello())
         old = await member.receive()  # A real welcome from b.
@@ -302,8 +302,8 @@ async def test_dialler_rejects_reflected_messages() -> None:
         sock = listening_socket()
         sock.setblocking(False)
         loop = asyncio.get_running_loop()
-        for answer, code in ((b"", "ourselves"), (old, "wrong-secret")):
-            call = asyncio.ensure_future(a.peers.call(address_of(sock), "who", {"o": "words"}, 5.0))
+        for answer, code in ((b"", "self-connection"), (old, "wrong-secret")):
+            call = asyncio.ensure_future(a.call(address_of(sock), "identity", {"o": "words"}, 5.0))
             near, _ = await loop.sock_accept(sock)
             near.setblocking(False)
             drawn = PeerCredentials.secret((b"a guess",)).contexts.server
@@ -331,7 +331,7 @@ async def test_older_tls_versions_are_rejected(guard: Callable[[], PeerCredentia
         stranger.sock.close()
         sock = listening_socket()
         sock.setblocking(False)
-        call = asyncio.ensure_future(a.peers.call(address_of(sock), "who", {}, WAIT_TIMEOUT_S))
+        call = asyncio.ensure_future(a.call(address_of(sock), "identity", {}, WAIT_TIMEOUT_S))
         near, _ = await asyncio.get_running_loop().sock_accept(sock)
         near.setblocking(False)
         server = guard().contexts.server
@@ -376,8 +376,8 @@ async def test_frames_tampered_with_in_transit_are_rejected(
         await member.write_bytes(two[0] + two[1])
         await member.wait_closed()
         await until(lambda: not b.peers.connected)
-        assert b.heard in ([], [(9, message(9, 2, 1))], [(9, message(9, 2, n)) for n in (1, 2)])
-        assert len(b.heard) < 2 or bend(b"12") == b"1212"
+        assert b.received in ([], [(9, message(9, 2, 1))], [(9, message(9, 2, n)) for n in (1, 2)])
+        assert len(b.received) < 2 or bend(b"12") == b"1212"
 
     assert len(warnings_in(caplog)) == 1
 
@@ -392,7 +392,7 @@ async def test_frames_from_another_connection_are_rejected(caplog: pytest.LogCap
         taken = b.encrypt(encode_frame(FrameKind.RAFT, message(3, 1)))
         await asyncio.get_running_loop().sock_sendall(c.sock, taken)
         await c.wait_closed()
-        assert a.heard == []
+        assert a.received == []
         await until(lambda: list(a.peers.connected) == [2])
         b.sock.close()
 
@@ -408,8 +408,6 @@ async def test_frames_from_another_connection_are_rejected(caplog: pytest.LogCap
         [(FrameKind.RAFT, message(2, 1)[:40])],
         [(FrameKind.HELLO, b"")],
         [(FrameKind.CALL, b"")],
-        [(FrameKind.CALL, b"\0\0\0\0\3who{")],
-        [(FrameKind.CALL, b"\0\0\0\0\3who[]")],
         [(FrameKind.RESPONSE, b"\0")],
         [(99, b"")],
     ],
@@ -425,7 +423,7 @@ async def test_member_that_violates_the_protocol_is_disconnected(
             for kind, body in frames:
                 await member.write_bytes(encode_frame(kind, body))
             await member.wait_closed()
-            assert a.heard == []
+            assert a.received == []
 
     (text,) = warnings_in(caplog)
     assert text.startswith("b is refused: ")
@@ -457,7 +455,7 @@ def test_arbitrary_member_input_causes_no_internal_error(frames: list[tuple[int,
             member.sock.shutdown(socket.SHUT_WR)
             await member.wait_closed()
             assert isinstance(await asked, dict | AccordError)
-            assert all(frm == 2 for frm, _ in a.heard)
+            assert all(frm == 2 for frm, _ in a.received)
 
     run(test())
     assert not bugs
@@ -465,7 +463,7 @@ def test_arbitrary_member_input_causes_no_internal_error(frames: list[tuple[int,
 
 async def answer_of(instance: Instance) -> object:
     try:
-        return await instance.peers.call(2, "who", {}, WAIT_TIMEOUT_S)
+        return await instance.call(2, "identity", {}, WAIT_TIMEOUT_S)
     except AccordError as error:
         return error
 
@@ -477,7 +475,7 @@ async def test_a_connection_for_calls_carries_no_messages(caplog: pytest.LogCapt
         await member.handshake(ConnectionPurpose.CALLS)
         await member.send(message(2, 1))
         await member.wait_closed()
-        assert a.heard == []
+        assert a.received == []
 
     assert len(warnings_in(caplog)) == 1
 
@@ -491,7 +489,7 @@ async def test_unexpected_responses_are_ignored() -> None:
             await member.write_bytes(encode_frame(kind, b"\1\0\0\0{}"))
         await member.write_bytes(encode_frame(FrameKind.PONG, b"short"))
         await member.send(message(2, 1))
-        await until(lambda: a.heard)
+        await until(lambda: a.received)
         member.sock.close()
 
 
@@ -501,14 +499,14 @@ async def test_a_message_that_the_replica_cannot_read_ends_the_connection() -> N
     def unreadable(frm: int, data: bytes) -> None:
         raise BadMessageError("no message")
 
-    a.on_heard = unreadable
+    a.on_received = unreadable
     async with instances(a):
         member = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await member.handshake()
         await member.send(message(2, 1))
         await member.send(message(2, 1))
         await member.wait_closed()
-        assert len(a.heard) == 1
+        assert len(a.received) == 1
 
 
 async def test_wrong_cluster_and_mismatched_ids_are_rejected(caplog: pytest.LogCaptureFixture) -> None:
@@ -520,22 +518,22 @@ async def test_wrong_cluster_and_mismatched_ids_are_rejected(caplog: pytest.LogC
         await until(lambda: len(warnings_in(caplog)) >= 3)
         assert not a.peers.connected
 
-    said = "\n".join(warnings_in(caplog))
-    assert f"b belongs to cluster {'beef' * 8}, but a belongs to cluster {GROUP}" in said or (
-        f"a belongs to cluster {GROUP}, but b belongs to cluster {'beef' * 8}" in said
+    logged = "\n".join(warnings_in(caplog))
+    assert f"b belongs to cluster {'beef' * 8}, but a belongs to cluster {CLUSTER_ID}" in logged or (
+        f"a belongs to cluster {CLUSTER_ID}, but b belongs to cluster {'beef' * 8}" in logged
     )
-    assert "is member c (ID 4), but c (ID 3) was expected" in said
+    assert "is member c (ID 4), but c (ID 3) was expected" in logged
 
 
 async def test_removed_member_is_notified() -> None:
     a, b = make_instances(2, with_secret)
-    a.turned_down = "b (id 2) was removed from the group"
+    a.rejection_reason = "b (id 2) was removed from the group"
     async with instances(a, b):
         b.connect_to(a)
         await until(lambda: b.peers.refusals)
-        assert b.peers.refusals[1].message == a.turned_down
+        assert b.peers.refusals[1].message == a.rejection_reason
         with pytest.raises(PeerRefused, match="was removed"):
-            await b.peers.call(a.address, "standing", {}, WAIT_TIMEOUT_S)
+            await b.call(a.address, "status", {}, WAIT_TIMEOUT_S)
 
 
 async def test_without_tls_or_secret_only_local_peers_are_allowed() -> None:
@@ -545,7 +543,7 @@ async def test_without_tls_or_secret_only_local_peers_are_allowed() -> None:
             await a.peers.open(listening_socket("0.0.0.0"))
         for address in ("192.0.2.1:7000", "[2001:db8::1]:7000"):
             with pytest.raises(OperatorError, match="loopback address"):
-                await a.peers.call(address, "who", {}, WAIT_TIMEOUT_S)
+                await a.call(address, "identity", {}, WAIT_TIMEOUT_S)
         a.peers.set_members({2: ("b", "192.0.2.1:7000")})
         await until(lambda: a.peers._logged)
         stranger = await (await Member.to(a.address)).prepare(
@@ -566,12 +564,12 @@ async def test_callers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             await member.handshake(ConnectionPurpose.CALLS)
             held.append(member)
         with pytest.raises(PeerRefused) as refused:
-            await fresh.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
+            await fresh.call(a.address, "identity", {}, WAIT_TIMEOUT_S)
         assert refused.value.code == "busy"
         for member in held:
             member.sock.close()
         await until(lambda: not a.peers._connections)
-        assert await fresh.peers.call(a.address, "who", {}, WAIT_TIMEOUT_S)
+        assert await fresh.call(a.address, "identity", {}, WAIT_TIMEOUT_S)
 
 
 async def test_call_to_an_unreachable_address_fails() -> None:
@@ -579,5 +577,5 @@ async def test_call_to_an_unreachable_address_fails() -> None:
     deaf = listening_socket()
     async with instances(a):
         with pytest.raises(PeerTimeout):
-            await a.peers.call(f"127.0.0.1:{deaf.getsockname()[1]}", "who", {}, 0.1)
+            await a.call(f"127.0.0.1:{deaf.getsockname()[1]}", "identity", {}, 0.1)
     deaf.close()

@@ -1,0 +1,201 @@
+"""
+The calls that members make to run the cluster, and their replies.
+
+These types are part of the peer protocol (docs/reference/peer-protocol.md). `transport.rpc`
+explains how they are encoded and how they may change.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from pydantic import AfterValidator, Field
+
+from lb.cluster.transport.handshake import ADDRESS_CHARS_MAX, ID_MAX, ClusterId, FeatureLevel
+from lb.cluster.transport.rpc import Call, Done
+from lb.config.addresses import BadAddressError, parse_backend_address
+from lb.registry import Actor
+
+
+def _check_address(text: str) -> str:
+    try:
+        if len(text) <= ADDRESS_CHARS_MAX and parse_backend_address(text).port:
+            return text
+    except BadAddressError:
+        pass
+    raise ValueError("an address must have the form host:port")
+
+
+PeerAddress = Annotated[str, AfterValidator(_check_address)]
+MemberId = Annotated[int, Field(ge=1, le=ID_MAX)]
+Position = Annotated[int, Field(ge=0, le=1 << 62)]  # A revision or log index, with room for a bump.
+
+# --- Identity and status --------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RegistryVersion:
+    """A revision of the registry of the cluster with this ID."""
+
+    cluster: str = ""
+    revision: Position = 0
+
+
+@dataclass(frozen=True, slots=True)
+class IdentityReport:
+    """
+    An instance's name and its relation to a cluster.
+
+    Attributes:
+        cluster: The ID of its cluster, or empty if it is not a member of one.
+        leader_address: The address to send a join request to, or empty if there is no leader.
+        last_good: The version of its last good registry, even if it is not a member.
+        halted: Its `ClusterState` if it has stopped participating, and otherwise empty.
+        store: The URL of the external store that it uses, if any.
+    """
+
+    name: str
+    cluster: str = ""
+    leader_address: str = ""
+    last_good: RegistryVersion = field(default_factory=RegistryVersion)
+    feature_level: FeatureLevel = 1
+    halted: str = ""
+    store: str = ""
+
+
+class GetIdentity(Call[IdentityReport], method="identity", members_only=False):
+    """Identify the instance at an address."""
+
+
+@dataclass(frozen=True, slots=True)
+class InstanceReport:
+    """The controller's part of a `StatusReport`. `upstreams` lists those in its config."""
+
+    version: str = ""
+    uptime_s: float | None = None
+    config_hash: str = ""
+    upstreams: tuple[str, ...] = ()
+    alarms: dict[str, str] = field(default_factory=dict)
+    admin_addresses: tuple[str, ...] = ()
+    can_reach_backends: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicationProgress:
+    """A member's match index and the time since the leader heard from it. None means unknown."""
+
+    match: Position | None = None
+    last_contact_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StatusReport:
+    """
+    The status that the members poll from each other.
+
+    Attributes:
+        wall_time: Its Unix time, which reveals clock skew.
+        voter: Its `cluster.voter` setting.
+        election: Its `cluster.election` setting.
+        disk_problem: See `Replica.disk_problem`.
+        participating_s: Seconds of uninterrupted participation.
+        progress: On the leader, each member's progress by name.
+        log_id: Identifies the log that `registry_hashes` refers to; see `DivergenceCheck`.
+        registry_hashes: Hashes of its registry, by log index.
+    """
+
+    identity: IdentityReport
+    instance: InstanceReport
+    wall_time: float
+    voter: bool | str = "auto"
+    election: str | None = None
+    disk_problem: str = ""
+    participating_s: float = 0.0
+    progress: dict[str, ReplicationProgress] = field(default_factory=dict)
+    log_id: str = ""
+    registry_hashes: dict[int, str] = field(default_factory=dict)
+
+
+class GetStatus(Call[StatusReport], method="status"):
+    """Get a member's status."""
+
+
+# --- Joining --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class MemberContact:
+    """A member that a new member must connect to."""
+
+    id: MemberId
+    name: str
+    address: str  # Empty until a formerly standalone member has recorded its address.
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """The ID and the members of the cluster that an instance has joined."""
+
+    cluster: ClusterId
+    members: tuple[MemberContact, ...]
+
+
+class Join(Call[Joined], method="join", members_only=False):
+    """Ask the leader to add the caller as a learner, under the name from its handshake."""
+
+    member: MemberId
+    address: PeerAddress
+
+
+class Invite(Call[IdentityReport], method="invite", members_only=False):
+    """Tell a waiting instance where to send its `Join`."""
+
+    leader_address: PeerAddress
+
+
+# --- Operations on the leader ---------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RenewedLease:
+    """The TTL of a lease that was just renewed, in seconds."""
+
+    ttl: float
+
+
+class RenewBackendLease(Call[RenewedLease], method="renew_lease"):
+    """Renew a backend's lease for its full TTL."""
+
+    upstream: str
+    key: str
+    by: Actor
+
+
+class RenewLock(Call[Done], method="renew_lock"):
+    """Renew a lock for its full TTL. `token` is the holder's fencing token."""
+
+    name: str
+    token: int
+
+
+class RemoveMember(Call[RegistryVersion], method="remove_member"):
+    """Remove a member. With `force`, do so even if the voters left up are not a quorum."""
+
+    name: str
+    force: bool
+    by: Actor
+
+
+@dataclass(frozen=True, slots=True)
+class NewLeader:
+    """The member that leads after a transfer."""
+
+    name: str
+
+
+class TransferLeadership(Call[NewLeader], method="transfer_leadership"):
+    """Transfer leadership to `to`, or by default to the most up-to-date other voter."""
+
+    to: str | None
+    by: Actor
