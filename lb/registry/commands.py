@@ -390,4 +390,4 @@ def command_digest(command: Command) -> str:
     return digest({name: value for name, value in data.items() if name not in _MAY_DIFFER})
 
 
-_MAY_DIFFER = frozenset({"at", "active_min", "idempotency_key", "named_by", "voters"})
+_MAY_DIFFER = frozenset({"at", "active_min", "idempotency_key", "used_by", "voters"})

@@ -102,7 +102,7 @@ def test_busiest_clients_across_instances_come_first(admin_api: AdminHarness) ->
         ["unix:", "0.5", "0.0", "-"],
         ["198.51.100.0/24", "0.0", "0.0", "until"],
     ]
-    assert "not upgraded yet: c" in result.stderr
+    assert "they are unreachable: c" in result.stderr
 
 
 def test_a_client_of_a_blocked_network_shows_as_blocked(admin_api: AdminHarness) -> None:

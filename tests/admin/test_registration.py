@@ -11,6 +11,7 @@ from admin_harness import AdminHarness
 
 from admin.conftest import admin_with_tokens, bearer, with_admin
 from lb.admin.agents import CONCURRENT_RENEWALS_MAX
+from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import NoQuorum, RefusedError
 
 BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
@@ -129,12 +130,12 @@ def test_agent_renewal_skips_an_expired_lease_but_reports_other_failures(
         add_labelled(admin_api, "app", name, "one")
     renewed = set()
 
-    async def renew(upstream: str, key: str, by: object) -> None:
-        if key == "backend0":
+    async def renew(request: RenewBackendLease) -> None:
+        if request.key == "backend0":
             raise error
-        renewed.add(key)
+        renewed.add(request.key)
 
-    monkeypatch.setattr(admin_api.instance.cluster, "renew", renew)
+    monkeypatch.setattr(admin_api.instance.cluster, "call_leader", renew)
 
     assert admin_api.ask("POST", "/v1/agents/one/renew", **MINE).status == status
     assert status != 200 or renewed == names - {"backend0"}
