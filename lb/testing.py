@@ -30,10 +30,10 @@ from lb.http.headers import Headers
 from lb.http.local_reply import BODILESS, Reply, has_body, reply_body
 from lb.http.message import RequestHead, head_from_pairs
 from lb.http1.parser import parse_request_head, parse_response_head
-from lb.plugin.api import Count, Plugin, Request, Response, Result, Table, Transform, Try
+from lb.plugin.api import Attempt, Count, Plugin, Request, Response, Result, Table, Transform
 from lb.plugin.loader import build_config, exec_source_as_module, find_plugin_class
 
-__all__ = ["FakeContext", "Got", "Outcome", "Sent", "call", "call_async", "make"]
+__all__ = ["FakeContext", "Outcome", "Received", "Sent", "call", "call_async", "make"]
 
 P = ParamSpec("P")
 
@@ -114,7 +114,7 @@ class Sent:
 
 
 @dataclass
-class Got:
+class Received:
     """The response that the client would receive, from the backend or from the plugin."""
 
     status: int
@@ -133,7 +133,7 @@ class Outcome:
 
     reply: Reply | None
     sent: Sent | None
-    got: Got
+    received: Received
     state: dict[str, Any]
 
 
@@ -263,12 +263,12 @@ async def _run_hooks(
         local_reply = changed
         res, data = _build_response(changed, response, b"", "", req.method)
     chunks = _apply_transforms(res.transforms, data if res.has_body else b"")
-    got = Got(res.status, res.headers, b"".join(chunks), chunks)
+    received = Received(res.status, res.headers, b"".join(chunks), chunks)
     cause = local_reply.outcome if local_reply is not None else "ok"
-    tries = (Try(backend, cause, 0.0, 0.001),) if backend else ()
-    end = Result(got.status, cause, 0.001, 0, len(got.body), backend, source.route_labels[2], tries)
+    tries = (Attempt(backend, cause, 0.0, 0.001),) if backend else ()
+    end = Result(received.status, cause, 0.001, 0, len(received.body), backend, source.route_labels[2], tries)
     _call_hook(plugin, "on_finish", req, end)
-    return Outcome(local_reply, sent, got, req.state)
+    return Outcome(local_reply, sent, received, req.state)
 
 
 def _build_sent_request(req: Request, chunks: list[bytes]) -> Sent:

@@ -157,7 +157,7 @@ class Trace(Plugin["Trace.Config"]):
                     self._new_span_id(),
                     CLIENT,
                     f"try {each.backend}",
-                    (start + each.began, each.seconds),
+                    (start + each.started_after, each.seconds),
                     "" if each.outcome == "ok" else each.outcome,
                     {
                         "http.request.method": req.method,

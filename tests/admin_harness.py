@@ -288,7 +288,7 @@ class FakeInstance:
         self.broken = False
         self.error: str | None = None
         self.on_disk = "same"
-        self.own_file_differs: bool | None = None
+        self.local_file_differs: bool | None = None
         self.pid = 1
         self.remembered: list[dict[str, Any]] = []
         self.clients: list[dict[str, Any]] = []
@@ -332,7 +332,7 @@ class FakeInstance:
             reloads={"ok": 1, "failed": 0},
             workers=[WorkerStatus(slot=0, pid=2, up=True, snapshot=1)],
             config_hash=config_hash(self.config),
-            own_file_differs=self.own_file_differs,
+            local_file_differs=self.local_file_differs,
         )
 
     def changes(self, since: float, rows: int, kind: str = "") -> list[Any]:
@@ -523,7 +523,7 @@ class AdminHarness:
 
     def set_health(self, upstream: str, address: str, verdict: Health, reason: str = "200") -> None:
         """Record a health check result."""
-        check = {"at": 1.0, "ok": verdict is Health.HEALTHY, "reason": reason, "ms": 1.5}
+        check = {"at": 1.0, "ok": verdict is Health.HEALTHY, "reason": reason, "duration_ms": 1.5}
         self.instance.statuses.setdefault(upstream, {})[address] = CheckStatus(verdict, check)
 
     def backend(self, key: str, upstream: str = "app") -> dict[str, Any]:

@@ -125,7 +125,7 @@ groups:
         annotations:
           summary: "The config file of {{ $labels.instance }} is invalid or failed to reload"
           do: "Run `lb check` to list the errors with their line numbers."
-      - alert: LbLogLost
+      - alert: LbLogDropped
         expr: increase(lb_access_log_dropped_total[5m]) > 0
         labels: { severity: warning }
         annotations:
@@ -159,8 +159,8 @@ groups:
         annotations:
           summary: "Slow disk writes on {{ $labels.instance }} are delaying cluster changes"
           do: "Check the disk, or choose another leader with `lb cluster transfer-leader`."
-      - alert: LbPluginOff
-        expr: lb_alarm{alarm="plugin-off"} == 1
+      - alert: LbPluginDisabled
+        expr: lb_alarm{alarm="plugin-disabled"} == 1
         for: 2m
         labels: { severity: critical }
         annotations:

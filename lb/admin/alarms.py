@@ -24,7 +24,7 @@ from lb.telemetry.metrics import MetricsSnapshot
 
 ALARMS: Final = (
     *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
-    *("log-lost", "log-stale", "plugin-off", "unknown-proxy"),
+    *("log-dropped", "log-stale", "plugin-disabled", "unknown-proxy"),
 )
 REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
 FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
@@ -87,7 +87,7 @@ class AlarmMonitor:
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
         problems = self._recent.problem_summary(reading)
-        rejected = problems["turned_away"]
+        rejected = problems["connections_refused"]
         if rejected or problems["accept_paused"]:
             yield Alarm(
                 "accept-paused",
@@ -97,13 +97,13 @@ class AlarmMonitor:
                 "with `lb client list` and block them with `lb client block`",
                 "clients",
             )
-        for name in problems["plugins_off"]:
+        for name in problems["plugins_disabled"]:
             text = f"plugin {name} is disabled because it failed too often; see the daemon log"
-            yield Alarm("plugin-off", text, "requests")
-        if lost := problems["log_lines_lost"]:
+            yield Alarm("plugin-disabled", text, "requests")
+        if lost := problems["log_lines_dropped"]:
             reason = _describe_log_open_error(self._instance.config.access_log.output)
             text = f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
-            yield Alarm("log-lost", text, "instance")
+            yield Alarm("log-dropped", text, "instance")
         if more := self._describe_4xx_spike(reading):
             yield Alarm("client-errors", more, "changes")
         for name, count in self._recent.untrusted_proxy_listeners(reading).items():

@@ -184,6 +184,6 @@ def _ejection_dict(ejection: Ejection | None) -> api.Ejection | None:
     return {
         "cause": ejection.cause,
         "reason": reason,
-        "times": ejection.times,
-        "seconds_left": round(left, 1),
+        "count": ejection.times,
+        "remaining_s": round(left, 1),
     }

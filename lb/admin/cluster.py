@@ -246,22 +246,22 @@ def check_ok_to_stop(status: ClusterStatus, own: str) -> api.OkToStop:
     """Report whether the live voters would still form a quorum without the member `own`."""
     voters = [each for each in status.members if each.role == "voter"]
     needed = len(voters) // 2 + 1
-    left = sum(each.live and each.name not in status.stuck for each in voters if each.name != own)
-    ok = status.quorum and left >= needed
+    remaining = sum(each.live and each.name not in status.stuck for each in voters if each.name != own)
+    ok = status.quorum and remaining >= needed
     if not voters and status.quorum:
         ok, reason = (
             True,
             "the cluster log is in an external store, so this instance is not needed for a quorum",
         )
     elif ok:
-        reason = f"{left} of {len(voters)} voters stay up, and a quorum needs {needed}"
+        reason = f"{remaining} of {len(voters)} voters stay up, and a quorum needs {needed}"
     elif not status.quorum:
         reason = f"the cluster already has no quorum ({status.state})"
     elif len(voters) == 1:
         reason = "this is the only voter, so no changes can be made while it is down"
     else:
-        reason = f"only {left} of {len(voters)} voters would be up, and a quorum needs {needed}"
-    return {"ok": ok, "reason": reason, "voters": len(voters), "needed": needed, "left": left}
+        reason = f"only {remaining} of {len(voters)} voters would be up, and a quorum needs {needed}"
+    return {"ok": ok, "reason": reason, "voters": len(voters), "needed": needed, "remaining": remaining}
 
 
 def is_local(request: web.Request) -> bool:

@@ -56,7 +56,7 @@ class InstanceStatus:
         config_hash: A hash of the config sections that should match on all members.
         stopping: True from the first stop signal onwards.
         upgrade: An upgrade that failed or is in progress.
-        own_file_differs: While a rollout is active, whether the local config file differs from it.
+        local_file_differs: While a rollout is active, whether the local config file differs from it.
     """
 
     name: str
@@ -74,7 +74,7 @@ class InstanceStatus:
     stopping: bool = False
     certificates: Sequence[api.Certificate] = ()
     upgrade: api.UpgradeStatus | None = None
-    own_file_differs: bool | None = None
+    local_file_differs: bool | None = None
 
 
 class RolloutApi(Protocol):

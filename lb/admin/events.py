@@ -349,7 +349,7 @@ class EventHandlers:
             "read the current state and note its revision R, then request events from R + 1",
             compact_revision=log.compacted,
             current_revision=log.newest,
-            oldest=log.compacted + 1,
+            oldest_revision=log.compacted + 1,
         )
 
     # Periodic checks and leader loss

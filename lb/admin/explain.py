@@ -133,17 +133,17 @@ def _explain_connection(
         "routes": [_explain_sni_match(each, name) for each in router.routes],
     }
     if refusal := _connection_refusal(request.client, listener, route, decoded):
-        return result | {"answer": "refuse", "status": 403, "reason": refusal}
+        return result | {"action": "refuse", "status": 403, "reason": refusal}
     if route is None and router.default_upstream is None:
         reason = (
             f"no route matches, and listener {listener.name} has no upstream, so the connection is closed"
         )
-        return result | {"answer": "refuse", "status": 404, "reason": reason}
+        return result | {"action": "refuse", "status": 404, "reason": reason}
     chosen = f"the default upstream of listener {listener.name}" if route is None else f"route {route.name}"
     how = "after Accord has terminated TLS" if listener.tls is not None else "unchanged"
     if route is not None and route.passthrough:
         how = "without being decrypted (TLS passthrough)"
-    result |= {"answer": "forward", "status": None, "reason": f"{chosen} gets the connection {how}"}
+    result |= {"action": "forward", "status": None, "reason": f"{chosen} gets the connection {how}"}
     return _with_upstream(
         result, route, route.upstream if route else router.default_upstream, request, decoded
     )
@@ -183,15 +183,15 @@ def _explain_http_request(
     try:
         path = result["path"] = normalise_path(path)
     except ClientError as error:
-        return result | {"answer": "refuse", "status": error.status, "reason": error.message}
+        return result | {"action": "refuse", "status": error.status, "reason": error.message}
     if is_ready_probe:
         return result | _explain_readiness(stopping=stopping, isolated=config.isolated)
     if host in config.acme_hosts and ACME_CHALLENGE_PATH.fullmatch(path.encode()):
         because = "the request is an ACME HTTP-01 challenge, which Accord handles itself"
-        return result | {"answer": "respond", "status": 200, "reason": because}
+        return result | {"action": "respond", "status": 200, "reason": because}
 
     if request.client in decoded.blocked:
-        return result | {"answer": "refuse", "status": 403, "reason": BLOCKED_REASON}
+        return result | {"action": "refuse", "status": 403, "reason": BLOCKED_REASON}
 
     values = request.values().get
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
@@ -204,12 +204,12 @@ def _explain_http_request(
         ]
         match = router.route_request(listener.name, host, path, request.method, request.values())
     except ClientError as error:
-        return result | {"answer": "refuse", "status": error.status, "reason": error.message}
+        return result | {"action": "refuse", "status": error.status, "reason": error.message}
     result |= _explain_match(match, listener)
     if match.kind is MatchKind.FORWARD:
         result["reason"] += _stripped_upgrade_note(match.route, values("upgrade"))
     uses = (*config.plugins, *listener.plugins, *(match.route.plugins if match.route else ()))
-    result["plugins"] = [{"name": use.plugin, "at": use.place} for use in uses]
+    result["plugins"] = [{"name": use.plugin, "config_path": use.place} for use in uses]
     return _with_upstream(result, match.route, match.upstream, request, decoded)
 
 
@@ -235,7 +235,7 @@ def _explain_readiness(*, stopping: bool, isolated: bool) -> dict[str, Any]:
     if stopping or isolated:
         reason = "stopping" if stopping else "this instance cannot reach any backend"
         status, because = 503, f"{because}, and the instance is not ready: {reason}"
-    return {"answer": "respond", "status": status, "reason": because}
+    return {"action": "respond", "status": status, "reason": because}
 
 
 def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
@@ -246,13 +246,13 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
             assert route is not None
             assert route.respond is not None
             reason = f"route {route.name} returns a fixed response"
-            return named | {"answer": "respond", "status": route.respond.status, "reason": reason}
+            return named | {"action": "respond", "status": route.respond.status, "reason": reason}
         case MatchKind.METHOD_NOT_ALLOWED:
             reason = f"a route matches the path but not the method; allowed: {', '.join(match.allow)}"
-            return named | {"answer": "refuse", "status": 405, "reason": reason}
+            return named | {"action": "refuse", "status": 405, "reason": reason}
         case MatchKind.NOT_FOUND:
             reason = f"no route matches, and listener {listener.name} has no upstream"
-            return named | {"answer": "refuse", "status": 404, "reason": reason}
+            return named | {"action": "refuse", "status": 404, "reason": reason}
         case MatchKind.FORWARD:
             if route is not None:
                 reason = f"route {route.name} is the most specific match"
@@ -260,7 +260,7 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
                 reason = f"no route matches, so the default upstream of listener {listener.name} is used"
             else:
                 reason = "the config has one upstream and no routes"
-            return named | {"answer": "forward", "status": None, "reason": reason}
+            return named | {"action": "forward", "status": None, "reason": reason}
 
 
 def _stripped_upgrade_note(route: Route | None, upgrades: Sequence[str]) -> str:
@@ -350,7 +350,7 @@ def build_worker_cache_queries(
 ) -> list[dict[str, str]]:
     """Return the workers' `cache` query for each upstream that may get the request, if it has a cache."""
     routes = [each for each in config.routes if each.name == result["route"] and each.cache]
-    if not routes or result["answer"] != "forward":
+    if not routes or result["action"] != "forward":
         return []
     upstreams = [result["upstream"]] if result["upstream"] else result["split"] or ()
     return [to_plugin_request(request, result) | {"upstream": name} for name in upstreams]
@@ -363,7 +363,7 @@ def plugin_uses_in_explanation(result: Mapping[str, Any], config: WorkerConfig) 
     """Return the plugin uses that an explanation lists, in the same order."""
     sections: tuple[Any, ...] = (config, *config.listeners, *config.routes)
     known = {(use.plugin, use.place): use for each in sections for use in each.plugins}
-    return [known[each["name"], each["at"]] for each in result["plugins"]]
+    return [known[each["name"], each["config_path"]] for each in result["plugins"]]
 
 
 def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> dict[str, str]:
@@ -392,9 +392,9 @@ def add_plugin_results(result: dict[str, Any], outcomes: list[dict[str, Any]]) -
     first = next((each for each in outcomes if each["status"]), None)
     if first is None:
         return result
-    reason = f"plugin {first['name']} ({first['at']}) responds before the request reaches a backend"
+    reason = f"plugin {first['name']} ({first['config_path']}) responds before the request reaches a backend"
     no_upstream: dict[str, Any] = {"upstream": None, "split": None, "candidates": []}
-    return result | no_upstream | {"answer": "respond", "status": first["status"], "reason": reason}
+    return result | no_upstream | {"action": "respond", "status": first["status"], "reason": reason}
 
 
 # Parsing the request to explain

@@ -43,7 +43,7 @@ async def add_static_file_explanation(
         guard = guards and guards.find_forbidding_route(request, file, real, file.removeprefix(name or ""))
         if guard:
             reason = f"{result['reason']}, but {file} is protected by route {guard.name}"
-            return result | _NO_UPSTREAM | {"answer": "refuse", "status": 404, "reason": reason}
+            return result | _NO_UPSTREAM | {"action": "refuse", "status": 404, "reason": reason}
     accept, destination = ([each.encode() for each in values(key)] for key in ("accept", "sec-fetch-dest"))
     is_page = wants_fallback_page(name or result["path"], accept, destination, dict(route.files.types))
     return result | _explain_file_result(result, route, name or "", missing, is_page=is_page)
@@ -83,20 +83,20 @@ def _explain_file_result(
         if route.upstream or route.split:
             return {}
         return {
-            "answer": "refuse",
+            "action": "refuse",
             "status": 405,
             "reason": f"files in {files.folder} are served only for GET and HEAD",
         }
     reason = f"{result['reason']}, and {files.folder} contains {name or INDEX}"
     if not missing:
-        return _NO_UPSTREAM | {"answer": "respond", "status": 200, "reason": reason}
+        return _NO_UPSTREAM | {"action": "respond", "status": 200, "reason": reason}
     reason = f"{result['reason']}; in {files.folder}, {name or INDEX}: {missing}"
     if route.upstream or route.split:
         return {"reason": reason}
     if files.missing and is_page:
         status = 404 if files.missing.endswith(NOT_FOUND) else 200
         reason += f"; the request gets the fallback page {files.missing}"
-        return _NO_UPSTREAM | {"answer": "respond", "status": status, "reason": reason}
+        return _NO_UPSTREAM | {"action": "respond", "status": status, "reason": reason}
     if files.missing:
         reason += f"; requests for an HTML page get {files.missing}"
-    return _NO_UPSTREAM | {"answer": "refuse", "status": 404, "reason": reason}
+    return _NO_UPSTREAM | {"action": "refuse", "status": 404, "reason": reason}

@@ -81,8 +81,8 @@ def _certificate_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
         for user in each["used_by"]:
             kind, _, name = user.partition(".")
             key = (name if kind == "listener" else "", names)
-            if each["expires"] is not None and each["starts"] is not None:
-                end = each["expires"], each["expires"] - each["starts"]
+            if each["expires"] is not None and each["valid_from"] is not None:
+                end = each["expires"], each["expires"] - each["valid_from"]
                 expiries[key] = min(end, expiries.get(key, end))
             refused[key] = refused.get(key, False) or each["error"] is not None
     for number, name in enumerate(("lb_tls_cert_expiry_timestamp_seconds", "lb_tls_cert_lifetime_seconds")):
@@ -142,7 +142,7 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
             if status.last_check is not None:
                 counts = ("ok", status.passed), ("failed", status.failed)
                 checks += [(f'{first},result="{result}",upstream={rest}', count) for result, count in counts]
-                durations.append((labels, float(status.last_check["ms"]) / 1000))
+                durations.append((labels, float(status.last_check["duration_ms"]) / 1000))
     for name, samples in found.items():
         yield make_family(f"lb_backend_{name}", samples)
     yield make_family("lb_health_checks_total", checks)

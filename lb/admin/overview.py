@@ -222,22 +222,22 @@ class OverviewHandlers:
         instance, span = self._instance, self._sample_interval_for_rates(reading)
         status = instance.status()
         backends = 0
-        troubled: dict[str, str] = {}
+        unusable: dict[str, str] = {}
         for name in upstream_names(instance):
             for key, backend in upstream_entry(instance, name).backends.items():
                 state = backend_status(instance, name, backend)
                 backends += 1
                 if not state.usable:
-                    troubled[f"{name}/{key}"] = state.reason
+                    unusable[f"{name}/{key}"] = state.reason
         return {
             "ready": not instance.not_ready_reason(),
             "not_ready_reason": instance.not_ready_reason() or None,
             "started": status.started,
             "generation": status.generation,
             "workers": sum(each.up for each in status.workers),
-            "usable": backends - len(troubled),
+            "usable": backends - len(unusable),
             "backends": backends,
-            "troubled": dict(islice(troubled.items(), PROBLEMS_MAX)),
+            "unusable": dict(islice(unusable.items(), PROBLEMS_MAX)),
             **traffic_rates(span),
             **self._recent_latency_percentiles(reading),
         }
@@ -283,7 +283,7 @@ class _UpstreamRowBuilder:
     ) -> None:
         self._instance, self._recent = instance, recent
         self._reading = span.now.reading
-        self._troubled = recent.problem_backends(self._reading)
+        self._problems = recent.problem_backends(self._reading)
         self._find = wanted.find.lower()
         tcp, http = instance.config.upstreams_by_use()
         self._tcp_only = tcp - http
@@ -306,7 +306,7 @@ class _UpstreamRowBuilder:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
         state = {
-            key: backend_status(self._instance, name, each, self._troubled.get((name, key), ""))
+            key: backend_status(self._instance, name, each, self._problems.get((name, key), ""))
             for key, each in entry.backends.items()
         }
         found = [
@@ -329,8 +329,8 @@ class _UpstreamRowBuilder:
             else configured.protocol,
             "panic": self._reading.total("lb_upstream_panic", upstream=name) > 0,
             "usable": sum(each.usable for each in state.values()),
-            "all": len(state),
-            "found": len(found),
+            "total": len(state),
+            "matching": len(found),
             **rates_by_status_class(self._classes.get(name, {})),
             "queue": int(self._queue.get((name,), 0)),
             "active": int(sum(self._active.get(each, 0) for each in keys)),
@@ -361,7 +361,7 @@ class _UpstreamRowBuilder:
             "revision": backend.revision,
             "forced": self._instance.forced().get(upstream, {}).get(key),
             **state.to_dict(),
-            "unlike": dict(self._recent.anomalies.get(upstream, {}).get(key, {})),
+            "anomalies": dict(self._recent.anomalies.get(upstream, {}).get(key, {})),
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
             "requests": int(self._counts.get(row_key, 0)),
@@ -432,7 +432,7 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
             "plugins": [] if route is None else [each.use for each in route.plugins],
             "split": split,
             **rates_by_status_class(codes.get((name, upstream), {})),
-            "kept": cached.get(name, 0.0),
+            "cache_hits_per_s": cached.get(name, 0.0),
             **span.latency(**labels),
         }
 

@@ -101,7 +101,7 @@ def pop_request_changes(results: list[JsonDict]) -> JsonDict | None:
 
 
 def _result_dict(name: str, location: str, summary: str, status: int | None = None) -> dict[str, Any]:
-    return {"name": name, "at": location, "says": summary, "status": status}
+    return {"name": name, "config_path": location, "message": summary, "status": status}
 
 
 if __name__ == "__main__":

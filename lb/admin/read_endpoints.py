@@ -81,7 +81,7 @@ class ReadHandlers:
                 "cluster": cluster_summary_dict(cluster),
                 "traffic": traffic,
                 "alarms": alarms,
-                "changed": latest_change_per_kind(
+                "recent_changes": latest_change_per_kind(
                     instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
             },
@@ -322,20 +322,20 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
             "on_disk": status.on_disk,
             "source": status.source,
             "files": list(status.files),
-            "reloaded": status.reloaded,
-            "own_file_differs": status.own_file_differs,
+            "reloaded_at": status.reloaded,
+            "local_file_differs": status.local_file_differs,
         },
         "workers": [
             {
                 "slot": worker.slot,
                 "pid": worker.pid,
                 "up": worker.up,
-                "edition": worker.snapshot,
+                "snapshot": worker.snapshot,
                 "restarts": worker.restarts,
             }
             for worker in status.workers
         ],
-        "elsewhere": cluster.other_instances_problems(status.name),
+        "member_problems": cluster.other_instances_problems(status.name),
         "forced": [
             {"upstream": upstream, "backend": key, "to": to}
             for upstream, keys in instance.forced().items()
@@ -472,13 +472,13 @@ class PluginHandlers:
     def _plugin_rows(self, reading: MetricsSnapshot) -> list[api.Plugin]:
         config = self._instance.config
         errors = reading.sum_by("lb_plugin_errors_total", "plugin")
-        off = reading.sum_by("lb_plugin_off", "plugin")
+        disabled = reading.sum_by("lb_plugin_disabled", "plugin")
         events = reading.sum_by("lb_plugin_events_total", "plugin", "event")
         uses: dict[str, list[api.PluginUse]] = {}
         for location, use in iter_plugin_entries(config.plugins, config.listener, config.route):
             path = [str(part) for part in location if isinstance(part, str)]
             where = ".".join(part for part in path if part not in ("plugins", "use")) or "all"
-            uses.setdefault(use.use, []).append({"at": where, "on_error": use.on_error})
+            uses.setdefault(use.use, []).append({"config_path": where, "on_error": use.on_error})
         items: list[api.Plugin] = []
         for known, code in config.plugins.code.items():
             kind, _, name = known.rpartition(":")
@@ -486,11 +486,11 @@ class PluginHandlers:
                 {
                     "name": name,
                     "kind": kind or "plugin",
-                    "from": code["file"],
+                    "file": code["file"],
                     "digest": code["digest"],
                     "uses": uses.get(name, []) if not kind else [],
                     "errors": int(errors.get((name,), 0)),
-                    "off": int(off.get((name,), 0)),
+                    "disabled": int(disabled.get((name,), 0)),
                     "events": {
                         event: int(count) for (plugin, event), count in events.items() if plugin == name
                     },

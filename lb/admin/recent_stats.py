@@ -160,7 +160,7 @@ class RecentStats:
         """
         delta = _counter_deltas(self._oldest.proxies, reading.sum_by(*UNKNOWN_PROXIES))
         shares = {
-            name: count / (count + delta.get((name, "nothing"), 0))
+            name: count / (count + delta.get((name, "none"), 0))
             for (name, proto), count in delta.items()
             if proto == "https"
         }
@@ -171,20 +171,20 @@ class RecentStats:
         older = self._oldest
         codes = _counter_deltas(older.codes, reading.sum_by("lb_requests_total", "code"))
         found, attempts = self._find_problem_backends(reading)
-        off = reading.sum_by("lb_plugin_off", "plugin")
+        off = reading.sum_by("lb_plugin_disabled", "plugin")
         failed = _counter_deltas(
             older.failures, reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
         )
         requests = int(sum(codes.values()))
         return {
             "accept_paused": int(reading.total("lb_worker_accept_paused")),
-            "turned_away": int(_connection_limit_rejections(reading) - older.rejected),
-            "log_lines_lost": int(reading.total("lb_access_log_dropped_total") - older.lines_lost),
-            "plugins_off": sorted(name for (name,), uses in off.items() if uses),
-            "requests_lately": requests,
-            "errors_lately": int(sum(failed.values())),
+            "connections_refused": int(_connection_limit_rejections(reading) - older.rejected),
+            "log_lines_dropped": int(reading.total("lb_access_log_dropped_total") - older.lines_lost),
+            "plugins_disabled": sorted(name for (name,), uses in off.items() if uses),
+            "recent_requests": requests,
+            "recent_errors": int(sum(failed.values())),
             "failures": failure_summary.format_failures(failed, requests, attempts),
-            "backends_in_trouble": [
+            "problem_backends": [
                 {"upstream": upstream, "backend": key, "reason": reason}
                 for (upstream, key), reason in islice(found.items(), PROBLEMS_MAX)
                 if self._backend_exists(upstream, key)

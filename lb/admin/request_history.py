@@ -116,5 +116,5 @@ def _add_explanation(record: JsonDict, snapshot: ConfigSnapshot) -> JsonDict:
         result |= explain_upstream(name, decoded)
         outcomes = {each["backend"]: each["outcome"] for each in record["tries"]}
         for each in result["candidates"]:
-            each["tried"] = outcomes.get(each["backend"])
+            each["outcome"] = outcomes.get(each["backend"])
     return {**record, **result}

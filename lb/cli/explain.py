@@ -74,7 +74,7 @@ def explain(
     if client:
         body["client"] = client
     data = instance.request(api.Explanation, "POST", "/v1/explain", body).data
-    status = 0 if data["answer"] in ("forward", "respond") else 1
+    status = 0 if data["action"] in ("forward", "respond") else 1
     print_result(data, lambda: _print_routing(data), status=status)
 
 
@@ -84,7 +84,7 @@ def _print_routing(data: api.Explanation) -> None:
     for route in data["routes"]:
         echo(f"route     {route['name']}: {route['reason']}")
     for plugin in data["plugins"]:
-        echo(f"plugin    {plugin['name']} ({plugin['at']}) {plugin['says']}")
+        echo(f"plugin    {plugin['name']} ({plugin['config_path']}) {plugin['message']}")
     status = f"{data['status']}: " if data["status"] else ""
     echo(f"result    {status}{data['reason']}")
     for worker in data.get("cache") or ():

@@ -273,15 +273,15 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     up = sum(worker["up"] for worker in data["workers"])
     restarts = sum(worker["restarts"] for worker in data["workers"])
     echo(f"workers    {up} of {len(data['workers'])} up" + (f", restarts: {restarts}" if restarts else ""))
-    _print_recent_changes(data["changed"])
+    _print_recent_changes(data["recent_changes"])
     _print_cluster(data)
     _print_traffic(data["traffic"])
     warnings = [each["text"] for each in data["alarms"]]
     warnings += map(_format_split, data["splits"])
-    failing = [each for each in data["certificates"] if each["trouble"]]
+    failing = [each for each in data["certificates"] if each["problem"]]
     # Issued certificates come first, then failed orders, and then pending orders.
     failing.sort(key=lambda each: (each["expires"] or inf, not each["error"]))
-    cert_errors = [f"certificate {each['trouble']}" for each in failing]
+    cert_errors = [f"certificate {each['problem']}" for each in failing]
     for line in (*warnings, *cert_errors[:CERTS_LISTED_MAX]):
         echo(f"  {line}")
     if len(cert_errors) > CERTS_LISTED_MAX:
@@ -294,7 +294,7 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
 
 def _print_config_status(data: api.Status) -> None:
     config = data["config"]
-    rolled_out = config["own_file_differs"] is not None
+    rolled_out = config["local_file_differs"] is not None
     echo(
         f"config     generation {config['generation']}, {config['source']}"
         + ("" if rolled_out else f", on disk: {config['on_disk']}")
@@ -312,7 +312,7 @@ def _print_config_status(data: api.Status) -> None:
 def _print_rollout_override_note(config: api.ConfigStatus) -> None:
     """Explain how the local config file is used while a rollout is active."""
     comparison = "match the rollout"
-    if config["own_file_differs"]:
+    if config["local_file_differs"]:
         comparison = "differ from the rollout (see `lb config diff`)"
     echo(
         f"  only the per-instance sections of {config['files'][0]} are used; its other settings {comparison}"
@@ -334,7 +334,7 @@ def _print_recent_changes(changes: list[api.Change]) -> None:
 def _print_cluster(data: api.Status) -> None:
     """Print the cluster status and the problems of other members."""
     echo(f"cluster    {format_cluster_summary(data['cluster'])}")
-    peer_problems = data["elsewhere"]
+    peer_problems = data["member_problems"]
     for line in (*cluster_warnings(data["cluster"]), *peer_problems[:PEER_LINES_MAX]):
         echo(f"  {line}")
     if len(peer_problems) > PEER_LINES_MAX:

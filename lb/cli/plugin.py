@@ -105,13 +105,13 @@ def list_(path: str | None) -> None:
                 {
                     "name": name,
                     "kind": kind.replace("_", " "),
-                    "from": "built-in" if built_in else code["file"],
-                    "used": sorted(set(used.get(name, []))) if kind == "plugin" else [],
-                    "about": _plugin_summary(code, kind, name),
+                    "file": "built-in" if built_in else code["file"],
+                    "used_by": sorted(set(used.get(name, []))) if kind == "plugin" else [],
+                    "description": _plugin_summary(code, kind, name),
                 }
             )
-    table = [(r["name"], r["kind"], r["from"], ", ".join(r["used"]), r["about"]) for r in rows]
-    headers = ("NAME", "KIND", "FROM", "USED BY", "DESCRIPTION")
+    table = [(r["name"], r["kind"], r["file"], ", ".join(r["used_by"]), r["description"]) for r in rows]
+    headers = ("NAME", "KIND", "FILE", "USED BY", "DESCRIPTION")
     print_result({"plugins": rows}, lambda: print_table(headers, table))
 
 
@@ -366,7 +366,7 @@ PLUGIN = Path(__file__).with_name("STEM.py")
 def test_blocked_path_is_rejected() -> None:
     outcome = call(PLUGIN, "GET /secret", config={"blocked": ["/secret"]})
 
-    assert outcome.got.status == 403
+    assert outcome.received.status == 403
     assert outcome.sent is None
 
 
@@ -374,6 +374,6 @@ def test_other_paths_are_forwarded_and_get_the_header() -> None:
     outcome = call(PLUGIN, "GET /", response="200 OK", response_body=b"hello")
 
     assert outcome.reply is None
-    assert outcome.got.body == b"hello"
-    assert outcome.got.headers.get("X-CLASS") == "seen"
+    assert outcome.received.body == b"hello"
+    assert outcome.received.headers.get("X-CLASS") == "seen"
 '''

@@ -77,14 +77,14 @@ def apply(file: str, confirm_within: float | None) -> None:
         problem = error.problem
         print_result(problem, lambda: _print_votes(problem.get("rollout")))
         raise
-    left_out = [
+    skipped_sections = [
         f"[{each}] was not rolled out: each instance reads it from its own config file"
-        for each in data["left_out"]
+        for each in data["skipped_sections"]
     ]
     since = f" as of revision {data['revision']}"
     replaced = f", but has since been {data['state']}: {data['reason']}" if data["ended"] else ""
     message = f"rollout {data['id']} became active{since}{replaced}"
-    print_result(data, *left_out, message, lambda: _print_confirm_deadline(data))
+    print_result(data, *skipped_sections, message, lambda: _print_confirm_deadline(data))
     if not data["ended"]:
         _exit_nonzero_if_members_behind(data["members"], data["id"])
 

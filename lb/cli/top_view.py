@@ -116,7 +116,7 @@ class TopViewState:
         traffic = overview["traffic"]
         total = _total_rate(traffic)
         http2 = f" ({traffic['http2']:.1f} over HTTP/2)" if traffic["http2"] else ""
-        cached = sum(route["kept"] for route in overview["routes"])
+        cached = sum(route["cache_hits_per_s"] for route in overview["routes"])
         hits = f", {min(cached / total, 1):.0%} from the cache" if cached and total else ""
         yield Line(
             f"{total:.1f} requests/s{http2}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
@@ -127,7 +127,7 @@ class TopViewState:
             yield Line(failures, "warn")
         for alarm in overview["alarms"]:
             yield Line(alarm["text"], "bad")
-        for text in overview["elsewhere"]:
+        for text in overview["member_problems"]:
             yield Line(text, "warn")
 
     def footer_line(self) -> Line:
@@ -181,7 +181,7 @@ class TopViewState:
         table = _TableLayout(COLUMNS, [(each["key"], _format_problem(each)) for each in rows], width)
         yield table.header_line("BACKEND")
         for upstream in upstreams:
-            if self.search and not upstream["found"]:
+            if self.search and not upstream["matching"]:
                 continue
             total = _total_rate(upstream)
             unit = "TCP connections" if upstream["protocol"] == "tcp" else "requests"
@@ -189,14 +189,14 @@ class TopViewState:
             suffix += f", {upstream['queue']} queued" if upstream["queue"] else ""
             suffix += ", panic mode: health status is ignored" if upstream["panic"] else ""
             yield Line(
-                f"{upstream['name']}  {upstream['usable']} of {upstream['all']} usable,"
+                f"{upstream['name']}  {upstream['usable']} of {upstream['total']} usable,"
                 f" {total:.1f} {unit}/s{suffix}",
-                "head" if upstream["usable"] == upstream["all"] else "warn",
+                "head" if upstream["usable"] == upstream["total"] else "warn",
             )
             for backend in upstream["backends"]:
                 text = table.format_row(backend["key"], backend, _format_problem(backend))
                 yield Line(text, _backend_style(backend), (upstream["name"], backend["key"]))
-            if (hidden := upstream["found"] - len(upstream["backends"])) > 0:
+            if (hidden := upstream["matching"] - len(upstream["backends"])) > 0:
                 yield Line(f"  and {hidden} more: press / to search", "faint")
 
     def _upstreams(self) -> list[api.UpstreamRow]:
@@ -313,12 +313,12 @@ def _truncate_middle(name: str, width: int) -> str:
 
 def _format_problem(backend: api.BackendRow) -> str:
     """Return a backend's problem, or else how it differs from the other backends."""
-    return backend["reason"] or "; ".join(backend["unlike"].values())
+    return backend["reason"] or "; ".join(backend["anomalies"].values())
 
 
 def _backend_style(backend: api.BackendRow) -> str:
     if backend["usable"]:
-        return "warn" if backend["reason"] else "odd" if backend["unlike"] else ""
+        return "warn" if backend["reason"] else "odd" if backend["anomalies"] else ""
     return "warn" if backend["state"] != "active" else "bad"
 
 
@@ -354,7 +354,7 @@ def _backend_detail_lines(
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",
             "problem": row["reason"],
-            "anomalies": "; ".join(row["unlike"].values()),
+            "anomalies": "; ".join(row["anomalies"].values()),
             "requests": f"{row['requests_per_s']:.1f}/s, {row['failures_per_s']:.1f}/s failing",
             "in flight": str(row["in_flight"]),
             "latency": f"p50 {format_ms(row['p50_ms'])}, p99 {format_ms(row['p99_ms'])}",

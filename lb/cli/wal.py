@@ -234,7 +234,7 @@ def _frame_to_dict(frame: Frame, data: bool) -> dict[str, Any]:
 def _record_to_dict(record: Record, data: bool) -> dict[str, Any]:
     match record:
         case HardState(term=term, vote=vote, commit=commit):
-            return {"record": "hard", "term": term, "vote": vote, "commit": commit}
+            return {"record": "hard-state", "term": term, "vote": vote, "commit": commit}
         case Entry(index=index, term=term, kind=kind, data=body):
             result = {"record": "entry", "index": index, "term": term, "kind": kind.name.lower()}
             return result | (

@@ -96,7 +96,7 @@ async def _copy_to_store(cluster: ClusterMember, journal: Journal, version: int,
     except AccordError:
         await _commit_new_location(cluster, "", by)
         raise
-    return {"revision_there": copied.registry.revision}
+    return {"destination_revision": copied.registry.revision}
 
 
 async def _require_unused_store(journal: Journal, registry: Registry, *, undo: bool) -> int:

@@ -165,7 +165,7 @@ def _section_from_dataclass(config: type, noun: str) -> type[Section]:
                 f"setting names must not start with {' or '.join(RESERVED_PREFIXES)}",
             )
         type_ = _to_pydantic_type(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
-        info: dict[str, Any] = {"description": str(each.metadata.get("about", ""))}
+        info: dict[str, Any] = {"description": str(each.metadata.get("description", ""))}
         if keywords := each.metadata.get("schema"):
             info["json_schema_extra"] = {"allOf": [schema_allowing_env_variable(keywords)]}
         if each.default_factory is not dataclasses.MISSING:

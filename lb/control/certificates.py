@@ -423,10 +423,10 @@ class CertificateStore:
                 "used_by": users,
                 "cert": key[0],
                 "names": list(entry.value.names) if isinstance(entry.value, CertKeyPair) else [],
-                "starts": entry.value.not_before if isinstance(entry.value, CertKeyPair) else None,
+                "valid_from": entry.value.not_before if isinstance(entry.value, CertKeyPair) else None,
                 "expires": entry.value.not_after if isinstance(entry.value, CertKeyPair) else None,
                 "error": error,
-                "trouble": f"{error}: {_describe_cert_still_in_use(entry)}"
+                "problem": f"{error}: {_describe_cert_still_in_use(entry)}"
                 if error
                 else _pending_warning(key, entry) or self._expiry_warning(key, entry),
             }

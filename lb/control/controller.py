@@ -593,7 +593,7 @@ class Controller:
             stopping=self._stopping,
             certificates=self._certificates.status(),
             upgrade=self._supervisor.upgrading,
-            own_file_differs=None if own is None else own.differs,
+            local_file_differs=None if own is None else own.differs,
         )
 
     def ejected(self) -> Ejected:
@@ -663,7 +663,7 @@ class Controller:
             *(
                 format_requester(by),
                 reply["generation"],
-                reply["edition"],
+                reply["snapshot"],
                 summarize_changes(reply["changed"]),
             ),
         )

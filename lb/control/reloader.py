@@ -309,7 +309,7 @@ class Reloader:
             self._previous = b"" if before.loaded.rollout else before.part
         return {
             **self._build_reply(changes, outcome, loaded),
-            "edition": snapshot.number,
+            "snapshot": snapshot.number,
             "revision": snapshot.revision,
             "replaced": sorted(lagging),
         }

@@ -55,7 +55,7 @@ class SupervisorClient:
         failed = message["upgrade"]
         self.upgrading = {"state": "failed", "error": failed["error"], "at": failed["at"]} if failed else None
         if message["taking"]:
-            self.upgrading = {"state": "taking over", "error": None, "at": None}
+            self.upgrading = {"state": "in-progress", "error": None, "at": None}
 
     def on_upgrade_handover(self, _: Message, __: list[int]) -> None:
         """Handle the notice that the previous version has handed the instance over."""

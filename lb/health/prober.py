@@ -62,7 +62,7 @@ class CheckStatus:
     The health check state of one endpoint.
 
     Attributes:
-        last_check: `{"at", "ok", "reason", "ms"}`, or None before the first probe.
+        last_check: `{"at", "ok", "reason", "duration_ms"}`, or None before the first probe.
         passed: Successful probes since the prober started checking the endpoint.
         failed: Failed probes in the same period.
         since: When the health status last changed, in Unix time.
@@ -388,7 +388,7 @@ class Prober:
             "at": self._wall_clock(),
             "ok": result.ok,
             "reason": result.reason,
-            "ms": round(elapsed * 1000, 1),
+            "duration_ms": round(elapsed * 1000, 1),
         }
         if result.inconclusive:
             # Do not count this: if local ports run out at peak load, every backend would be marked

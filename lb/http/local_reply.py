@@ -44,7 +44,7 @@ PROXY_ERRORS: Final = {
     "no_route": "http_request_denied",
     "shutdown": "proxy_internal_error",
     "loop": "proxy_loop_detected",
-    "our_error": "proxy_internal_error",
+    "internal_error": "proxy_internal_error",
 }
 
 

@@ -6,6 +6,7 @@ from lb.http.local_reply import Reply
 from lb.net.cidr import Networks
 from lb.plugin.api import (
     API,
+    Attempt,
     Context,
     Plugin,
     Request,
@@ -13,7 +14,6 @@ from lb.plugin.api import (
     Result,
     Table,
     Transform,
-    Try,
     Watcher,
     reply,
 )
@@ -34,6 +34,7 @@ from lb.plugin.extensions import balancer, health_check
 
 __all__ = [
     "API",
+    "Attempt",
     "Balancer",
     "Candidate",
     "Context",
@@ -55,7 +56,6 @@ __all__ = [
     "Size",
     "Table",
     "Transform",
-    "Try",
     "UrlPath",
     "Watcher",
     "balancer",

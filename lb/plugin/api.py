@@ -364,17 +364,17 @@ class Response(ResponseState):
         self.transforms = (_WatcherAdapter(watcher), *self.transforms)
 
 
-class Try(NamedTuple):
+class Attempt(NamedTuple):
     """
     One attempt to send the request to a backend.
 
-    `began` is the time since the start of the request and `seconds` is the duration, both in
+    `started_after` is the time since the start of the request and `seconds` is the duration, both in
     seconds. `outcome` has the same values as in `Result`.
     """
 
     backend: str
     outcome: str
-    began: float
+    started_after: float
     seconds: float
 
 
@@ -393,7 +393,7 @@ class Result:
     bytes_out: int
     backend: str
     upstream: str
-    tries: tuple[Try, ...] = ()
+    tries: tuple[Attempt, ...] = ()
 
 
 # The constructor of a frozen dataclass makes one call for each field, which takes five times as long

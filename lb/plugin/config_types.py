@@ -40,7 +40,7 @@ UrlPath = Annotated[str, ParserTag("url_path")]
 """A URL path, such as "/healthz"."""
 
 
-def option(about: str, default: Any = ..., *, schema: dict[str, Any] | None = None) -> Any:
+def option(description: str, default: Any = ..., *, schema: dict[str, Any] | None = None) -> Any:
     """
     Declare a setting in a plugin's `Config`, with its description and its default.
 
@@ -55,4 +55,4 @@ def option(about: str, default: Any = ..., *, schema: dict[str, Any] | None = No
         kwargs = {"default_factory": default}
     elif isinstance(default, list | dict):
         kwargs = {"default_factory": lambda: copy(default)}
-    return field(metadata={"about": about, "schema": schema}, **kwargs)
+    return field(metadata={"description": description, "schema": schema}, **kwargs)

@@ -114,7 +114,7 @@ FAMILIES: dict[str, MetricFamily] = {
         BACKEND, "Requests in flight to the backend, including relayed TCP connections."
     ),
     "lb_backend_connections": _gauge(
-        f"{BACKEND} conn", "Open connections to the backend, by state: idle or busy."
+        f"{BACKEND} state", "Open connections to the backend, by state: idle or busy."
     ),
     "lb_backend_errors_total": _counter(
         f"{BACKEND} kind",
@@ -185,7 +185,7 @@ FAMILIES: dict[str, MetricFamily] = {
         "plugin hook", "Duration of plugin hook calls, sampled up to four times per second."
     ),
     "lb_plugin_events_total": _counter("plugin event", "Custom events counted by plugins."),
-    "lb_plugin_off": _gauge("plugin", "Uses of a plugin that are disabled after repeated failures."),
+    "lb_plugin_disabled": _gauge("plugin", "Uses of a plugin that are disabled after repeated failures."),
     # The cluster.
     "lb_cluster_role": _gauge(
         "role", "1 for this member's role: leader, follower, candidate, learner, forming, removed or damaged."
@@ -242,7 +242,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_untrusted_forwarded_total": _counter(
         "listener proto",
         "Plain HTTP requests from clients outside trusted_proxies, sampled once per second per "
-        "worker. The proto label is https if X-Forwarded-Proto claims HTTPS, otherwise `nothing`.",
+        "worker. The proto label is https if X-Forwarded-Proto claims HTTPS, otherwise `none`.",
     ),
     "lb_alarm": _gauge(
         "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."

@@ -80,7 +80,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         "`health.close` reset a TCP connection, because its backend failed the health check."
     ),
     "plugin_error": "A plugin failed while handling the request (500).",
-    "our_error": (
+    "internal_error": (
         "Accord could not complete the request, for example because it could not read a file (500 or 503)."
     ),
 }

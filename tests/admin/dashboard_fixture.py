@@ -77,7 +77,7 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonD
         "check": {"ok": True, "reason": "status 200"},
         "since": NOW - 86_000,
         "down_s": 0.0,
-        "unlike": {},
+        "anomalies": {},
         "requests_per_s": requests_per_s,
         "failures_per_s": 0.0,
         "requests": round(requests_per_s * 86_000),
@@ -102,8 +102,8 @@ def upstream(name: str, backends: list[JsonDict], **more: Any) -> JsonDict:
         "protocol": "http/1.1",
         "panic": False,
         "usable": sum(each["usable"] for each in backends),
-        "all": len(backends),
-        "found": len(backends),
+        "total": len(backends),
+        "matching": len(backends),
         **rates(sum(each["requests_per_s"] for each in backends)),
         "queue": 0,
         "active": sum(each["in_flight"] for each in backends),
@@ -132,7 +132,7 @@ def upstreams() -> list[JsonDict]:
         "failures_per_s": 0.4,
         "ejections": 2,
     }
-    slower = {"source": "api", "unlike": {"p50_ms": "responds in 46 ms (upstream median: 11 ms)"}}
+    slower = {"source": "api", "anomalies": {"p50_ms": "responds in 46 ms (upstream median: 11 ms)"}}
     shop = [
         backend("shop-1", "10.0.0.11:8080", 212.4),
         backend("shop-2", "10.0.0.12:8080", 208.9),
@@ -175,7 +175,14 @@ def listener(name: str, address: str, connections: int, total: float) -> JsonDic
 
 def route(name: str, total: float, p50_ms: float, p99_ms: float, *match: str, **more: Any) -> JsonDict:
     """One route, which leads to the upstream of the same name unless `more` overrides that."""
-    plain = {"name": name, "to": [name], "match": match, "plugins": [], "split": None, "kept": 0.0}
+    plain = {
+        "name": name,
+        "to": [name],
+        "match": match,
+        "plugins": [],
+        "split": None,
+        "cache_hits_per_s": 0.0,
+    }
     return {**plain, **rates(total), "p50_ms": p50_ms, "p99_ms": p99_ms, **more}
 
 
@@ -215,10 +222,10 @@ def standing() -> JsonDict:
             "on_disk": "same",
             "source": "/etc/lb/lb.toml",
             "files": ["/etc/lb/lb.toml"],
-            "reloaded": NOW - 7200,
+            "reloaded_at": NOW - 7200,
         },
         "workers": [
-            {"slot": slot, "pid": 820 + slot, "up": True, "edition": 207, "restarts": 0} for slot in range(4)
+            {"slot": slot, "pid": 820 + slot, "up": True, "snapshot": 207, "restarts": 0} for slot in range(4)
         ],
         "forced": [],
         "certificates": [
@@ -236,15 +243,17 @@ def overview() -> JsonDict:
         **standing(),
         "cluster": group(),
         "revision": 31,
-        "traffic": {**TRAFFIC, "failures": "", "backends_in_trouble": []},
+        "traffic": {**TRAFFIC, "failures": "", "problem_backends": []},
         "alarms": [],
-        "elsewhere": [],
+        "member_problems": [],
         "listeners": [
             listener("web", "0.0.0.0:80", 31, 12.1),
             listener("secure", "0.0.0.0:443", 2183, 1050.8),
         ],
         "routes": [
-            route("shop", 836.5, 5.9, 44.0, "host shop.example", kept=212.6, plugins=["compress"]),
+            route(
+                "shop", 836.5, 5.9, 44.0, "host shop.example", cache_hits_per_s=212.6, plugins=["compress"]
+            ),
             route("api", 193.8, 11.1, 92.0, "host api.shop.example", "path /v1/", **api),
             route("search", 32.6, 8.4, 61.0, "path /search", "query q = *"),
             route("to-https", 12.1, 0.1, 0.2, "listener web", to=[], plugins=["redirect"]),
@@ -301,10 +310,10 @@ def instances() -> JsonDict:
         "workers": 4,
         "usable": 7,
         "backends": 9,
-        "troubled": {"shop/shop-4": "draining", "api/10.0.1.22:9000": "unhealthy"},
+        "unusable": {"shop/shop-4": "draining", "api/10.0.1.22:9000": "unhealthy"},
         **TRAFFIC,
     }
-    other = {"troubled": {"shop/shop-4": "draining"}, "usable": 8}
+    other = {"unusable": {"shop/shop-4": "draining"}, "usable": 8}
     return {
         "members": {
             "lb-1": said,
@@ -416,7 +425,7 @@ DETAILS: JsonDict = {  # Used for every backend.
     "source": "file",
     "labels": {"rack": "7"},
     "changed": {"by": {"token": "ops", "note": "twice the cores"}, "at": NOW - 90_000},
-    "last_check": {"reason": "status 200", "ms": 1.2, "at": NOW - 2},
+    "last_check": {"reason": "status 200", "duration_ms": 1.2, "at": NOW - 2},
     "members": {
         "lb-1": {"health": "healthy", "usable": True, "in_flight": 3},
         "lb-2": {"health": "healthy", "usable": True, "in_flight": 4},

@@ -94,7 +94,7 @@ def test_explain_reports_the_route_and_candidate_backends(admin_api: AdminHarnes
 
     plain = explained(admin_api, url="http://x.example/a/../b")
 
-    assert (plain["answer"], plain["upstream"], plain["route"]) == ("forward", "app", None)
+    assert (plain["action"], plain["upstream"], plain["route"]) == ("forward", "app", None)
     assert plain["path"] == "/b"
     assert plain["listener"] == "web"
     assert [route["matches"] for route in plain["routes"]] == [False, False, False]
@@ -134,7 +134,7 @@ def test_explain_reports_each_possible_outcome(
 ) -> None:
     plain = explained(admin_api, **question)
 
-    assert (plain["answer"], plain.get("status"), plain["route"]) == (answer, status, route)
+    assert (plain["action"], plain.get("status"), plain["route"]) == (answer, status, route)
     assert plain["reason"]
 
 

@@ -45,7 +45,7 @@ def test_status_has_the_expected_fields(admin_api: AdminHarness) -> None:
     assert plain["uptime_s"] >= 5
     assert plain["ready"] is True
     assert set(plain["config"]) >= {"generation", "error", "on_disk", "source"}
-    assert plain["workers"] == [{"slot": 0, "pid": 2, "up": True, "edition": 1, "restarts": 0}]
+    assert plain["workers"] == [{"slot": 0, "pid": 2, "up": True, "snapshot": 1, "restarts": 0}]
     group = plain["cluster"]
     assert (group["role"], group["leader"], group["quorum"]) == ("leader", "a", True)
     assert group["revision"] == 2
@@ -110,7 +110,12 @@ def test_health_and_the_last_check_are_shown(admin_api: AdminHarness) -> None:
 
     assert first["health"] == "healthy"
     assert second["health"] == "unhealthy"
-    assert second["last_check"] == {"at": 1.0, "ok": False, "reason": "connection refused", "ms": 1.5}
+    assert second["last_check"] == {
+        "at": 1.0,
+        "ok": False,
+        "reason": "connection refused",
+        "duration_ms": 1.5,
+    }
     assert second["endpoints"][0]["health"] == "unhealthy"
     assert admin_api.backend("one", "images")["health"] == "unchecked"
 
@@ -163,7 +168,7 @@ def test_failing_backend_is_reported(admin_api: AdminHarness) -> None:
         return meters.counter("lb_backend_errors_total", **place, kind=end)
 
     def said() -> dict[str, str]:
-        found = recent.problem_summary(instance.read_counters())["backends_in_trouble"]
+        found = recent.problem_summary(instance.read_counters())["problem_backends"]
         return {each["backend"]: each["reason"] for each in found}
 
     meters.view[counter("a", "5xx")] += 900  # Old errors.
@@ -201,13 +206,13 @@ def test_traffic_is_summed(admin_api: AdminHarness) -> None:
     meters.view[meters.gauge("lb_worker_accept_paused", worker="0")] = 1
     meters.view[meters.counter("lb_access_log_dropped_total", worker="0")] = 7
 
-    meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 2
+    meters.view[meters.gauge("lb_plugin_disabled", plugin="tea")] = 2
 
     traffic = admin_api.get("/v1/status").plain["traffic"]
 
     assert (traffic["requests"], traffic["errors"], traffic["connections"]) == (6, 1, 2)
-    assert (traffic["accept_paused"], traffic["log_lines_lost"]) == (1, 7)
-    assert traffic["plugins_off"] == ["tea"]
+    assert (traffic["accept_paused"], traffic["log_lines_dropped"]) == (1, 7)
+    assert traffic["plugins_disabled"] == ["tea"]
 
 
 def test_removed_backend_is_listed_until_its_last_request_ends(admin_api: AdminHarness) -> None:
@@ -600,12 +605,12 @@ def test_worker_snapshots_are_read_off_the_event_loop(
 ) -> None:
     where: list[str] = []
 
-    def read(edition: ConfigSnapshot) -> DecodedSnapshot:
+    def read(snapshot: ConfigSnapshot) -> DecodedSnapshot:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
             where.append("beside")
-        return decode_snapshot(edition)
+        return decode_snapshot(snapshot)
 
     for module in (actions, request_history):
         monkeypatch.setattr(module, "decode_snapshot", read)

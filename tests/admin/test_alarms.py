@@ -30,7 +30,7 @@ def the_disk_is_slow(admin_api: AdminHarness) -> None:
 
 def a_plugin_is_off(admin_api: AdminHarness) -> None:
     meters = admin_api.instance.meters
-    meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 2
+    meters.view[meters.gauge("lb_plugin_disabled", plugin="tea")] = 2
 
 
 def lines_are_lost(admin_api: AdminHarness) -> None:
@@ -46,7 +46,7 @@ def a_log_was_rotated_badly(admin_api: AdminHarness) -> None:
 def a_proxy_is_unknown(admin_api: AdminHarness) -> None:
     meters = admin_api.instance.meters
     meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="https")] += 9
-    meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="nothing")] += 1
+    meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="none")] += 1
 
 
 def requests(admin_api: AdminHarness, **codes: int) -> None:
@@ -70,8 +70,8 @@ def remove_a_route(admin_api: AdminHarness) -> None:
         ("accept-paused", clients_wait, "NEW CONNECTIONS ARE WAITING"),
         ("accept-paused", reject_clients, "WAITING (12 recently rejected)"),
         ("disk-slow", the_disk_is_slow, "takes over 0.9 s on this instance"),
-        ("plugin-off", a_plugin_is_off, "plugin tea is disabled"),
-        ("log-lost", lines_are_lost, "7 access log lines were recently dropped"),
+        ("plugin-disabled", a_plugin_is_off, "plugin tea is disabled"),
+        ("log-dropped", lines_are_lost, "7 access log lines were recently dropped"),
         ("log-stale", a_log_was_rotated_badly, "can be opened again"),
         ("unknown-proxy", a_proxy_is_unknown, "add the proxy to listener.web.trusted_proxies"),
         ("client-errors", remove_a_route, "mostly 404 (normally 1%)"),

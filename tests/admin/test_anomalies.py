@@ -91,10 +91,10 @@ def test_outliers_are_found_in_worker_counters(admin_api: AdminHarness) -> None:
 
 def test_lb_top_shows_outliers() -> None:
     overview = dashboard_fixture.overview()
-    [row] = [each for each in overview["upstreams"][1]["backends"] if each["unlike"]]
+    [row] = [each for each in overview["upstreams"][1]["backends"] if each["anomalies"]]
 
     lines = {line.row: line for line in TopViewState(cast("api.Overview", overview)).body_lines(200)}
 
     line = lines["api", row["key"]]
-    assert line.text.endswith(row["unlike"]["p50_ms"])
+    assert line.text.endswith(row["anomalies"]["p50_ms"])
     assert line.style == "odd"

@@ -123,5 +123,5 @@ def test_explain_reports_a_blocked_client(admin_api: AdminHarness) -> None:
     question = {"method": "GET", "url": "/", "client": "198.51.100.9"}
 
     told = admin_api.ask("POST", "/v1/explain", question).plain
-    assert (told["answer"], told["status"]) == ("refuse", 403)
+    assert (told["action"], told["status"]) == ("refuse", 403)
     assert "lb client list" in told["reason"]

@@ -53,7 +53,7 @@ def test_one_member_reports_the_problems_of_the_others(admin_api: AdminHarness) 
     for name, alarms in (("b", {"disk-full": "no room on its disk"}), ("c", {})):
         group.add_fake_member(name)
         group.members[-1] = replace(group.members[-1], alarms=alarms)
-    group.members[0] = replace(group.members[0], alarms={"log-lost": "its own"})
+    group.members[0] = replace(group.members[0], alarms={"log-dropped": "its own"})
     group.more = {"non_members": {"d": "it was removed"}}
 
     shown = run("status", admin_api=admin_api).stdout

@@ -98,8 +98,8 @@ def test_every_view_fits_and_is_rendered(
 def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:
     view.open("cluster")
 
-    view.expect_text("#group-state", "3 voters: 1 can fail without losing the quorum")
-    view.expect_text("#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410")
+    view.expect_text("#cluster-state", "3 voters: 1 can fail without losing the quorum")
+    view.expect_text("#cluster-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410")
     view.expect_text(view.row("10.0.9.2:9901"), "leader")
     view.expect_text(view.row("api/10.0.1.22:9000"), "unhealthy")
     view.expect_text("#facts", "follower, leader lb-2")
@@ -173,7 +173,7 @@ def test_charts_have_labelled_axes(view: View, fake: SampleAdmin) -> None:
 
 def test_error_response_of_a_backend_is_not_called_ok(view: View, fake: SampleAdmin) -> None:
     failed = dashboard_fixture.exchange(1, "/broken", 500, "ok")
-    tried = {"backend": "b", "address": "b:80", "reason": "healthy", "eligible": True, "tried": "ok"}
+    tried = {"backend": "b", "address": "b:80", "reason": "healthy", "eligible": True, "outcome": "ok"}
     fake.says("GET /v1/requests", {"requests": [failed]})
     fake.says(f"GET /v1/requests/{failed['id']}", failed | {"candidates": [tried]})
     view.open("requests")
@@ -209,14 +209,14 @@ def test_times_use_the_same_zone_as_the_logs(browser: Browser, fake: SampleAdmin
 def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
     now = with_group(detail="lb-3: no contact")
     ended = "/etc/lb/a.pem expired at 2026-12-01 00:00 UTC"
-    now["certificates"] = [dashboard_fixture.certificate(-3, "a.example") | {"trouble": ended}]
+    now["certificates"] = [dashboard_fixture.certificate(-3, "a.example") | {"problem": ended}]
     now["config"] = now["config"] | {"error": "lb.toml:1:1: error: no\n    1 | x"}
-    now["upstreams"] = [dashboard_fixture.upstream("shop", [], usable=0, all=3)]
+    now["upstreams"] = [dashboard_fixture.upstream("shop", [], usable=0, total=3)]
     now["workers"][1]["up"] = False
     failing = {"upstream": "api", "backend": "b", "reason": "7 of its last 9 requests failed"}
-    now["traffic"] = now["traffic"] | {"backends_in_trouble": [failing]}
+    now["traffic"] = now["traffic"] | {"problem_backends": [failing]}
     off = "plugin tea is disabled because it failed too often; see the daemon log"
-    now["alarms"] = [{"alarm": "plugin-off", "text": off, "view": "requests"}]
+    now["alarms"] = [{"alarm": "plugin-disabled", "text": off, "view": "requests"}]
     view.open()
     view.expect_text("#state", "ready")
     expect(view.tab.locator("#alarms")).to_be_hidden()
@@ -236,7 +236,7 @@ def test_problems_are_listed_first(view: View, fake: SampleAdmin) -> None:
         timeout=WAIT_TIMEOUT_MS,
     )
     view.tab.get_by_role("link", name="lb-3: no contact").click()
-    view.expect_text("#group-state", "lb-3: no contact")
+    view.expect_text("#cluster-state", "lb-3: no contact")
     assert view.errors == []
 
 
@@ -294,7 +294,7 @@ def test_unhealthy_cluster_is_shown_prominently(
     view.open("cluster")
 
     view.expect_text("#trouble", says)
-    view.expect_text("#group-state", says)
+    view.expect_text("#cluster-state", says)
     expect(view.tab.locator("#members button:visible")).to_have_count(0)
     fake.says("GET /v1/overview", dashboard_fixture.overview())
     expect(view.tab.locator("#trouble")).to_be_hidden(timeout=WAIT_TIMEOUT_MS)
@@ -382,7 +382,7 @@ def test_route_can_be_split_and_lock_released(view: View, fake: SampleAdmin) -> 
 def test_thousands_of_backends_are_searchable_but_not_all_rendered(view: View, fake: SampleAdmin) -> None:
     some = [dashboard_fixture.backend(f"b{i}", f"10.1.0.{i}:80", 1.0) for i in range(200)]
     fake.says(
-        "GET /v1/overview", with_upstream(dashboard_fixture.upstream("many", some, all=5000, found=5000))
+        "GET /v1/overview", with_upstream(dashboard_fixture.upstream("many", some, total=5000, matching=5000))
     )
     view.open("upstreams")
     view.expect_text("#more-text", "Showing 200 of 5,000 backends")

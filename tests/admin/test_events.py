@@ -211,7 +211,7 @@ def test_revisions_before_this_controller_are_compacted(admin_api: AdminHarness,
 
     assert (answer.status, answer.code) == (410, "compacted")
     plain = answer.plain
-    assert (plain["compact_revision"], plain["current_revision"], plain["oldest"]) == (2, 3, 3)
+    assert (plain["compact_revision"], plain["current_revision"], plain["oldest_revision"]) == (2, 3, 3)
 
 
 def test_reader_ahead_of_the_registry_gets_an_error(admin_api: AdminHarness) -> None:

@@ -91,6 +91,6 @@ def test_backend_with_all_timeouts_is_reported_from_three_on(
         meters.view[meters.counter("lb_backend_requests_total", **place, code="2xx")] += well
         meters.view[meters.counter("lb_backend_errors_total", **place, kind="timeout")] += late
 
-    found = recent.problem_summary(admin_api.instance.read_counters())["backends_in_trouble"]
+    found = recent.problem_summary(admin_api.instance.read_counters())["problem_backends"]
 
     assert [each["backend"] for each in found] == named

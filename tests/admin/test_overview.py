@@ -38,7 +38,7 @@ def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) ->
     told = admin_api.get("/v1/overview").plain
 
     app = next(each for each in told["upstreams"] if each["name"] == "app")
-    assert (app["usable"], app["all"]) == (1, 2)
+    assert (app["usable"], app["total"]) == (1, 2)
     assert app["backends"][1]["check"] == {"ok": False, "reason": "refused"}
     assert [each["name"] for each in told["listeners"]] == ["web"]
     assert {each["name"]: each["to"] for each in told["routes"]}["images"] == ["images"]
@@ -52,7 +52,7 @@ def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) ->
         assert other.keys() <= one.keys(), part
     summary = admin_api.get("/v1/overview?view=cluster").plain["members"]["a"]
     assert dashboard_fixture.instances()["members"]["lb-1"].keys() <= summary.keys()
-    assert summary["troubled"] == {"app/127.0.0.1:9002": "refused"}
+    assert summary["unusable"] == {"app/127.0.0.1:9002": "refused"}
 
 
 def test_backends_are_searchable_and_failing_ones_come_first(admin_api: AdminHarness) -> None:

@@ -32,7 +32,7 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
         | dict.fromkeys(("listener", "route", "upstream"), ""),
     }
 
-    said = {each["name"]: each["says"] for each in run_request_hooks(question)}
+    said = {each["name"]: each["message"] for each in run_request_hooks(question)}
     question["request"]["client"] = "10.1.1.1"
     refused = list(run_request_hooks(question))[-1]
 
@@ -41,7 +41,7 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
         "ip_filter": "allows the request",
         "maintenance": "returns 503",
     }
-    assert (refused["name"], refused["at"], refused["status"]) == ("ip_filter", "route.a", 403)
+    assert (refused["name"], refused["config_path"], refused["status"]) == ("ip_filter", "route.a", 403)
 
 
 def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ def test_config_is_rolled_out_shown_and_rolled_back(admin_api: AdminHarness) -> 
     answer = offer(admin_api, confirm_within="5m")
     assert answer.status == 201
     rollout = answer.plain
-    assert (rollout["state"], rollout["left_out"]) == ("unconfirmed", ["admin"])
+    assert (rollout["state"], rollout["skipped_sections"]) == ("unconfirmed", ["admin"])
     assert rollout["votes"] == {"a": {"vote": "yes"}, "b": {"vote": "yes"}}
     assert rollout["confirm_by"] == 1.0 + 300
     path = f"/v1/rollouts/{rollout['id']}"

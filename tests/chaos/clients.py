@@ -271,7 +271,7 @@ class Watcher(threading.Thread):
                 self.resumed["refused"] += 1
             elif answer.status == 410:  # The instance restarted and has no earlier events.
                 self.resumed["compacted"] += 1
-                self._skip_if_lost(name, json.loads(text)["oldest"])
+                self._skip_if_lost(name, json.loads(text)["oldest_revision"])
             else:
                 self.surprises.append(f"{name} from {self.newest}: {answer.status} {text}")
             return

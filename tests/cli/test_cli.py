@@ -205,7 +205,7 @@ def test_http_status_maps_to_an_exit_status(status: int, exit_status: int) -> No
 def test_status_reports_the_instance_state(admin_api: AdminHarness) -> None:
     admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
     meters = admin_api.instance.meters
-    meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 1
+    meters.view[meters.gauge("lb_plugin_disabled", plugin="tea")] = 1
 
     failing = {"upstream": "app", "backend": "127.0.0.1:9001", "code": "5xx"}
     meters.view[meters.counter("lb_backend_requests_total", **failing)] += 7
@@ -355,9 +355,9 @@ def test_failed_upgrade_reports_the_reason(admin_api: AdminHarness) -> None:
 
 def test_many_certificate_failures_do_not_hide_other_problems(admin_api: AdminHarness) -> None:
     plain = admin_api.ask("GET", "/v1/status").plain
-    pending = {"trouble": "new.pem has not been obtained", "expires": None, "error": None}
-    failed = [{"trouble": f"{n}.example: refused", "expires": None, "error": "refused"} for n in range(299)]
-    expiring = {"trouble": "shop.pem expires in 2 days", "expires": 7.0, "error": None}
+    pending = {"problem": "new.pem has not been obtained", "expires": None, "error": None}
+    failed = [{"problem": f"{n}.example: refused", "expires": None, "error": "refused"} for n in range(299)]
+    expiring = {"problem": "shop.pem expires in 2 days", "expires": 7.0, "error": None}
     plain["certificates"] = [pending, *failed, expiring]
     with fake_admin() as fake:
         fake.says("GET /v1/status", plain)
@@ -579,7 +579,7 @@ def test_status_reports_that_the_local_config_is_overridden(admin_api: AdminHarn
         (True, "its other settings differ from the rollout"),
         (False, "its other settings match the rollout"),
     ):
-        admin_api.instance.own_file_differs = differs
+        admin_api.instance.local_file_differs = differs
 
         shown = run("status", admin_api=admin_api).stdout
 

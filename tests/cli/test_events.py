@@ -119,7 +119,7 @@ def test_json_prints_one_object_per_line(fake: FakeAdmin) -> None:
 
 
 def test_compacted_revision_is_an_error(fake: FakeAdmin) -> None:
-    gone = {"code": "compacted", "detail": "revision 0 was compacted", "oldest": 5, "newest": 5}
+    gone = {"code": "compacted", "detail": "revision 0 was compacted", "oldest_revision": 5, "newest": 5}
     fake.answers["GET", "/v1/events"] = [(410, gone)]
 
     asked = run(fake, "--from", "1")
@@ -147,7 +147,7 @@ def test_following_resumes_at_the_last_event(fake: FakeAdmin, monkeypatch: pytes
         (200, created(9) + frame(9, "two x") + "id: 10\ndata: {"),
         (503, {"code": "no-quorum", "detail": "the group has no quorum"}),
         (200, created(10) + frame(10, "three x")),
-        (410, {"code": "compacted", "detail": "that is the end of the test", "oldest": 99}),
+        (410, {"code": "compacted", "detail": "that is the end of the test", "oldest_revision": 99}),
     ]
 
     result = run(fake, "-f")

@@ -100,7 +100,7 @@ def test_dump_shows_every_record_and_no_secret_unless_asked(data_dir: Path) -> N
     done = run("dump", str(data_dir))
 
     assert done.exit_code == 0
-    assert "record=hard term=2 vote=7 commit=9" in done.stdout
+    assert "record=hard-state term=2 vote=7 commit=9" in done.stdout
     assert "record=entry index=10 term=1 kind=normal bytes=600" in done.stdout
     assert "record=snapshot index=4 term=1 voters=[1, 2, 7] learners=[9]" in done.stdout
     assert "secret" not in done.stdout

@@ -237,11 +237,11 @@ async def test_first_order_is_reported_while_pending_and_logged_when_complete(
     one = Standalone(ca, tmp_path, monkeypatch)
     await one.load()
     [pending] = one.store.status()
-    assert f"{NAME}.pem has not been obtained from the CA yet" in str(pending["trouble"])
+    assert f"{NAME}.pem has not been obtained from the CA yet" in str(pending["problem"])
     assert pending["error"] is None
 
     await one.run_until(lambda: f"{NAME}: obtained a certificate from" in caplog.text)
-    assert one.store.status()[0]["trouble"] is None
+    assert one.store.status()[0]["problem"] is None
 
 
 async def test_idle_pause_grows_with_the_hostnames_but_ends_at_a_change(

@@ -261,7 +261,7 @@ async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) ->
     await store.poll_files()
     assert store.current is before
     assert "expired at 2001-01-01" in str(store.status()[0]["error"])
-    assert "the previous version stays in use until 3000" in str(store.status()[0]["trouble"])
+    assert "the previous version stays in use until 3000" in str(store.status()[0]["problem"])
     await store.preload(files.config)  # It does not make a reload fail.
     store.activate(files.config)
     assert store.current == before
@@ -280,13 +280,13 @@ async def test_not_yet_valid_certificate_waits_for_its_start_date(files: Files) 
     for _ in range(3):
         await store.poll_files()
     assert store.current is before
-    assert "is not valid before 2025-11-25" in str(store.status()[0]["trouble"])
+    assert "is not valid before 2025-11-25" in str(store.status()[0]["problem"])
 
     now[0] += 2 * day
     await store.poll_files()
 
     assert store.current.pairs != before.pairs
-    assert store.status()[0]["trouble"] is None
+    assert store.status()[0]["problem"] is None
 
 
 def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:

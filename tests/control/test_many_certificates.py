@@ -167,7 +167,7 @@ async def test_expiry_is_noticed_without_a_file_change(
     assert not await sites.poll_changes_anything()
     assert caplog.text.count("expires in 5.0 days") == SITES
     sites.now += 86_400
-    assert "expires in 4.0 days" in str(sites.store.status()[0]["trouble"])
+    assert "expires in 4.0 days" in str(sites.store.status()[0]["problem"])
     sites.now += 5 * 86_400
     assert await sites.poll_changes_anything()
     assert len(sites.store.current.out_of_date) == SITES

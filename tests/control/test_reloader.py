@@ -203,7 +203,7 @@ async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) 
             "upstream.app.backends + 10.0.0.3:80",
         ]
         assert (reply["refused"], reply["stale"]) == ([], [])
-        assert reply["edition"] == rig.publisher.acked_snapshot_number(0)
+        assert reply["snapshot"] == rig.publisher.acked_snapshot_number(0)
         assert "pending" not in reply
         assert rig.reloader.active.generation == 2
 

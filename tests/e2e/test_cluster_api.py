@@ -182,8 +182,8 @@ def test_members_report_problems_of_other_members(three: Cluster) -> None:
     told = f"{troubled.name}: the last reload failed: "
 
     def known() -> bool:
-        shown = [each.admin("/v1/status").json()["elsewhere"] for each in others]
+        shown = [each.admin("/v1/status").json()["member_problems"] for each in others]
         return all(any(line.startswith(told) for line in each) for each in shown)
 
     until(known, lambda: f"the instance is notified\n{three.log()}")
-    assert not any(told in each for each in troubled.admin("/v1/status").json()["elsewhere"])
+    assert not any(told in each for each in troubled.admin("/v1/status").json()["member_problems"])

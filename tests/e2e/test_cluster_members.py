@@ -65,7 +65,7 @@ def test_a_member_is_removed_and_knows_it(three: Cluster) -> None:
     assert others[0].put("127.0.0.1:9", state="disabled").status == 201
     told = f"{gone.name}: the instance was removed from the cluster but is still running"
     until(
-        lambda: any(told in each for each in others[1].admin("/v1/status").json()["elsewhere"]),
+        lambda: any(told in each for each in others[1].admin("/v1/status").json()["member_problems"]),
         "other members report that it is still serving",
     )
     # After a restart it stays removed and does not disrupt the cluster.

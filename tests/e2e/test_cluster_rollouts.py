@@ -109,7 +109,7 @@ def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(three: Cluste
         assert stat.S_IMODE(kept.stat().st_mode) == 0o600
 
     # No member reports the file on disk as active, and all report the changes.
-    assert three["a"].admin("/v1/status").json()["config"]["own_file_differs"] is True
+    assert three["a"].admin("/v1/status").json()["config"]["local_file_differs"] is True
     for instance in three:
         [known, *_] = rollouts(instance)["rollouts"]
         assert "listener.secure added" in known["changed"], known

@@ -41,7 +41,7 @@ def test_recent_request_is_explained_with_the_state_at_that_time(
     assert told["tries"] == [
         {"backend": first.address, "duration_ms": told["tries"][0]["duration_ms"], "outcome": "ok"}
     ]
-    why = {each["backend"]: (each["reason"], each["tried"]) for each in told["candidates"]}
+    why = {each["backend"]: (each["reason"], each["outcome"]) for each in told["candidates"]}
     assert why == {first.address: ("yes", "ok"), second.address: ("no: unhealthy", None)}
     assert "/chairs?page=2" in said
     assert "on listener web over HTTP/1.1" in said
@@ -58,7 +58,7 @@ def test_failed_requests_are_remembered_without_an_access_log(shared: Shared) ->
     [failed] = one.admin("/v1/requests").json()["requests"]
 
     assert (failed["path"], failed["outcome"]) == ("/lost", "backend_refused")
-    assert one.admin(f"/v1/requests/{failed['id']}").json()["candidates"][0]["tried"]
+    assert one.admin(f"/v1/requests/{failed['id']}").json()["candidates"][0]["outcome"]
     unknown = lb(one, "explain", "1-2")
     assert (unknown.status, unknown.out) == (1, "")
     assert "no record of request 1-2" in unknown.err

@@ -173,7 +173,7 @@ def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[B
     assert "is disabled" in made.log()
     (told,) = made.admin("/v1/plugins").json()["plugins"]
     assert told["errors"] >= 5
-    assert told["uses"] == [{"at": "route.bad", "on_error": "closed"}]
+    assert told["uses"] == [{"config_path": "route.bad", "on_error": "closed"}]
     assert "Traceback" not in made.log()
 
 

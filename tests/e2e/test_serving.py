@@ -320,7 +320,7 @@ def test_explain(shop: Shop) -> None:
     assert "result    route api-writes is the most specific match" in said.out
     assert shop.backends["canary"].address in said.out
     plain = lb(shop.daemon, "explain", "GET", url, "-o", "json").json()
-    assert (plain["route"], plain["upstream"], plain["answer"]) == ("api", "api", "forward")
+    assert (plain["route"], plain["upstream"], plain["action"]) == ("api", "api", "forward")
     refused = lb(shop.daemon, "explain", "DELETE", url.replace("/api/users", "/read-only"))
     assert refused.status == 1
     assert "allowed: GET" in refused.out

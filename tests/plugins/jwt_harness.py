@@ -97,13 +97,13 @@ def ask(plugin: Plugin[Any], bearer: str, more: str = "") -> Outcome:
 
 
 def status(plugin: Plugin[Any], bearer: str) -> int:
-    return ask(plugin, bearer).got.status
+    return ask(plugin, bearer).received.status
 
 
 def rejection_reason(plugin: Plugin[Any], bearer: str) -> str:
     outcome = ask(plugin, bearer)
-    assert outcome.got.status == 401
-    said = outcome.got.headers.get("WWW-Authenticate") or ""
+    assert outcome.received.status == 401
+    said = outcome.received.headers.get("WWW-Authenticate") or ""
     assert 'error="invalid_token"' in said
     return said.rpartition('error_description="')[2].rstrip('"')
 

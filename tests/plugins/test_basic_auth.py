@@ -50,7 +50,7 @@ def ask(plugin: Plugin[Any], authorization: str, more: str = "") -> Outcome:
 
 
 def status(plugin: Plugin[Any], name: str, password: str) -> int:
-    return ask(plugin, field(name, password)).got.status
+    return ask(plugin, field(name, password)).received.status
 
 
 # --- Authentication ---------------------------------------------------------------------------
@@ -80,7 +80,7 @@ def test_exempt_request_gets_no_user_header() -> None:
 
     assert inside is not None
     assert "x-user" not in inside.headers
-    assert call(plugin, "GET /", client="192.0.2.1").got.status == 401
+    assert call(plugin, "GET /", client="192.0.2.1").received.status == 401
 
 
 @pytest.mark.parametrize(
@@ -99,18 +99,18 @@ def test_exempt_request_gets_no_user_header() -> None:
     ids=["empty", "odd", "cut", "bearer", "no colon", "control", "zero", "long", "twice"],
 )
 def test_malformed_credentials_return_401(given: str) -> None:
-    assert ask(made(), given).got.status == 401
+    assert ask(made(), given).received.status == 401
 
 
 @given(st.text(st.characters(codec="latin-1", exclude_categories=["Cc"])))
 def test_arbitrary_authorization_header_never_raises(given: str) -> None:
     outcome = call(PLUGIN, "GET /\nAuthorization: Basic " + given, config={"users": USERS})
 
-    assert outcome.got.status == 401
+    assert outcome.received.status == 401
 
 
 def test_scheme_is_case_insensitive() -> None:
-    assert ask(made(), field("alice", "wonder:land", "bAsIc")).got.status == 200
+    assert ask(made(), field("alice", "wonder:land", "bAsIc")).received.status == 200
 
 
 def test_long_password_is_truncated_to_the_bcrypt_limit() -> None:
@@ -123,9 +123,9 @@ def test_long_password_is_truncated_to_the_bcrypt_limit() -> None:
 def test_missing_credentials_return_a_challenge() -> None:
     outcome = call(made(realm='the "back" room'))
 
-    assert outcome.got.status == 401
+    assert outcome.received.status == 401
     expected = 'Basic realm="the \\"back\\" room", charset="UTF-8"'
-    assert outcome.got.headers.get("WWW-Authenticate") == expected
+    assert outcome.received.headers.get("WWW-Authenticate") == expected
     assert outcome.sent is None
 
 
@@ -196,7 +196,7 @@ async def test_hashing_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyP
 
     outcome = await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
 
-    assert outcome.got.status == 200
+    assert outcome.received.status == 200
     assert loop_ran.is_set()
 
 
@@ -207,7 +207,7 @@ async def test_concurrent_requests_with_the_same_credentials_share_one_hash() ->
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for _ in range(10)))
 
-    assert {outcome.got.status for outcome in outcomes} == {200}
+    assert {outcome.received.status for outcome in outcomes} == {200}
     assert bench.counts["verified"] == 1
 
 
@@ -218,7 +218,7 @@ async def test_cancelled_request_does_not_cancel_a_shared_hash() -> None:
     await asyncio.sleep(0)
     first.cancel()
 
-    assert (await second).got.status == 200
+    assert (await second).received.status == 200
 
 
 async def test_too_many_concurrent_hashes_return_503() -> None:
@@ -228,18 +228,20 @@ async def test_too_many_concurrent_hashes_return_503() -> None:
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for request in requests))
 
-    statuses = [outcome.got.status for outcome in outcomes]
+    statuses = [outcome.received.status for outcome in outcomes]
     assert statuses.count(401) == THREADS + WAITING
     assert statuses.count(503) == 50 - THREADS - WAITING == bench.counts["busy"]
-    assert all(outcome.got.headers.get("Retry-After") for outcome in outcomes if outcome.got.status == 503)
+    assert all(
+        outcome.received.headers.get("Retry-After") for outcome in outcomes if outcome.received.status == 503
+    )
     right = await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
-    assert right.got.status == 200, "those that waited are through"
+    assert right.received.status == 200, "those that waited are through"
 
 
 async def test_guessing_client_does_not_delay_other_clients() -> None:
     bench = FakeContext()
     plugin = made(bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, max_concurrent=1)
-    assert (await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")).got.status == 200
+    assert (await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")).received.status == 200
     bench.time += 3600  # The cache entry has expired, but the credentials are still recognized.
 
     def asks(name: str, password: str, client: str) -> asyncio.Future[Outcome]:
@@ -262,9 +264,9 @@ async def test_guessing_client_does_not_delay_other_clients() -> None:
     await asyncio.sleep(0)
     guesses += [asks("alice", f"more-{n}", f"2001:db8::{n:x}") for n in range(40)]
 
-    assert {(await alice).got.status, (await bob).got.status} == {200}
+    assert {(await alice).received.status, (await bob).received.status} == {200}
     assert order.index("alice") < order.index("bob")
-    statuses = [(await each).got.status for each in guesses]
+    statuses = [(await each).received.status for each in guesses]
     assert statuses.count(503) == bench.counts["busy"] > 40
 
 
@@ -280,11 +282,11 @@ async def test_slow_verification_returns_503_and_a_retry_succeeds(monkeypatch: p
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for request in requests))
 
-    assert [outcome.got.status for outcome in outcomes] == [503] * 4
-    assert outcomes[0].got.headers.get("Retry-After") == "2"
+    assert [outcome.received.status for outcome in outcomes] == [503] * 4
+    assert outcomes[0].received.headers.get("Retry-After") == "2"
     gate.set()
     async with asyncio.timeout(20):
-        while (await call_async(plugin, requests[-1])).got.status != 200:
+        while (await call_async(plugin, requests[-1])).received.status != 200:
             pass
     assert bench.counts["verified"] == 4, "no hash was computed twice"
     plugin.stop()

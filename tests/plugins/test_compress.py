@@ -42,8 +42,8 @@ def got(
 
 
 def unpacked(outcome: Outcome) -> bytes:
-    body = outcome.got.body
-    match outcome.got.headers.get("Content-Encoding"):
+    body = outcome.received.body
+    match outcome.received.headers.get("Content-Encoding"):
         case "gzip":
             return gzip.decompress(body)
         case "br":
@@ -55,7 +55,7 @@ def unpacked(outcome: Outcome) -> bytes:
 
 
 def coding_of(outcome: Outcome) -> str | None:
-    return outcome.got.headers.get("Content-Encoding")
+    return outcome.received.headers.get("Content-Encoding")
 
 
 # --- Encoding negotiation ---------------------------------------------------------------------
@@ -96,7 +96,7 @@ def test_encoding_follows_accept_encoding(accepted: str | None, coding: str | No
     assert coding_of(outcome) == coding
     assert unpacked(outcome) == TEXT
     if coding is not None:
-        assert len(outcome.got.body) < len(TEXT) / 4
+        assert len(outcome.received.body) < len(TEXT) / 4
 
 
 def test_repeated_accept_encoding_headers_are_combined() -> None:
@@ -135,11 +135,11 @@ def test_encodings_and_their_order_are_configurable() -> None:
 def test_ineligible_response_is_not_compressed(response: str) -> None:
     outcome = got(response=response)
 
-    assert outcome.got.body == TEXT
+    assert outcome.received.body == TEXT
     assert coding_of(outcome) == (
         response.rpartition("Content-Encoding: ")[2] if "Content-Encoding" in response else None
     )
-    assert "Vary" not in outcome.got.headers
+    assert "Vary" not in outcome.received.headers
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ def test_ineligible_response_is_not_compressed(response: str) -> None:
 def test_response_without_a_body_is_not_compressed(request_line: str, response: str, body: bytes) -> None:
     outcome = got(response=response, body=body, request=request_line)
 
-    assert outcome.got.body == b""
+    assert outcome.received.body == b""
     assert coding_of(outcome) is None
 
 
@@ -210,17 +210,17 @@ def test_content_types_are_configurable() -> None:
 def test_vary_includes_accept_encoding(vary: str | None, expected: list[str], accepted: str | None) -> None:
     response = "200 OK\nContent-Type: text/html" + (f"\nVary: {vary}" if vary else "")
 
-    assert got(accepted, response).got.headers.all("Vary") == expected
+    assert got(accepted, response).received.headers.all("Vary") == expected
 
 
 @pytest.mark.parametrize(("etag", "expected"), [('"a"', 'W/"a"'), ('W/"a"', 'W/"a"')])
 def test_etag_becomes_weak(etag: str, expected: str) -> None:
     response = f"200 OK\nContent-Type: text/html\nETag: {etag}\nAccept-Ranges: bytes"
 
-    headers = got(response=response).got.headers
+    headers = got(response=response).received.headers
     assert headers.get("ETag") == expected
     assert "Accept-Ranges" not in headers
-    plain = got(None, response).got.headers
+    plain = got(None, response).received.headers
     assert plain.get("ETag") == etag
     assert plain.get("Accept-Ranges") == "bytes"
 
@@ -231,7 +231,7 @@ def test_etag_becomes_weak(etag: str, expected: str) -> None:
 def test_revalidation_of_a_weak_etag_returns_the_weak_etag(asked: str, expected: str) -> None:
     outcome = got(response='304 Not Modified\nETag: "a"', body=b"", request=f"GET /\nIf-None-Match: {asked}")
 
-    assert outcome.got.headers.get("ETag") == expected
+    assert outcome.received.headers.get("ETag") == expected
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ def test_a_body_of_unknown_length_is_not_held_back(coding: str) -> None:
         "200 OK\nContent-Type: text/html\nTransfer-Encoding: chunked",
         pieces,  # The backend sends these one at a time.
     )
-    chunks = outcome.got.chunks
+    chunks = outcome.received.chunks
     assert unpacked(outcome) == b"".join(pieces)
     assert so_far(coding, chunks[:1]) == b"first "
     assert so_far(coding, chunks[:2]) == b"first second "
@@ -296,7 +296,7 @@ def test_compressed_events_are_flushed_individually(coding: str) -> None:
     response = "200 OK\nContent-Type: text/event-stream\nContent-Length: 5000"
     outcome = got(coding, response, [b"data: 1\n\n", b"data: 2\n\n"], plugin)
 
-    assert so_far(coding, outcome.got.chunks[:1]) == b"data: 1\n\n"
+    assert so_far(coding, outcome.received.chunks[:1]) == b"data: 1\n\n"
 
 
 @given(
@@ -322,7 +322,7 @@ def test_bodies_of_various_sizes_round_trip(coding: str, size: int) -> None:
 
     outcome = got(coding, response, pieces)
     assert unpacked(outcome) == whole
-    assert len(outcome.got.body) < size / 10
+    assert len(outcome.received.body) < size / 10
 
 
 # --- Limits -----------------------------------------------------------------------------------
@@ -349,7 +349,7 @@ async def test_responses_over_the_concurrency_limit_are_not_compressed() -> None
     gate.set()
     first, second = await asyncio.gather(*both)
     assert [coding_of(first), coding_of(second)] == ["gzip", None]
-    assert second.got.headers.get("Vary") == "Accept-Encoding"
+    assert second.received.headers.get("Vary") == "Accept-Encoding"
     assert coding_of(await ask()) == "gzip", "there is room again"
     assert bench.counts == {"gzip": 2, "skipped": 1}
 

@@ -11,17 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import ClientError, OperatorError
-from lb.testing import Got, call, make
+from lb.testing import Received, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "cors.py"
 ONE = {"origins": ["https://a.example"]}
 
 
-def preflight(origin: str, config: dict[str, Any]) -> Got:
+def preflight(origin: str, config: dict[str, Any]) -> Received:
     head = f"OPTIONS /\nOrigin: {origin}\nAccess-Control-Request-Method: PUT"
     outcome = call(PLUGIN, f"{head}\nAccess-Control-Request-Headers: x-a, x-b", config=config)
     assert outcome.sent is None
-    return outcome.got
+    return outcome.received
 
 
 def test_preflight_is_handled_by_the_plugin() -> None:
@@ -63,13 +63,13 @@ def test_options_request_that_is_not_a_preflight_is_forwarded() -> None:
     ],
 )
 def test_origin_matching(pattern: str, origin: str, may: bool) -> None:
-    got = call(PLUGIN, f"GET /\nOrigin: {origin}", config={"origins": pattern}).got
+    got = call(PLUGIN, f"GET /\nOrigin: {origin}", config={"origins": pattern}).received
     assert got.headers.get("access-control-allow-origin") == (origin if may else None)
     assert got.headers.all("vary") == ["Origin"]
 
 
 def test_wildcard_allows_all_origins() -> None:
-    got = call(PLUGIN, "GET /\nOrigin: https://x.example", config={"origins": "*"}).got
+    got = call(PLUGIN, "GET /\nOrigin: https://x.example", config={"origins": "*"}).received
     assert got.headers.get("access-control-allow-origin") == "*"
     assert "vary" not in got.headers
 
@@ -80,7 +80,7 @@ def test_backend_cors_headers_are_removed() -> None:
         "GET /\nOrigin: https://evil.example",
         config=ONE,
         response="200 OK\nAccess-Control-Allow-Origin: *\nVary: Origin, Accept",
-    ).got
+    ).received
     assert "access-control-allow-origin" not in got.headers
     assert got.headers.all("vary") == ["Origin, Accept"]
 
@@ -96,11 +96,11 @@ def test_backend_cors_headers_are_removed() -> None:
 )
 def test_vary_is_parsed_as_a_list_of_names(vary: list[str], becomes: list[str]) -> None:
     response = "".join(["200 OK", *(f"\nVary: {value}" for value in vary)])
-    assert call(PLUGIN, config=ONE, response=response).got.headers.all("vary") == becomes
+    assert call(PLUGIN, config=ONE, response=response).received.headers.all("vary") == becomes
 
 
 def test_proxy_errors_include_cors_headers() -> None:
-    got = call(PLUGIN, "GET /\nOrigin: https://a.example", config=ONE, backends=()).got
+    got = call(PLUGIN, "GET /\nOrigin: https://a.example", config=ONE, backends=()).received
     assert got.status == 503
     assert got.headers.get("access-control-allow-origin") == "https://a.example"
     assert got.headers.all("vary") == ["Origin"]
@@ -112,7 +112,7 @@ def test_wildcard_host_matches_only_subdomains(origin: str) -> None:
     made = make(PLUGIN, config)
     for said in (origin, f"https://{origin}", f"https://{origin}.a.example"):
         try:
-            got = call(made, f"GET /\nOrigin: {said}").got
+            got = call(made, f"GET /\nOrigin: {said}").received
         except ClientError:
             continue
         if "access-control-allow-origin" in got.headers:

@@ -17,7 +17,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "fault.py"
 def test_configured_fraction_of_requests_fails() -> None:
     bench = FakeContext(seed=7)
     made = make(PLUGIN, {"abort": "30%", "status": 502}, bench)
-    statuses = [call(made).got.status for _ in range(500)]
+    statuses = [call(made).received.status for _ in range(500)]
     assert set(statuses) == {200, 502}
     assert 100 < statuses.count(502) < 200
     assert bench.counts["aborted"] == statuses.count(502)
@@ -32,19 +32,19 @@ def test_only_selected_requests_are_delayed(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     bench = FakeContext()
     made = make(PLUGIN, {"delay_share": "100%", "delay": "3s"}, bench)
-    assert call(made).got.status == 200
+    assert call(made).received.status == 200
     assert waited == [3.0]
     assert bench.counts["delayed"] == 1
     calm: Any = make(PLUGIN, {"abort": "100%"})
-    assert call(calm).got.status == 503
+    assert call(calm).received.status == 503
     assert waited == [3.0]
 
 
 @pytest.mark.parametrize(("value", "status"), [("abort", 503), ("", 200), ("no", 200)])
 def test_fault_can_be_triggered_by_a_header(value: str, status: int) -> None:
     made = make(PLUGIN, {"header": "x-fault"})
-    assert call(made, f"GET /\nX-Fault: {value}").got.status == status
-    assert call(made, "GET /").got.status == 200
+    assert call(made, f"GET /\nX-Fault: {value}").received.status == status
+    assert call(made, "GET /").received.status == 200
 
 
 @pytest.mark.parametrize(

@@ -165,7 +165,7 @@ async def test_denial_is_returned_to_the_client(status: int) -> None:
 
     outcome = await asked_once(auth_server)
 
-    got = outcome.got
+    got = outcome.received
     assert (got.status, got.body) == (status, b"who are you?")
     assert got.headers.get("Location") == "https://login.example.com/?a=b"
     assert got.headers.all("Set-Cookie") == ["a=b; HttpOnly", "c=d"]
@@ -186,13 +186,13 @@ async def test_denial_is_returned_to_the_client(status: int) -> None:
 async def test_compressed_denial_is_passed_unchanged() -> None:
     auth_server = AuthServer(403, [("Content-Encoding", "gzip")], gzip.compress(b"no"))
 
-    got = (await asked_once(auth_server)).got
+    got = (await asked_once(auth_server)).received
     assert got.headers.get("Content-Encoding") == "gzip"
     assert gzip.decompress(got.body) == b"no"
 
 
 async def test_auth_response_without_a_body_is_returned() -> None:
-    assert (await asked_once(AuthServer(304))).got.status == 304
+    assert (await asked_once(AuthServer(304))).received.status == 304
 
 
 # --- Auth service failures --------------------------------------------------------------------
@@ -219,8 +219,8 @@ async def test_auth_service_failure_returns_503(
         for _ in range(2):
             outcome = await call_async(plugin, "GET /\nX-User: admin")
             if on_failure == "closed":
-                assert outcome.got.status == 503
-                assert outcome.got.headers.get("Retry-After") == "1"
+                assert outcome.received.status == 503
+                assert outcome.received.headers.get("Retry-After") == "1"
             else:
                 assert outcome.sent is not None
                 assert "x-user" not in outcome.sent.headers
@@ -241,7 +241,7 @@ async def test_two_auth_requests_share_the_hook_timeout(
     async with asking(once, timeout="25s", on_failure=on_failure) as plugin:
         monkeypatch.setattr(sys.modules[type(plugin).__module__], "TIMEOUT_MAX_S", 0.5)
         async with asyncio.timeout(15):
-            assert (await call_async(plugin, "GET /a;b")).got.status == status
+            assert (await call_async(plugin, "GET /a;b")).received.status == status
 
 
 async def test_unreachable_auth_service_returns_503() -> None:
@@ -249,7 +249,7 @@ async def test_unreachable_auth_service_returns_503() -> None:
         held.bind(("127.0.0.1", 0))
         port = held.getsockname()[1]
         plugin = make(PLUGIN, {"url": f"http://127.0.0.1:{port}/"}, FakeContext())
-        assert (await call_async(plugin)).got.status == 503
+        assert (await call_async(plugin)).received.status == 503
         stop_plugin(plugin)
 
 
@@ -265,10 +265,10 @@ async def test_requests_over_the_concurrency_limit_return_503() -> None:
     async with asking(slowly, max_concurrent=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
         await there.wait()
-        assert (await call_async(plugin)).got.status == 503
+        assert (await call_async(plugin)).received.status == 503
         gate.set()
-        assert (await first).got.status == 200
-        assert (await call_async(plugin)).got.status == 200
+        assert (await first).received.status == 200
+        assert (await call_async(plugin)).received.status == 200
 
 
 async def test_cancelled_request_frees_its_slot() -> None:
@@ -286,7 +286,7 @@ async def test_cancelled_request_frees_its_slot() -> None:
         await there.wait()
         first.cancel()
         await asyncio.wait([first])
-        assert (await call_async(plugin)).got.status == 200
+        assert (await call_async(plugin)).received.status == 200
 
 
 # --- Connections ------------------------------------------------------------------------------
@@ -334,7 +334,7 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
 async def test_duplicate_credentials_return_400() -> None:
     auth_server = AuthServer()
     outcome = await asked_once(auth_server, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg==")
-    assert outcome.got.status == 400
+    assert outcome.received.status == 400
     assert auth_server.asked == []
 
 

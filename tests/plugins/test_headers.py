@@ -43,25 +43,25 @@ def test_response_headers_can_use_the_backend_placeholder() -> None:
         response="200 OK\nServer: x\nX-B: old",
         config={"response": {"remove": "server", "set": {"X-B": "{backend} {id} {route}"}}},
     )
-    assert list(outcome.got.headers) == [("X-B", "b1 test-1 r")]
+    assert list(outcome.received.headers) == [("X-B", "b1 test-1 r")]
 
 
 def test_responses_may_set_headers_that_requests_may_not() -> None:
     config = {"response": {"set": {"X-Request-ID": "{id}"}, "remove": "x-real-ip"}}
-    got = call(PLUGIN, config=config, response="200 OK\nX-Real-IP: 10.0.0.1").got
+    got = call(PLUGIN, config=config, response="200 OK\nX-Real-IP: 10.0.0.1").received
     assert list(got.headers) == [("X-Request-ID", "test-1")]
 
 
 def test_backend_via_header_can_be_removed() -> None:
     config = {"response": {"remove": ["Via", "X-Varnish"]}}
-    got = call(PLUGIN, config=config, response="200 OK\nVia: 1.1 varnish\nX-Varnish: 7").got
+    got = call(PLUGIN, config=config, response="200 OK\nVia: 1.1 varnish\nX-Varnish: 7").received
     assert list(got.headers) == []
     assert got.headers.get("via") is None
 
 
 def test_json_braces_are_not_placeholders() -> None:
     said = '{"report_to": "{route}", "max_age": 1}'
-    got = call(PLUGIN, config={"response": {"set": {"NEL": said}}}).got
+    got = call(PLUGIN, config={"response": {"set": {"NEL": said}}}).received
     assert got.headers.get("nel") == '{"report_to": "r", "max_age": 1}'
 
 
@@ -99,5 +99,5 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
 def test_response_rules_on_proxy_generated_errors(request_: str, errors: bool, changed: bool) -> None:
     config = {"response": {"set": {"Cache-Control": "public"}}, "errors": errors}
     backends = ("b1",) if request_ == "GET /pages" else ()
-    got = call(PLUGIN, request_, config=config, response="404 Not Found", backends=backends).got
+    got = call(PLUGIN, request_, config=config, response="404 Not Found", backends=backends).received
     assert (got.headers.get("cache-control") == "public") is changed

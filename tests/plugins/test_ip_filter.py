@@ -42,8 +42,8 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"
 )
 def test_clients_are_allowed_or_denied_by_address(config: dict[str, Any], client: str, status: int) -> None:
     made = make(PLUGIN, config)
-    assert call(made, client=client).got.status == status
-    assert call(made, client=client).got.status == status  # The second call uses the cache.
+    assert call(made, client=client).received.status == status
+    assert call(made, client=client).received.status == status  # The second call uses the cache.
 
 
 def test_denied_clients_are_counted() -> None:

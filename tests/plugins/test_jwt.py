@@ -167,8 +167,8 @@ def test_tampered_token_is_refused(data: st.DataObject) -> None:
 def test_missing_token_returns_a_challenge() -> None:
     outcome = call(make_plugin(realm="a pi"))
 
-    assert outcome.got.status == 401
-    assert outcome.got.headers.get("WWW-Authenticate") == 'Bearer realm="a pi"'
+    assert outcome.received.status == 401
+    assert outcome.received.headers.get("WWW-Authenticate") == 'Bearer realm="a pi"'
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_token_is_read_from_the_configured_location(config: dict[str, Any], head
     plugin = make_plugin(**config)
     request = "GET /\n" + head.replace("{}", secret_token())
 
-    assert [call(plugin, request).got.status for _ in range(2)] == [expected, expected]
+    assert [call(plugin, request).received.status for _ in range(2)] == [expected, expected]
 
 
 def test_claims_become_headers_that_clients_cannot_spoof() -> None:
@@ -331,7 +331,7 @@ def test_second_token_under_another_scheme_is_refused() -> None:
     cookie = f"\nCookie: login={secret_token()}"
     for scheme in ("JWT ", "Bearer\t", "", 'Token token="'):
         asked = f"GET /\nAuthorization: {scheme}{unsigned_token({'alg': 'none'})}{cookie}"
-        assert call(make_plugin(cookie="login"), asked).got.status == 401
+        assert call(make_plugin(cookie="login"), asked).received.status == 401
 
 
 @pytest.mark.parametrize("name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token", "a=%&access_token"])
@@ -339,9 +339,9 @@ def test_different_token_in_the_query_is_refused(name: str) -> None:
     mine = secret_token()
     bearer = f"\nAuthorization: Bearer {mine}"
 
-    assert call(make_plugin(), f"GET /?{name}=other{bearer}").got.status == 401
-    assert call(make_plugin(), f"GET /?{name}={mine}{bearer}").got.status == 200
-    assert call(make_plugin(), f"GET /?token=other{bearer}").got.status == 200
+    assert call(make_plugin(), f"GET /?{name}=other{bearer}").received.status == 401
+    assert call(make_plugin(), f"GET /?{name}={mine}{bearer}").received.status == 200
+    assert call(make_plugin(), f"GET /?token=other{bearer}").received.status == 200
 
 
 QUERY_PIECES = ["access", "ACCESS", "_", "%5f", "token", "%74oken", "to\u212aen", "=", "%3d", "&", ";", "x"]

@@ -106,7 +106,7 @@ class Issuer:
 
 
 async def asked(plugin: Plugin[Any], bearer: str) -> int:
-    return (await call_async(plugin, f"GET /\nAuthorization: Bearer {bearer}")).got.status
+    return (await call_async(plugin, f"GET /\nAuthorization: Bearer {bearer}")).received.status
 
 
 async def periodically(bench: FakeContext) -> None:
@@ -172,8 +172,8 @@ async def test_missing_keys_return_503() -> None:
     async with serving(issuer.answer) as url:
         plugin = make_plugin(bench, jwks_url=url)
         outcome = await call_async(plugin, f"GET /\nAuthorization: Bearer {token(kid='one')}")
-        assert outcome.got.status == 503
-        assert outcome.got.headers.get("Retry-After") == "2"
+        assert outcome.received.status == 503
+        assert outcome.received.headers.get("Retry-After") == "2"
         for _ in range(5):
             assert await asked(plugin, token(kid="one")) == 503
         assert issuer.asked == 1, "it is not asked for every request"

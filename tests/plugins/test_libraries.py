@@ -66,4 +66,4 @@ def test_compress_falls_back_to_available_encodings(monkeypatch: pytest.MonkeyPa
         response_body=b"x" * 5000,
     )
 
-    assert outcome.got.headers.get("Content-Encoding") == "gzip"
+    assert outcome.received.headers.get("Content-Encoding") == "gzip"

@@ -15,7 +15,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "maintenance.py"
 
 
 def test_returns_503_with_retry_after() -> None:
-    got = call(PLUGIN, config={"body": "later\n", "retry_after": "5m"}).got
+    got = call(PLUGIN, config={"body": "later\n", "retry_after": "5m"}).received
     assert (got.status, got.body) == (503, b"later\n")
     assert got.headers.get("retry-after") == "300"
     assert got.headers.get("cache-control") == "no-store"
@@ -25,7 +25,7 @@ def test_custom_page_is_served(tmp_path: Path) -> None:
     page = tmp_path / "back-soon.html"
     page.write_bytes(b"<h1>soon</h1>")
     config = {"page": str(page), "content_type": "text/html"}
-    got = call(PLUGIN, config=config).got
+    got = call(PLUGIN, config=config).received
     assert got.body == b"<h1>soon</h1>"
     assert got.headers.get("content-type") == "text/html"
 
@@ -38,14 +38,14 @@ def test_page_size_is_limited(tmp_path: Path) -> None:
 
 
 def test_retry_after_is_at_least_one_second() -> None:
-    assert call(PLUGIN, config={"retry_after": "200ms"}).got.headers.get("retry-after") == "1"
+    assert call(PLUGIN, config={"retry_after": "200ms"}).received.headers.get("retry-after") == "1"
 
 
 def test_exempt_requests_pass() -> None:
     made = make(PLUGIN, {"allow": ["10.0.0.0/8", "2001:db8::/32"], "exempt_paths": ["/healthz/"]})
     local = make(PLUGIN, {"allow": "unix"})
-    assert call(local, client="unix:").got.status == 200
-    assert call(local).got.status == 503
+    assert call(local, client="unix:").received.status == 200
+    assert call(local).received.status == 503
     for client, path, status in (
         ("10.1.1.1", "/", 200),
         ("::ffff:10.1.1.1", "/", 200),
@@ -56,7 +56,7 @@ def test_exempt_requests_pass() -> None:
         ("192.0.2.1", "/healthz/x", 200),
         ("192.0.2.1", "/healthzz", 503),
     ):
-        assert call(made, f"GET {path}", client=client).got.status == status, (client, path)
+        assert call(made, f"GET {path}", client=client).received.status == status, (client, path)
 
 
 def test_switch_file_is_polled(tmp_path: Path) -> None:
@@ -64,14 +64,14 @@ def test_switch_file_is_polled(tmp_path: Path) -> None:
     made = make(PLUGIN, {"flag_file": str(switch)}, bench)
     ((seconds, look),) = bench.periodic
     assert seconds == 1.0
-    assert call(made).got.status == 200
+    assert call(made).received.status == 200
     switch.touch()
-    assert call(made).got.status == 200
+    assert call(made).received.status == 200
     look()
-    assert call(made).got.status == 503
+    assert call(made).received.status == 503
     switch.unlink()
     look()
-    assert call(made).got.status == 200
+    assert call(made).received.status == 200
 
 
 def test_changed_page_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -79,16 +79,16 @@ def test_changed_page_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixtu
     page.write_text("back at nine")
     made = make(PLUGIN, {"page": str(page)}, bench)
     ((_, look),) = bench.periodic
-    assert call(made).got.body == b"back at nine"
+    assert call(made).received.body == b"back at nine"
     new = tmp_path / "new"
     new.write_text("back at ten")
     new.replace(page)
     look()
-    assert call(made).got.body == b"back at ten"
+    assert call(made).received.body == b"back at ten"
     page.unlink()
     for _ in range(3):
         look()
-    assert call(made).got.body == b"back at ten"
+    assert call(made).received.body == b"back at ten"
     assert sum("still using the previous page" in text for text in caplog.messages) == 1
 
 

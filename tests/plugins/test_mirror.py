@@ -27,12 +27,12 @@ class Shadow:
     def __init__(self, status: int = 200, body: bytes = b"") -> None:
         self.status = status
         self.body = body
-        self.got: list[tuple[str, str, bytes]] = []
+        self.received: list[tuple[str, str, bytes]] = []
         self.headers: list[dict[str, list[str]]] = []
         self.peers: set[object] = set()
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        self.got.append((request.method, request.raw_path, await request.read()))
+        self.received.append((request.method, request.raw_path, await request.read()))
         names = set(request.headers)
         self.headers.append({name.lower(): request.headers.getall(name) for name in names})
         assert request.transport is not None
@@ -89,11 +89,11 @@ async def test_copy_matches_the_request_and_is_marked_as_mirrored() -> None:
         scheme="https",
     )
 
-    assert outcome.got.status == 200
+    assert outcome.received.status == 200
     assert outcome.sent is not None
     assert outcome.sent.body == body
     assert "x-mirrored" not in outcome.sent.headers
-    assert shadow.got == [("PUT", "/a%2Fb/%7Ec//d?e=f%20g", b"onetwo")], "unpacked by its taker"
+    assert shadow.received == [("PUT", "/a%2Fb/%7Ec//d?e=f%20g", b"onetwo")], "unpacked by its taker"
     (headers,) = shadow.headers
     assert headers == {
         "host": ["shop.example"],
@@ -131,7 +131,7 @@ async def test_copy_is_sent_to_the_configured_url() -> None:
     shadow = Shadow()
     await copied(shadow, "GET /a?b=c", base="/base/", host="url")
 
-    assert shadow.got == [("GET", "/base/a?b=c", b"")]
+    assert shadow.received == [("GET", "/base/a?b=c", b"")]
     assert shadow.headers[0]["host"][0].startswith("127.0.0.1:")
 
 
@@ -154,28 +154,28 @@ async def test_a_copy_is_not_copied() -> None:
     shadow = Shadow()
     await copied(shadow, "GET /\nX-Mirrored: 1")
 
-    assert not shadow.got
+    assert not shadow.received
 
 
 async def test_upgrade_request_is_not_copied() -> None:
     shadow = Shadow()
     await copied(shadow, "GET /\nConnection: Upgrade\nUpgrade: websocket")
 
-    assert not shadow.got
+    assert not shadow.received
 
 
 async def test_configured_fraction_is_mirrored() -> None:
     shadow = Shadow()
     await copied(shadow, *["GET /"] * 200, share="25%", bench=FakeContext(seed=7))
 
-    assert 30 <= len(shadow.got) <= 70
+    assert 30 <= len(shadow.received) <= 70
 
 
 async def test_redirects_are_not_followed_and_cookies_are_not_stored() -> None:
     shadow = Shadow(302)
     await copied(shadow, "GET /", "GET /")
 
-    assert len(shadow.got) == 2
+    assert len(shadow.received) == 2
     assert all("cookie" not in headers for headers in shadow.headers)
     assert len(shadow.peers) == 1, "the connection is kept"
 
@@ -196,7 +196,7 @@ async def test_a_body_that_is_too_large_is_not_copied(declared: bool) -> None:
     assert outcome.sent is not None
     assert outcome.sent.body == b"".join(body)
     assert again.sent is not None
-    assert not shadow.got
+    assert not shadow.received
     assert bench.counts["too_large"] == 2, "the first request freed space for the second"
 
 
@@ -204,7 +204,7 @@ async def test_body_at_the_size_limit_is_copied() -> None:
     shadow = Shadow()
     await copied(shadow, "POST /\nTransfer-Encoding: chunked", body=[b"x" * 1000] * 2, body_max="2000B")
 
-    assert [len(body) for _, _, body in shadow.got] == [2000]
+    assert [len(body) for _, _, body in shadow.received] == [2000]
 
 
 async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
@@ -217,7 +217,7 @@ async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
     async with mirroring(slowly, bench, max_concurrent=2) as plugin:
         for _ in range(5):
             outcome = await call_async(plugin, "POST /", body=b"x")
-            assert outcome.got.status == 200
+            assert outcome.received.status == 200
         assert bench.counts == {"dropped": 3}
         gate.set()
         await asyncio.wait(bench.tasks)
@@ -243,7 +243,7 @@ async def test_incomplete_body_is_dropped() -> None:
         assert bench.counts == {"dropped": 1}
         plugin.__class__ = whole
         await call_async(plugin, "POST /", body=b"whole")
-        assert [body for _, _, body in shadow.got] == [b"whole"]
+        assert [body for _, _, body in shadow.received] == [b"whole"]
 
 
 @pytest.mark.parametrize("handler", [never_respond, respond_invalid])
@@ -253,7 +253,7 @@ async def test_failed_copies_are_counted_and_logging_is_throttled(
     bench = FakeContext()
     async with mirroring(handler, bench, timeout="100ms", max_concurrent=1) as plugin:
         for _ in range(3):
-            assert (await call_async(plugin)).got.status == 200
+            assert (await call_async(plugin)).received.status == 200
     assert bench.counts == {"failed": 3}
 
     assert sum("mirror: cannot send" in text for text in caplog.messages) == 1
@@ -265,7 +265,7 @@ async def test_unreachable_target_does_not_affect_the_original() -> None:
         held.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{held.getsockname()[1]}"
         plugin = make(PLUGIN, {"url": url}, bench)
-        assert (await call_async(plugin)).got.status == 200
+        assert (await call_async(plugin)).received.status == 200
         stop_plugin(plugin)
     assert bench.counts == {"failed": 1}
 

@@ -114,7 +114,7 @@ class Browser:
         cookies = "; ".join(f"{name}={value}" for name, value in self.cookies.items())
         head = f"{request}\nCookie: theme=dark; {cookies}"
         outcome = await call_async(self.plugin, head, scheme="https")
-        for line in outcome.got.headers.all("set-cookie"):
+        for line in outcome.received.headers.all("set-cookie"):
             name, _, value = line.partition(";")[0].partition("=")
             assert name.startswith("__Host-lb_")
             assert line.endswith("; HttpOnly; SameSite=Lax; Secure")
@@ -123,8 +123,8 @@ class Browser:
 
     async def log_in(self, provider: Provider, request: str = PAGE) -> Outcome:
         sent = await self.ask(request)
-        assert sent.got.status == 302
-        query = provider.authorize(sent.got.headers.get("location") or "")
+        assert sent.received.status == 302
+        query = provider.authorize(sent.received.headers.get("location") or "")
         return await self.ask(f"GET /-/login?{query}\nHost: shop.example\nAccept: text/html")
 
 
@@ -141,8 +141,8 @@ async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         back = await browser.log_in(provider)
-        assert back.got.status == 302
-        assert back.got.headers.get("location") == "https://shop.example/orders?page=2"
+        assert back.received.status == 302
+        assert back.received.headers.get("location") == "https://shop.example/orders?page=2"
 
         # Add cookies received over HTTP before TLS was enabled.
         browser.cookies |= {name[7:]: value for name, value in browser.cookies.items()}
@@ -154,7 +154,7 @@ async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
         assert page.sent.headers.all("cookie") == ["theme=dark"], "the plugin's cookies are not forwarded"
 
         again = await browser.ask("GET /-/login?code=code-0\nHost: shop.example")
-        assert again.got.status == 400, "a callback without its state is rejected"
+        assert again.received.status == 400, "a callback without its state is rejected"
 
 
 async def test_session_is_valid_only_where_the_key_is_shared() -> None:
@@ -188,7 +188,7 @@ async def test_session_is_valid_only_where_the_key_is_shared() -> None:
 )
 async def test_non_page_request_gets_401_instead_of_a_redirect(request_: str) -> None:
     async with browsing(Provider()) as browser:
-        assert (await browser.ask(request_)).got.status == 401
+        assert (await browser.ask(request_)).received.status == 401
 
 
 @pytest.mark.parametrize(
@@ -214,10 +214,10 @@ async def test_access_rules_allow_or_deny_the_user(
 ) -> None:
     provider = Provider(**said)
     async with browsing(provider, allow=allow) as browser:
-        assert (await browser.log_in(provider)).got.status == 302
+        assert (await browser.log_in(provider)).received.status == 302
         page = await browser.ask(PAGE)
-        assert page.got.status == (200 if passes else 403)
-        assert passes or b"/-/logout" in page.got.body
+        assert page.received.status == (200 if passes else 403)
+        assert passes or b"/-/logout" in page.received.body
 
 
 async def test_missing_claims_are_fetched_from_userinfo() -> None:
@@ -242,7 +242,7 @@ async def test_client_credentials_can_be_sent_in_the_form_body() -> None:
     provider = Provider()
     provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_post"]}
     async with browsing(provider) as browser:
-        assert (await browser.log_in(provider)).got.status == 302
+        assert (await browser.log_in(provider)).received.status == 302
 
 
 @pytest.mark.parametrize(
@@ -259,8 +259,8 @@ async def test_token_for_another_login_is_rejected(
 ) -> None:
     provider = Provider(**said)
     async with browsing(provider) as browser:
-        assert (await browser.log_in(provider)).got.status == 502
-        assert (await browser.ask(PAGE)).got.status == 302, "no session came of it"
+        assert (await browser.log_in(provider)).received.status == 502
+        assert (await browser.ask(PAGE)).received.status == 302, "no session came of it"
     assert why in caplog.text
 
 
@@ -268,15 +268,15 @@ async def test_login_is_bound_to_the_browser_that_started_it() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         sent = await browser.ask(PAGE)
-        query = provider.authorize(sent.got.headers.get("location") or "")
+        query = provider.authorize(sent.received.headers.get("location") or "")
         victim = Browser(browser.plugin)
         back = f"GET /-/login?{query}\nHost: shop.example"
-        assert (await victim.ask(back)).got.status == 400
+        assert (await victim.ask(back)).received.status == 400
         await victim.ask(PAGE)
-        own = (await victim.ask(back)).got.headers.get("location") or ""
+        own = (await victim.ask(back)).received.headers.get("location") or ""
         assert own.startswith(f"{provider.url}/authorize?"), "it may log in as itself"
-        assert (await browser.ask(back)).got.status == 302
-        assert (await browser.ask(back)).got.status == 302, "the user pressed the back button"
+        assert (await browser.ask(back)).received.status == 302
+        assert (await browser.ask(back)).received.status == 302, "the user pressed the back button"
 
 
 async def test_concurrent_logins_from_several_tabs_succeed() -> None:
@@ -286,13 +286,13 @@ async def test_concurrent_logins_from_several_tabs_succeed() -> None:
         for tab in "123":
             browser.cookies.clear()  # All tabs send their request before any receives a response.
             sent = await browser.ask(f"GET /{tab}\nHost: shop.example\nAccept: text/html")
-            backs.append(provider.authorize(sent.got.headers.get("location") or ""))
+            backs.append(provider.authorize(sent.received.headers.get("location") or ""))
         for tab, back in zip("123", backs, strict=True):
             led = await browser.ask(f"GET /-/login?{back}\nHost: shop.example")
             if tab == "1":
-                again = provider.authorize(led.got.headers.get("location") or "")
+                again = provider.authorize(led.received.headers.get("location") or "")
                 led = await browser.ask(f"GET /-/login?{again}\nHost: shop.example")
-            assert led.got.headers.get("location") == f"https://shop.example/{tab}"
+            assert led.received.headers.get("location") == f"https://shop.example/{tab}"
 
 
 async def test_login_survives_key_rotation() -> None:
@@ -300,7 +300,7 @@ async def test_login_survives_key_rotation() -> None:
     older, newer = "a secret of the cookies", "a newer secret, of today"
     async with browsing(provider, cookie_secret=[older, newer]) as browser:
         sent = await browser.ask(PAGE)
-        query = provider.authorize(sent.got.headers.get("location") or "")
+        query = provider.authorize(sent.received.headers.get("location") or "")
         turned = {"issuer": provider.url, **SETTINGS, "cookie_secret": [newer, older]}
         browser.plugin = other = make(PLUGIN, turned, FakeContext())
         await browser.ask(f"GET /-/login?{query}\nHost: shop.example")
@@ -322,8 +322,8 @@ async def test_session_from_another_route_does_not_block_an_allowed_user() -> No
 async def test_claim_invalid_in_a_header_fails_at_login(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider(email="alice\n@example.com")
     async with browsing(provider) as browser:
-        assert (await browser.log_in(provider)).got.status == 502
-        assert (await browser.ask(PAGE)).got.status == 302
+        assert (await browser.log_in(provider)).received.status == 502
+        assert (await browser.ask(PAGE)).received.status == 302
     assert "cannot be passed to the backend" in caplog.text
 
 
@@ -335,7 +335,7 @@ async def test_null_values_from_the_provider_are_tolerated() -> None:
     async with browsing(provider) as browser:
         await browser.log_in(provider)
         assert (await browser.ask(PAGE)).reply is None
-        assert (await browser.ask("GET /-/logout\nHost: shop.example")).got.status == 200
+        assert (await browser.ask("GET /-/logout\nHost: shop.example")).received.status == 200
 
 
 async def test_login_cannot_redirect_to_another_site() -> None:
@@ -343,19 +343,19 @@ async def test_login_cannot_redirect_to_another_site() -> None:
     async with browsing(provider) as browser:
         request = "GET //evil.example/x\nHost: shop.example\nAccept: text/html"
         back = await browser.log_in(provider, request)
-        assert back.got.headers.get("location") == "https://shop.example//evil.example/x"
+        assert back.received.headers.get("location") == "https://shop.example//evil.example/x"
 
 
 async def test_provider_error_is_html_escaped() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         sent = await browser.ask(PAGE)
-        query = provider.authorize(sent.got.headers.get("location") or "").partition("&")[2]
+        query = provider.authorize(sent.received.headers.get("location") or "").partition("&")[2]
         back = await browser.ask(
             f"GET /-/login?error=access_denied&error_description=%3Cb%3Eno&{query}\nHost: a"
         )
-        assert back.got.status == 403
-        assert b"returned an error: &lt;b&gt;no" in back.got.body
+        assert back.received.status == 403
+        assert b"returned an error: &lt;b&gt;no" in back.received.body
 
 
 async def test_sessions_survive_a_provider_outage(caplog: pytest.LogCaptureFixture) -> None:
@@ -367,13 +367,13 @@ async def test_sessions_survive_a_provider_outage(caplog: pytest.LogCaptureFixtu
         fresh = make(PLUGIN, {"issuer": provider.url, **SETTINGS}, FakeContext())
         other = Browser(fresh)
         lost = await other.ask(PAGE)
-        assert lost.got.status == 502
-        assert b'"https://shop.example/orders?page=2"' in lost.got.body, "to try again"
+        assert lost.received.status == 502
+        assert b'"https://shop.example/orders?page=2"' in lost.received.body, "to try again"
         other.cookies = dict(browser.cookies)
-        assert (await other.ask("GET /-/logout\nHost: shop.example")).got.status == 200
+        assert (await other.ask("GET /-/logout\nHost: shop.example")).received.status == 200
         assert "" in other.cookies.values(), "at least here"
         provider.up = True
-        assert (await other.log_in(provider)).got.status == 302
+        assert (await other.log_in(provider)).received.status == 302
         stop_plugin(fresh)
     assert "/.well-known/openid-configuration returned status 503" in caplog.text
 
@@ -390,7 +390,7 @@ async def test_concurrent_requests_share_one_discovery_fetch() -> None:
         provider.url = url
         plugin = make(PLUGIN, {"issuer": url, **SETTINGS}, FakeContext())
         outcomes = await asyncio.gather(*(call_async(plugin, PAGE) for _ in range(20)))
-        assert {outcome.got.status for outcome in outcomes} == {302}
+        assert {outcome.received.status for outcome in outcomes} == {302}
         assert came == 2, "once for all, and once as it starts"
         stop_plugin(plugin)
 
@@ -406,7 +406,7 @@ async def test_issuer_mismatch_is_logged_immediately(caplog: pytest.LogCaptureFi
 async def test_claims_too_large_for_a_cookie_return_500(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider(groups=["g" * 100] * 40)
     async with browsing(provider) as browser:
-        assert (await browser.log_in(provider)).got.status == 500
+        assert (await browser.log_in(provider)).received.status == 500
     assert "configure fewer claims" in caplog.text
 
 
@@ -415,8 +415,8 @@ async def test_logout_ends_the_session() -> None:
     async with browsing(provider) as browser:
         await browser.log_in(provider)
         out = await browser.ask("GET /-/logout\nHost: shop.example")
-        assert out.got.headers.get("location") == f"{provider.url}/logout?client_id=shop"
-        assert (await browser.ask(PAGE)).got.status == 302
+        assert out.received.headers.get("location") == f"{provider.url}/logout?client_id=shop"
+        assert (await browser.ask(PAGE)).received.status == 302
 
 
 async def test_session_has_an_expiry_and_tampering_invalidates_it() -> None:
@@ -431,7 +431,7 @@ async def test_session_has_an_expiry_and_tampering_invalidates_it() -> None:
         forged = encoded(json.dumps([until + 1, claims]).encode())
         for bad in (f"{forged}.{mark}", text, f"{text}.", f"{text}.é", "", "."):
             browser.cookies[name] = bad
-            assert (await browser.ask(PAGE)).got.status == 302, bad
+            assert (await browser.ask(PAGE)).received.status == 302, bad
         browser.cookies[name] = good
         assert (await browser.ask(PAGE)).reply is None
 
@@ -441,7 +441,7 @@ async def test_expired_session_is_rejected() -> None:
     async with browsing(provider, session_ttl="1s") as browser:
         await browser.log_in(provider)
         deadline = time.monotonic() + WAIT_TIMEOUT_S
-        while (await browser.ask(PAGE)).got.status != 302:
+        while (await browser.ask(PAGE)).received.status != 302:
             assert time.monotonic() < deadline
             await asyncio.sleep(0.05)
 
@@ -492,15 +492,15 @@ async def test_bad_discovery_document_causes_no_foreign_redirect(lie: dict[str, 
     provider.about = lie
     async with browsing(provider, allow={"level": ["9"]}) as browser:
         sent = await browser.ask(PAGE)
-        assert sent.got.status in (302, 502)
-        where = sent.got.headers.get("location") or ""
-        if sent.got.status == 302:
+        assert sent.received.status in (302, 502)
+        where = sent.received.headers.get("location") or ""
+        if sent.received.status == 302:
             assert where.startswith(provider.url)
             query = provider.authorize(where)
             back = await browser.ask(f"GET /-/login?{query}\nHost: shop.example")
-            assert back.got.status in (302, 502)
+            assert back.received.status in (302, 502)
         out = await browser.ask("GET /-/logout\nHost: shop.example")
-        assert out.got.status in (200, 302)
+        assert out.received.status in (200, 302)
 
 
 @pytest.mark.parametrize("lie", TOKENS.values(), ids=TOKENS)
@@ -508,8 +508,8 @@ async def test_malformed_token_response_creates_no_session(lie: bytes) -> None:
     provider = Provider()
     provider.lies = 200, lie
     async with browsing(provider) as browser:
-        assert (await browser.log_in(provider)).got.status == 502
-        assert (await browser.ask(PAGE)).got.status == 302, "no session came of it"
+        assert (await browser.log_in(provider)).received.status == 502
+        assert (await browser.ask(PAGE)).received.status == 302, "no session came of it"
 
 
 async def test_userinfo_for_another_subject_is_ignored() -> None:
@@ -519,13 +519,13 @@ async def test_userinfo_for_another_subject_is_ignored() -> None:
         provider.userinfo = {"sub": sub, "level": "9"}
         async with browsing(provider, allow={"level": ["9"]}) as browser:
             await browser.log_in(provider)
-            assert (await browser.ask(PAGE)).got.status in (302, 403)
+            assert (await browser.ask(PAGE)).received.status in (302, 403)
 
 
 async def test_credentials_echoed_by_the_provider_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider()
     provider.lies = 401, b'{"error": "invalid_client", "client_secret": "s+ cret-0123456789"}'
     async with browsing(provider, client_secret="s+ cret-0123456789") as browser:
-        assert (await browser.log_in(provider)).got.status == 502
+        assert (await browser.log_in(provider)).received.status == 502
     assert "invalid_client" in caplog.text
     assert "cret-0123456789" not in caplog.text

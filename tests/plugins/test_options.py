@@ -30,7 +30,7 @@ def test_option_has_a_description_and_an_optional_default() -> None:
     config = Config(1.0)
 
     assert (config.paths, config.names, config.inner, config.burst) == (["/"], {}, [1], None)
-    assert [each.metadata["about"] for each in fields(Config)][:2] == ["How often.", "Where."]
+    assert [each.metadata["description"] for each in fields(Config)][:2] == ["How often.", "Where."]
     with pytest.raises(TypeError):
         Config()
 
@@ -85,4 +85,4 @@ def test_unusual_but_valid_setting_has_an_effect(
         plugin, sent, config=settings, response="200 OK\nContent-Type: image/x-a", response_body=b"a"
     )
 
-    assert outcome.got.headers.get(header) == value
+    assert outcome.received.headers.get(header) == value

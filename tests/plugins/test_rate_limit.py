@@ -286,10 +286,10 @@ def test_429_includes_retry_after(config: dict[str, Any], wait: str, policy: str
     bench = FakeContext()
     outcome = refused(made(bench, **config))
 
-    assert outcome.got.status == 429
-    assert outcome.got.headers.get("Retry-After") == wait
-    assert outcome.got.headers.get("RateLimit-Policy") == policy
-    assert limit is None or outcome.got.headers.get("RateLimit") == limit
+    assert outcome.received.status == 429
+    assert outcome.received.headers.get("Retry-After") == wait
+    assert outcome.received.headers.get("RateLimit-Policy") == policy
+    assert limit is None or outcome.received.headers.get("RateLimit") == limit
     assert outcome.reply is not None
     assert outcome.reply.outcome == "rate_limited"
     assert bench.counts["limited"] == 1
@@ -300,18 +300,18 @@ def test_request_after_retry_after_is_allowed() -> None:
     plugin = made(bench, rate="7/m", burst=3)
     outcome = refused(plugin)
 
-    bench.time += int(outcome.got.headers.get("Retry-After") or 0)
+    bench.time += int(outcome.received.headers.get("Retry-After") or 0)
     assert passes(plugin)
 
 
 def test_only_429_has_rate_limit_headers_by_default() -> None:
-    assert call(made()).got.headers.get("RateLimit") is None
+    assert call(made()).received.headers.get("RateLimit") is None
     assert not hasattr(made(), "on_response"), "or every response would have to be shown to it"
 
 
 def test_rate_limit_headers_can_be_added_to_all_responses() -> None:
     plugin = made(burst=2, send_headers="always")
-    limits = [call(plugin).got.headers.all("RateLimit") for _ in range(3)]
+    limits = [call(plugin).received.headers.all("RateLimit") for _ in range(3)]
 
     assert limits == [['"default";r=1;t=0'], ['"default";r=0;t=1'], ['"default";r=0;t=1']]
 

@@ -17,7 +17,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "redirect.py"
 
 
 def where(head: str, config: dict[str, Any], **more: Any) -> tuple[int, str | None]:
-    got = call(PLUGIN, head, config=config, **more).got
+    got = call(PLUGIN, head, config=config, **more).received
     return got.status, got.headers.get("location")
 
 
@@ -98,9 +98,9 @@ def test_no_request_chooses_the_host(path: str, query: str) -> None:
 
 
 def test_redirect_that_needs_a_missing_host_returns_400() -> None:
-    got = call(PLUGIN, "GET /\nHost: ", config={"https": True}).got
+    got = call(PLUGIN, "GET /\nHost: ", config={"https": True}).received
     assert got.status == 400
-    assert call(PLUGIN, "GET /\nHost: ", config={"to": "/x"}).got.status == 308
+    assert call(PLUGIN, "GET /\nHost: ", config={"to": "/x"}).received.status == 308
 
 
 @pytest.mark.parametrize(

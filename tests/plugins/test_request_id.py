@@ -19,7 +19,7 @@ def test_default_id_is_kept_and_reported() -> None:
     outcome = call(PLUGIN, "GET /\nX-Request-ID: mine-mine-mine")
     assert outcome.sent is not None
     assert outcome.sent.id == "test-1"
-    assert outcome.got.headers.get("x-request-id") == "test-1"
+    assert outcome.received.headers.get("x-request-id") == "test-1"
 
 
 @pytest.mark.parametrize(("form", "pattern"), [("uuid", UUID), ("hex", "[0-9a-f]{32}")])

@@ -56,7 +56,7 @@ def test_host_is_rewritten() -> None:
 )
 def test_invalid_rewritten_path_returns_400(to: str, target: str) -> None:
     outcome = call(PLUGIN, f"GET {target}", config={"match": "^/u(.*)", "to": to})
-    assert outcome.got.status == 400
+    assert outcome.received.status == 400
 
 
 SEGMENTS = st.lists(st.sampled_from(["a", "api", "%61pi", "..", ".", "", "%2e%2E", "b%2Fc"]), max_size=6)
@@ -107,7 +107,9 @@ SWAP = {"strip_prefix": "/app", "add_prefix": "/v2"}
 def response_headers(config: dict[str, Any], *lines: str, target: str = "/app/x") -> list[str]:
     config = {"redirects": True, "cookie_path": True, **config}
     response = "\n".join(["302 Found", *lines])
-    got = call(PLUGIN, f"GET {target}", config=config, response=response, backends=("10.0.0.1:8000",)).got
+    got = call(
+        PLUGIN, f"GET {target}", config=config, response=response, backends=("10.0.0.1:8000",)
+    ).received
     return got.headers.all(lines[0].partition(":")[0])
 
 

@@ -17,7 +17,7 @@ BACKENDS = ("10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80")
 
 
 def cookie_of(made: Plugin[Any], backend: str, **more: Any) -> str:
-    got = call(made, backends=(backend,), **more).got
+    got = call(made, backends=(backend,), **more).received
     (cookie,) = got.headers.all("set-cookie")
     return cookie
 
@@ -35,7 +35,7 @@ def test_a_client_comes_back_to_its_backend_and_gets_no_second_cookie() -> None:
     fresh = make(PLUGIN, {"secret": SECRET})  # Another worker.
     assert sent_with(fresh, cookie).preferred == "10.0.0.2:80"
     again = call(fresh, f"GET /\nCookie: {cookie.partition(';')[0]}", backends=BACKENDS)
-    assert again.got.headers.all("set-cookie") == []
+    assert again.received.headers.all("set-cookie") == []
 
 
 def test_removed_backend_is_replaced_and_a_new_cookie_is_set() -> None:
@@ -43,7 +43,7 @@ def test_removed_backend_is_replaced_and_a_new_cookie_is_set() -> None:
     cookie = cookie_of(made, "10.0.0.2:80")
     left = ("10.0.0.1:80", "10.0.0.3:80")
     outcome = call(made, f"GET /\nCookie: {cookie.partition(';')[0]}", backends=left)
-    assert outcome.got.headers.all("set-cookie")
+    assert outcome.received.headers.all("set-cookie")
 
 
 def test_cookie_matches_a_newly_added_backend() -> None:
@@ -88,7 +88,7 @@ def test_key_rotation_keeps_existing_sessions() -> None:
     outcome = call(both, f"GET /\nCookie: {cookie.partition(';')[0]}", backends=BACKENDS)
     assert outcome.sent is not None
     assert outcome.sent.preferred == "10.0.0.2:80"
-    (renewed,) = outcome.got.headers.all("set-cookie")
+    (renewed,) = outcome.received.headers.all("set-cookie")
     newer = make(PLUGIN, {"secret": "the newer one of the two"})
     assert sent_with(newer, renewed).preferred == "10.0.0.2:80"
     assert sent_with(newer, cookie).preferred == ""
@@ -135,7 +135,7 @@ def test_header_session_stays_with_its_backend() -> None:
         backends=("10.0.0.2:80",),
         response="200 OK\nMcp-Session-Id: 5f.lb-x",
     )
-    name = begun.got.headers.get("mcp-session-id")
+    name = begun.received.headers.get("mcp-session-id")
     assert name is not None
     assert "10.0.0.2" not in name
 
@@ -165,7 +165,7 @@ def test_foreign_session_header_is_passed_unchanged() -> None:
 )
 def test_no_shared_cache_keeps_a_cookie(said: str, says: str) -> None:
     made = make(PLUGIN, {"secret": SECRET})
-    got = call(made, response=f"200 OK\n{said}".rstrip()).got
+    got = call(made, response=f"200 OK\n{said}".rstrip()).received
     assert ", ".join(got.headers.all("cache-control")) == says
     assert not {"surrogate-control", "cdn-cache-control"} & {name.lower() for name, _ in got.headers}
 
@@ -176,7 +176,7 @@ PODS = tuple(f"kubernetes://shop/web 10.0.0.{number}:80" for number in (1, 2, 3)
 @pytest.mark.parametrize("pod", PODS)
 def test_cookie_and_session_name_the_endpoint(pod: str) -> None:
     issuer, other = make(PLUGIN, {"secret": SECRET}), make(PLUGIN, {"secret": SECRET})
-    got = call(issuer, response="200 OK\nMcp-Session-Id: s", backends=(pod,)).got
+    got = call(issuer, response="200 OK\nMcp-Session-Id: s", backends=(pod,)).received
     cookie, session = got.headers.get("set-cookie"), got.headers.get("mcp-session-id")
 
     assert "10.0.0" not in f"{cookie}{session}"
@@ -191,7 +191,7 @@ def test_a_cookie_for_a_whole_backend_keeps_its_endpoint_and_is_replaced() -> No
     made = make(PLUGIN, {"secret": SECRET})
     old = cookie_of(made, "kubernetes://shop/web").partition(";")[0]
 
-    got = call(made, f"GET /\nCookie: {old}", backends=PODS).got
+    got = call(made, f"GET /\nCookie: {old}", backends=PODS).received
 
     assert sent_with(made, old, PODS).preferred == PODS[0]
     assert got.headers.all("set-cookie") == [cookie_of(made, PODS[0])]

@@ -35,7 +35,7 @@ def test_commands_suggested_for_a_new_plugin_succeed() -> None:
     plugin.write_text(plugin.read_text().replace("reply(403)", "reply(404)"))
     broken = CliRunner().invoke(lb, ["plugin", "test"])
     assert broken.exit_code == 1
-    assert "assert outcome.got.status == 403" in broken.stdout
+    assert "assert outcome.received.status == 403" in broken.stdout
     assert "status=404" in broken.stdout
 
 

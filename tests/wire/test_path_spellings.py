@@ -73,7 +73,7 @@ def test_explain_reports_the_documented_status() -> None:
         answer = explain_request(ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1))
         assert answer["status"] == int(status), path
     answer = explain_request(ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1))
-    assert answer["answer"] == "forward"
+    assert answer["action"] == "forward"
 
 
 class Guard(Plugin[None]):

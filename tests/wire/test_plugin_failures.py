@@ -151,9 +151,9 @@ def test_repeated_failures_disable_a_plugin_temporarily(
         assert statuses == [b"500"] * 7
         assert plugin(proxy).calls == 5
         reading = proxy.reading
-        assert reading.refresh().total("lb_plugin_off", plugin="one") == 1
+        assert reading.refresh().total("lb_plugin_disabled", plugin="one") == 1
         until(lambda: proxy.talk(CLOSE)[9:12] == b"200", "retrying with a backoff")
-        assert reading.refresh().total("lb_plugin_off", plugin="one") == 0
+        assert reading.refresh().total("lb_plugin_disabled", plugin="one") == 0
         assert reading.total("lb_plugin_errors_total", plugin="one") == 10
     assert sum("is disabled for" in text for text in caplog.messages) == 2
 
@@ -192,7 +192,7 @@ def test_disabled_plugin_gets_on_finish_for_requests_it_saw(on_error: str) -> No
         live.last_success = -100.0  # The last success was long ago.
         for _ in range(7):
             proxy.talk(odd)
-        assert proxy.reading.refresh().total("lb_plugin_off", plugin="one") == 1
+        assert proxy.reading.refresh().total("lb_plugin_disabled", plugin="one") == 1
         proxy.talk(CLOSE)
         answers.set()
         read_response(slow)

@@ -143,7 +143,7 @@ def test_connection_is_relayed_logged_and_counted() -> None:
             assert receive(client, 3) == b"abc"
             total = proxy.reading.total
             until(lambda: proxy.reading.refresh().total("lb_response_bytes_total") == 8, "live counts")
-            until(lambda: proxy.reading.refresh().total("lb_backend_connections", conn="busy") == 1)
+            until(lambda: proxy.reading.refresh().total("lb_backend_connections", state="busy") == 1)
             assert total("lb_request_bytes_total") == 3
             assert total("lb_backend_requests_in_flight") == 1
 

@@ -22,6 +22,6 @@ def test_old_and_invalid_versions_are_rejected_and_counted() -> None:
 
     for version in ("2.3", "latest"):
         outcome = call(PLUGIN, f"GET /\nX-App-Version: {version}", config=CONFIG, context=context)
-        assert outcome.got.status == 400
+        assert outcome.received.status == 400
 
     assert context.counts["rejected"] == 2

@@ -79,20 +79,20 @@ class NewCluster(Revision):
 
 
 class Migration(Revision):
-    """The result of a migration. `revision_there` is the revision in the destination store."""
+    """The result of a migration. `destination_revision` is the revision in the destination store."""
 
     to: str
-    revision_there: NotRequired[int]
+    destination_revision: NotRequired[int]
 
 
 class OkToStop(TypedDict):
-    """Whether the `left` remaining voters are at least the number `needed` for a quorum."""
+    """Whether the `remaining` voters are at least the number `needed` for a quorum."""
 
     ok: bool
     reason: str
     voters: int
     needed: int
-    left: int
+    remaining: int
 
 
 class Backup(Revision):
@@ -118,7 +118,7 @@ class MemberRollout(TypedDict, total=False):
 
 
 class Rollout(RolloutRef):
-    """A config rollout. `left_out` lists the per-instance sections that were not rolled out."""
+    """A config rollout. `skipped_sections` lists the per-instance sections that were not rolled out."""
 
     reason: str
     by: Actor
@@ -130,7 +130,7 @@ class Rollout(RolloutRef):
     changed: NotRequired[str]
     active: NotRequired[int | None]
     members: NotRequired[dict[str, MemberRollout]]
-    left_out: NotRequired[list[str]]
+    skipped_sections: NotRequired[list[str]]
 
 
 class Rollouts(TypedDict):

@@ -71,8 +71,7 @@ class RouteRow(StatusRates, Percentiles):
     """
     A route and its traffic.
 
-    `to` lists the upstreams that receive its requests now, `match` describes its conditions, and
-    `kept` is cache hits per second.
+    `to` lists the upstreams that receive its requests now, and `match` describes its conditions.
     """
 
     name: str
@@ -80,7 +79,7 @@ class RouteRow(StatusRates, Percentiles):
     match: list[str]
     plugins: list[str]
     split: ActiveSplit | None
-    kept: float
+    cache_hits_per_s: float
 
 
 class CacheRow(TypedDict):
@@ -113,12 +112,12 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
     """
     A backend and its traffic.
 
-    `unlike` describes, by field, how it differs from the others. `responses` counts its responses
+    `anomalies` describes, by field, how it differs from the others. `responses` counts its responses
     by status class.
     """
 
     key: str
-    unlike: dict[str, str]
+    anomalies: dict[str, str]
     responses: dict[str, int]
     requests_per_s: float
     failures_per_s: float
@@ -127,12 +126,12 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
 
 
 class UpstreamRow(UpstreamSummary, StatusRates):
-    """An upstream and its traffic. `usable`, `all` and `found` (by the filter) count backends."""
+    """An upstream and its traffic. `usable`, `total` and `matching` (the filter) count backends."""
 
     protocol: str | None
     usable: int
-    all: int
-    found: int
+    total: int
+    matching: int
     queue: int
     active: int
     errors: int
@@ -154,7 +153,7 @@ class Overview(InstanceSummary, Revision):
 
 
 class MemberSummary(TrafficRates, Percentiles):
-    """A member's key figures. `troubled` has a reason for each unusable `upstream/backend`."""
+    """A member's key figures. `unusable` has a reason for each unusable `upstream/backend`."""
 
     ready: bool
     not_ready_reason: str | None
@@ -163,7 +162,7 @@ class MemberSummary(TrafficRates, Percentiles):
     workers: int
     usable: int
     backends: int
-    troubled: dict[str, str]
+    unusable: dict[str, str]
 
 
 class MemberError(TypedDict):

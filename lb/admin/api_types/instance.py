@@ -31,17 +31,17 @@ class ConfigStatus(ConfigSource):
 
     error: str | None
     on_disk: str
-    reloaded: UnixTime
-    own_file_differs: bool | None
+    reloaded_at: UnixTime
+    local_file_differs: bool | None
 
 
 class Worker(TypedDict):
-    """A worker process. `edition` is the number of the config snapshot that it uses."""
+    """A worker process. `snapshot` is the number of the config snapshot that it uses."""
 
     slot: int
     pid: int
     up: bool
-    edition: int
+    snapshot: int
     restarts: int
 
 
@@ -80,15 +80,15 @@ class ForceResult(BackendRef):
 
 
 class Certificate(TypedDict):
-    """A certificate file. `trouble` describes a load error, a pending order or an approaching expiry."""
+    """A certificate file. `problem` describes a load error, a pending order or an approaching expiry."""
 
     used_by: list[str]
     cert: str
     names: list[str]
-    starts: UnixTime | None
+    valid_from: UnixTime | None
     expires: UnixTime | None
     error: str | None
-    trouble: str | None
+    problem: str | None
 
 
 class SplitOverride(TypedDict):
@@ -103,13 +103,13 @@ class TrafficProblems(TypedDict):
     """Problems of about the last 30 seconds that health checks do not reveal."""
 
     accept_paused: int
-    turned_away: int
-    log_lines_lost: int
-    plugins_off: list[str]
-    requests_lately: int
-    errors_lately: int
+    connections_refused: int
+    log_lines_dropped: int
+    plugins_disabled: list[str]
+    recent_requests: int
+    recent_errors: int
     failures: str
-    backends_in_trouble: list[BackendProblem]
+    problem_backends: list[BackendProblem]
 
 
 class TrafficTotals(TrafficProblems):
@@ -131,7 +131,7 @@ class Alarm(TypedDict):
 
 
 class InstanceSummary(TypedDict):
-    """The state of an instance. `elsewhere` lists the problems of the other instances."""
+    """The state of an instance. `member_problems` lists the problems of the other instances."""
 
     name: str
     version: str
@@ -145,19 +145,19 @@ class InstanceSummary(TypedDict):
     upgrade: UpgradeStatus | None
     config: ConfigStatus
     workers: list[Worker]
-    elsewhere: list[str]
+    member_problems: list[str]
     forced: list[ForcedBackend]
     certificates: list[Certificate]
     splits: list[SplitOverride]
 
 
 class Status(InstanceSummary):
-    """The status of an instance. `changed` has the latest change of each sort."""
+    """The status of an instance. `recent_changes` has the latest change of each kind."""
 
     cluster: ClusterSummary
     traffic: TrafficTotals
     alarms: list[Alarm]
-    changed: list[Change]
+    recent_changes: list[Change]
 
 
 class Refusal(TypedDict):
@@ -193,7 +193,7 @@ class Reload(ConfigChanges, total=False):
     stale: list[BackendProblem]
     differs: list[BackendRef]
     pending: PendingUpstreams
-    edition: int
+    snapshot: int
     revision: int
     replaced: Annotated[list[int], "The slots of workers that were replaced because they lagged."]
     dry_run: bool
@@ -202,23 +202,20 @@ class Reload(ConfigChanges, total=False):
 class PluginUse(TypedDict):
     """A config section that uses a plugin."""
 
-    at: str
+    config_path: str
     on_error: str
 
 
-# The class syntax cannot declare a field that is named like a Python keyword.
-PluginFile = TypedDict("PluginFile", {"from": str})
-
-
-class Plugin(PluginFile):
-    """A plugin, with the file that it was loaded `from` and its counters."""
+class Plugin(TypedDict):
+    """A plugin and its counters. `disabled` counts its uses that are disabled after failures."""
 
     name: str
+    file: str
     kind: str
     digest: str
     uses: list[PluginUse]
     errors: int
-    off: int
+    disabled: int
     events: dict[str, int]
 
 
@@ -280,7 +277,7 @@ class ProblemExtensions(TypedDict, total=False):
     text: str
     compact_revision: int
     current_revision: int
-    oldest: int
+    oldest_revision: int
 
 
 class Problem(ProblemExtensions):

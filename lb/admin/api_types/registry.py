@@ -54,10 +54,10 @@ class CheckOutcome(TypedDict):
 
 
 class CheckResult(CheckOutcome):
-    """The result of a health check, which took `ms` milliseconds."""
+    """The result of a health check."""
 
     at: UnixTime
-    ms: float
+    duration_ms: float
 
 
 class Ejection(TypedDict):
@@ -65,8 +65,8 @@ class Ejection(TypedDict):
 
     cause: str
     reason: str
-    times: int
-    seconds_left: float
+    count: int
+    remaining_s: float
 
 
 class Health(TypedDict):

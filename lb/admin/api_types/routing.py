@@ -16,7 +16,7 @@ class RouteMatch(TypedDict):
 
 
 class Candidate(TypedDict):
-    """Whether an endpoint may receive the request. `tried` is the outcome of an attempt on it."""
+    """Whether an endpoint may receive the request. `outcome` is that of an attempt on it."""
 
     backend: str
     address: str
@@ -26,15 +26,15 @@ class Candidate(TypedDict):
     health: BackendHealth
     eligible: bool
     reason: str
-    tried: NotRequired[str | None]
+    outcome: NotRequired[str | None]
 
 
 class PluginResult(TypedDict):
     """The result of a plugin's dry run. `status` is set if the plugin responds itself."""
 
     name: str
-    at: str
-    says: str
+    config_path: str
+    message: str
     status: int | None
 
 
@@ -72,7 +72,7 @@ class Routing(TypedDict, total=False):
 
 
 class Explanation(Routing):
-    """How a request would be handled. `answer` is `forward`, `respond` or `refuse`."""
+    """How a request would be handled. `action` is `forward`, `respond` or `refuse`."""
 
     method: str
     host: str
@@ -82,7 +82,7 @@ class Explanation(Routing):
     upstream: str | None
     split: dict[str, float] | None
     plugins: list[PluginResult]
-    answer: str
+    action: str
     status: int | None
     cache: NotRequired[list[WorkerCacheState]]
 

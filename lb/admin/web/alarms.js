@@ -1,33 +1,33 @@
 // The alarm list shows one line for each current problem on this instance. Each line links to the
 // view with the details.
 
-import { isWell } from "./group.js";
+import { isHealthy } from "./cluster.js";
 import { byId, make } from "./page.js";
 
 const LINES_MAX = 12;
 
 let drawn = "";
 
-function* alarms({ alarms: also, certificates, config, elsewhere, cluster: group, traffic, upstreams, workers }) {
+function* alarms({ alarms: also, certificates, config, member_problems: memberProblems, cluster, traffic, upstreams, workers }) {
   for (const each of upstreams) {
     if (!each.configured || (each.usable && !each.panic)) continue;
     yield [`upstreams/${encodeURIComponent(each.name)}`,
-      `${each.name}: ${each.usable} of ${each.all} backends usable${each.panic ? ", so health is ignored" : ""}`];
+      `${each.name}: ${each.usable} of ${each.total} backends usable${each.panic ? ", so health is ignored" : ""}`];
   }
   if (traffic.failures) yield ["requests", traffic.failures];
-  for (const { upstream, backend, reason: why } of traffic.backends_in_trouble ?? []) {
+  for (const { upstream, backend, reason: why } of traffic.problem_backends) {
     yield [`upstreams/${encodeURIComponent(upstream)}`, `${upstream}: ${backend}: ${why}`];
   }
   for (const { view, text } of also) yield [view, text];
-  for (const text of elsewhere ?? []) yield ["cluster", text];
+  for (const text of memberProblems) yield ["cluster", text];
   const down = workers.filter((each) => !each.up).length;
   if (down) yield ["instance", `${down} of ${workers.length} workers are down`];
-  const silent = group.members.filter((each) => each.live === false).map((each) => each.name);
-  const lost = group.detail || (silent.length ? `Members not responding: ${silent.join(", ")}` : "");
-  if (isWell(group) && lost) yield ["cluster", lost]; // Otherwise, every view shows it.
+  const silent = cluster.members.filter((each) => each.live === false).map((each) => each.name);
+  const lost = cluster.detail || (silent.length ? `Members not responding: ${silent.join(", ")}` : "");
+  if (isHealthy(cluster) && lost) yield ["cluster", lost]; // Otherwise, every view shows it.
   if (config.error) yield ["instance", `The last reload failed: ${config.error.split("\n")[0]}`];
   else if (config.on_disk.startsWith("invalid")) yield ["instance", `The config on disk is ${config.on_disk}`];
-  for (const each of certificates) if (each.trouble) yield ["traffic", `Certificate ${each.trouble}`];
+  for (const each of certificates) if (each.problem) yield ["traffic", `Certificate ${each.problem}`];
 }
 
 export function drawAlarms(overview) {

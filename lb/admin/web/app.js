@@ -6,7 +6,7 @@ import { drawAlarms } from "./alarms.js";
 import { followChanges, placeChanges } from "./changes.js";
 import { followClients, placeClients } from "./clients.js";
 import { closeEvents, followEvents } from "./events.js";
-import { alarm, drawGroup, followInstances, isWell, placeGroup } from "./group.js";
+import { alarm, drawCluster, followInstances, isHealthy, placeCluster } from "./cluster.js";
 import { Table, byId, facts, printable, setText, span, time, wordCell } from "./page.js";
 import { followRequests, placeRequests } from "./requests.js";
 import { NoTokenError, ask, askForToken, learnRole, listenForToken } from "./session.js";
@@ -30,7 +30,7 @@ const workers = new Table("Workers", [
   { title: "Worker", show: (each) => each.slot },
   { title: "State", fill: wordCell((each) => (each.up ? ["up", "good", ""] : ["down", "bad", ""])) },
   { title: "PID", number: true, show: (each) => each.pid },
-  { title: "Config snapshot", number: true, show: (each) => each.edition },
+  { title: "Config snapshot", number: true, show: (each) => each.snapshot },
   { title: "Restarts", number: true, show: (each) => each.restarts },
 ], (each) => each.slot);
 
@@ -83,19 +83,19 @@ function mark(className, text) {
 }
 
 function draw(overview, view) {
-  const { cluster: group } = overview;
+  const { cluster } = overview;
   document.title = `${printable(overview.name)} · Accord`;
   setText(byId("name"), overview.name);
   if (overview.stopping) mark("warn", "stopping");
   else if (overview.ready) mark("good", "ready");
   else mark("bad", `not ready: ${overview.not_ready_reason}`);
   facts("facts", {
-    cluster: group.role === "leader" ? "leader" : `${group.role}, leader ${group.leader || "none"}`,
+    cluster: cluster.role === "leader" ? "leader" : `${cluster.role}, leader ${cluster.leader || "none"}`,
     config: `generation ${overview.config.generation}`,
     uptime: span(overview.uptime_s),
     version: overview.version,
   });
-  trouble(isWell(group) ? "" : `${alarm(group)}.`);
+  trouble(isHealthy(cluster) ? "" : `${alarm(cluster)}.`);
   if (view === "upstreams") drawUpstreams(overview.upstreams);
   drawTables(overview);
 }
@@ -103,7 +103,7 @@ function draw(overview, view) {
 function drawTables(overview) {
   drawAlarms(overview);
   drawTraffic(overview);
-  drawGroup(overview.cluster);
+  drawCluster(overview.cluster);
   workers.update(overview.workers, (each) => (each.up ? "" : "out"));
   drawConfig(overview.config);
 }
@@ -113,7 +113,7 @@ function drawConfig(state) {
     file: state.source,
     generation: state.generation,
     "on disk": state.on_disk,
-    "last reload": state.error ? "failed" : time(state.reloaded),
+    "last reload": state.error ? "failed" : time(state.reloaded_at),
   });
   byId("config-error").hidden = !state.error;
   setText(byId("config-error"), state.error ?? "");
@@ -173,7 +173,7 @@ new ResizeObserver(() => {
 }).observe(byId("top"));
 
 placeTraffic();
-placeGroup();
+placeCluster();
 placeChanges();
 placeClients();
 placeRequests();

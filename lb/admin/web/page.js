@@ -33,16 +33,16 @@ export function button(text, className, act) {
 // A column either returns text from `show`, or builds its cell in `fill`, which receives a getter
 // for the displayed item and returns a function that updates the cell.
 // Columns marked `less` are less important, and are hidden on medium-width screens.
-// Hidden tables are not rendered. Rendering thousands of rows takes seconds, so `isWell` identifies
+// Hidden tables are not rendered. Rendering thousands of rows takes seconds, so `isHealthy` identifies
 // the healthy rows that a large table may omit.
 
 const ROWS_MAX = 200;
 
 export class Table {
-  constructor(caption, columns, keyOf, none = "", isWell = null) {
+  constructor(caption, columns, keyOf, none = "", isHealthy = null) {
     this.columns = columns;
     this.keyOf = keyOf;
-    this.isWell = isWell;
+    this.isHealthy = isHealthy;
     this.rows = new Map();
     this.body = make("tbody");
     const head = make("tr", "", ...columns.map((column) => {
@@ -65,7 +65,7 @@ export class Table {
 
   update(items, toneOf = () => "") {
     if (this.element.closest("[hidden]")) return;
-    const shown = this.isWell ? firstOf(items, ROWS_MAX, this.isWell) : items;
+    const shown = this.isHealthy ? firstOf(items, ROWS_MAX, this.isHealthy) : items;
     this.rest.hidden = shown.length === items.length;
     setText(this.rest, `Showing ${count(shown.length)} of ${count(items.length)} rows, with problems first.`);
     const seen = new Set();
@@ -106,9 +106,9 @@ export class Table {
 }
 
 // Return at most `most` items. If there are more, put the unhealthy ones first.
-export function firstOf(items, most, isWell) {
+export function firstOf(items, most, isHealthy) {
   if (items.length <= most) return items;
-  return [...items.filter((each) => !isWell(each)), ...items.filter(isWell)].slice(0, most);
+  return [...items.filter((each) => !isHealthy(each)), ...items.filter(isHealthy)].slice(0, most);
 }
 
 function classOf(column, name) {

@@ -104,7 +104,7 @@ function show(title, told) {
       title: told.id ? "Eligible at the time" : "Eligible",
       className: "reason",
       fill: wordCell((each) => [each.reason, each.eligible ? "good" : "warn",
-        each.tried ? `attempt outcome: ${attemptOutcome(each.tried)}` : ""]),
+        each.outcome ? `attempt outcome: ${attemptOutcome(each.outcome)}` : ""]),
     },
   ], (each) => each.backend + each.address);
   candidates.update(told.candidates);

@@ -76,7 +76,7 @@ const routes = new Table("Routes", [
   { title: "Match", className: "list", fill: listCell((each) => (each.name && !each.match.length ? ["all requests"] : each.match)) },
   { title: "Plugins", className: "list", hint: "The route's plugins, in the order in which they run", fill: listCell((each) => each.plugins) },
   ...CLASSES,
-  { title: "Cache hits", number: true, less: true, hint: "Percentage of requests served from the cache", show: (each) => shareOf(each.kept, sumOf(each)) },
+  { title: "Cache hits", number: true, less: true, hint: "Percentage of requests served from the cache", show: (each) => shareOf(each.cache_hits_per_s, sumOf(each)) },
   { title: "p50", number: true, show: (each) => millis(each.p50_ms) },
   { title: "p99", number: true, show: (each) => millis(each.p99_ms) },
   {
@@ -116,20 +116,20 @@ const cache = new Table("Cache", [
 ], (each) => each.name, "No route uses the cache. To enable it, set cache = true on a route.");
 
 const certificates = new Table("Certificates", [
-  { title: "Names", className: "name", show: (each) => (each.names ?? []).join(", ") || each.cert },
+  { title: "Names", className: "name", show: (each) => each.names.join(", ") || each.cert },
   {
     title: "Expires",
     className: "reason",
     fill: wordCell((each) => {
-      if (!each.expires) return each.error ? ["error", "bad", each.trouble] : ["–", "faint", ""];
+      if (!each.expires) return each.error ? ["error", "bad", each.problem] : ["–", "faint", ""];
       const left = each.expires - Date.now() / 1000;
       const tone = left < 0 ? "bad" : left < 21 * 86400 ? "warn" : "good";
       const day = time(each.expires);
-      return [left < 0 ? "expired" : `in ${span(left)}`, each.error ? "bad" : tone, each.error ? each.trouble : day];
+      return [left < 0 ? "expired" : `in ${span(left)}`, each.error ? "bad" : tone, each.error ? each.problem : day];
     }),
   },
   { title: "Used by", className: "reason", show: (each) => each.used_by.join(", ") },
-], (each) => `${each.cert}/${each.used_by.join()}`, "No certificates. No listener uses TLS.", (each) => !each.trouble);
+], (each) => `${each.cert}/${each.used_by.join()}`, "No certificates. No listener uses TLS.", (each) => !each.problem);
 
 const summary = new Table("Upstreams", [
   {
@@ -146,7 +146,7 @@ const summary = new Table("Upstreams", [
   },
   {
     title: "Usable",
-    fill: wordCell((each) => [`${each.usable} of ${each.all}`, toneOf(each), each.panic ? "panic" : ""]),
+    fill: wordCell((each) => [`${each.usable} of ${each.total}`, toneOf(each), each.panic ? "panic" : ""]),
   },
   { title: "Requests/s", number: true, show: (each) => number(sumOf(each)) },
   FAILING,
@@ -183,7 +183,7 @@ export function drawTraffic(overview) {
 function drawTiles({ traffic, upstreams }) {
   const total = sumOf(traffic);
   const usable = upstreams.reduce((sum, each) => sum + each.usable, 0);
-  const all = upstreams.reduce((sum, each) => sum + each.all, 0);
+  const all = upstreams.reduce((sum, each) => sum + each.total, 0);
   const share = total ? (100 * traffic["5xx"]) / total : 0;
   const tone = usable === all ? "good" : usable ? "warn" : "bad";
   tile("Requests per second", number(total), "", points.map(sumOf));

@@ -37,7 +37,7 @@ export function upstreamsQuery(only) {
 export function drawUpstreams(upstreams) {
   const home = byId("upstream-panels");
   const searched = Boolean(byId("find").value.trim());
-  const drawn = firstOf(searched ? upstreams.filter((each) => each.found) : upstreams, panelsMax, isInOrder);
+  const drawn = firstOf(searched ? upstreams.filter((each) => each.matching) : upstreams, panelsMax, isInOrder);
   const names = new Set(drawn.map((each) => each.name));
   for (const [name, panel] of panels) {
     if (names.has(name)) continue;
@@ -50,7 +50,7 @@ export function drawUpstreams(upstreams) {
     panel.update(upstream);
   });
   const shown = drawn.reduce((sum, each) => sum + each.backends.length, 0);
-  const found = upstreams.reduce((sum, each) => sum + each.found, 0);
+  const found = upstreams.reduce((sum, each) => sum + each.matching, 0);
   byId("upstreams-none").hidden = upstreams.length > 0;
   byId("more-line").hidden = shown >= found;
   setText(byId("more-text"), `Showing ${count(shown)} of ${count(found)} backends, with problems first.`);
@@ -73,7 +73,7 @@ function addPanel(name) {
     element,
     update(next) {
       upstream = next;
-      setText(usable, `${next.usable} of ${next.all} usable`);
+      setText(usable, `${next.usable} of ${next.total} usable`);
       usable.className = `badge ${toneOf(next)}`;
       setText(facts, [
         next.balance ?? "not in the config",
@@ -94,11 +94,11 @@ function addPanel(name) {
 }
 
 export function isInOrder(upstream) {
-  return upstream.usable === upstream.all && !upstream.panic;
+  return upstream.usable === upstream.total && !upstream.panic;
 }
 
 export function toneOf(upstream) {
-  if (upstream.usable === upstream.all && upstream.all) return "good";
+  if (upstream.usable === upstream.total && upstream.total) return "good";
   return upstream.usable ? "warn" : "bad";
 }
 
@@ -187,7 +187,7 @@ function measured(title, field, show, toneOf = () => "") {
     title,
     number: true,
     fill: (cell) => (backend) => {
-      const how = backend.unlike[field] ?? "";
+      const how = backend.anomalies[field] ?? "";
       setText(cell, show(backend));
       cell.className = `number ${toneOf(backend)} ${how && "odd"}`;
       cell.title = how;
@@ -203,7 +203,7 @@ function stateMore(backend) {
 }
 
 function health(backend) {
-  const why = backend.reason || Object.values(backend.unlike).join("; ");
+  const why = backend.reason || Object.values(backend.anomalies).join("; ");
   if (backend.forced) return [`forced ${backend.forced}`, "warn", why];
   if (backend.ejected && backend.health !== "unhealthy") return ["ejected", "bad", why];
   const tone = { healthy: "good", checking: "warn", unhealthy: "bad" }[backend.health] ?? "faint";
@@ -244,7 +244,7 @@ function editBackend(upstream, latest) {
     address: all.address,
     "set by": all.source,
     changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "a local user"}`,
-    "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.ms)}`,
+    "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.duration_ms)}`,
     ...Object.fromEntries(Object.entries(all.members ?? {}).map(([name, seen]) =>
       [`seen by ${name}`, seen.error ?? `${seen.health}, ${seen.in_flight} in flight`])),
   })).catch(() => null); // The form also works without this data.

@@ -117,8 +117,8 @@ class LiveEndpoint:
         self.ejections = counters("lb_ejections_total", "reason", "connect", STATUS)
         self._gauges = (
             meters.gauge("lb_backend_requests_in_flight", **labels),
-            meters.gauge("lb_backend_connections", **labels, conn="idle"),
-            meters.gauge("lb_backend_connections", **labels, conn="busy"),
+            meters.gauge("lb_backend_connections", **labels, state="idle"),
+            meters.gauge("lb_backend_connections", **labels, state="busy"),
         )
 
     def apply_config(self, endpoint: Endpoint) -> None:

@@ -63,7 +63,7 @@ def create_buffer_store(
 
     def on_read_error() -> None:
         detail = "cannot read the buffered data (upstream.buffer) back from disk"
-        exchange.end_early(Reply(500, "our_error", detail))
+        exchange.end_early(Reply(500, "internal_error", detail))
 
     return BodyBufferQueue(
         exchange.worker.buffers,

@@ -46,7 +46,7 @@ class UntrustedProxyDetector:
         if client.proto != b"http" or (trust and client.address in trust):
             return
         claims_https = _FORWARDED_HTTPS.search(head) is not None
-        proto = "https" if claims_https else "nothing"
+        proto = "https" if claims_https else "none"
         meters.view[meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=proto)] += 1
         if claims_https and self._log_throttle.allow(self._now, listener):
             log.warning(

@@ -27,7 +27,7 @@ from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_v
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import copy_request_with_changes
 from lb.http2.grpc import may_be_streaming_rpc
-from lb.plugin import Request, Response, Transform, Try
+from lb.plugin import Attempt, Request, Response, Transform
 from lb.plugin.api import make_result
 from lb.plugin.loader import PLUGIN_FAILURES, await_catching_system_exit
 from lb.plugin.message_state import RequestState, ResponseState, request_headers
@@ -163,7 +163,7 @@ class PluginHooks(ResponseFilter):
     _deferred: list[Callable[[], None]] | None = None  # Response events queued during an async hook.
     _early_body: list[tuple[bytes, bool]] | None = None  # Body data received during async `on_request`.
     _transforms: tuple[Transform, ...] = ()
-    _tries: tuple[Try, ...] = ()
+    _tries: tuple[Attempt, ...] = ()
     # A replacement reply, sent after the backend's response ends so that the connection is
     # reusable.
     _replacement: Reply | None = None
@@ -399,7 +399,7 @@ class PluginHooks(ResponseFilter):
         """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
         if self._chain.has_finish_hooks:
             since = began - self._exchange.started
-            self._tries += (_new_tuple(Try, (backend, cause, since, now - began)),)
+            self._tries += (_new_tuple(Attempt, (backend, cause, since, now - began)),)
 
     def cancel_pending_hook(self) -> None:
         """Cancel any pending hook, just before the request is counted and logged."""

@@ -422,7 +422,7 @@ class PluginHost:
         )
 
     def _update_disabled_gauge(self, name: str) -> None:
-        slot = self.meters.gauge("lb_plugin_off", plugin=name)
+        slot = self.meters.gauge("lb_plugin_disabled", plugin=name)
         self.meters.view[slot] = sum(loaded.name == name for loaded in self._disabled)
 
     def _plugin_code_dict(self, code: PluginCode) -> dict[str, str]:

@@ -240,4 +240,4 @@ class FileOrigin(LocalOrigin):
             exchange.on_response_end(monotonic(), reusable=True)
 
     def _fail_response(self, exchange: BackendExchange) -> None:
-        exchange.end_early(Reply(500, "our_error", "the file is unreadable or was truncated"))
+        exchange.end_early(Reply(500, "internal_error", "the file is unreadable or was truncated"))

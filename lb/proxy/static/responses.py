@@ -22,7 +22,7 @@ def error_reply(error: OSError) -> Reply:
     """Return the response for a lookup that failed."""
     if isinstance(error, PermissionError):
         return Reply(403, "denied", "the user that runs Accord has no permission to read the file")
-    return Reply(503, "our_error", "cannot read the directory or its disk")
+    return Reply(503, "internal_error", "cannot read the directory or its disk")
 
 
 def choose_variant(entry: CachedFile, block: bytes) -> Representation:

@@ -17,7 +17,7 @@ const WORDS = {
   "halted": "This instance has stopped applying cluster changes",
 };
 
-let group = null;
+let cluster = null;
 let summaries = {};
 let trouble = null; // The table of backends that are down on any member. Rebuilt if members change.
 
@@ -41,7 +41,7 @@ const members = new Table("Members", [
       const lead = button("Make leader", "", () => transfer(member().name));
       cell.append(lead);
       return (each) => {
-        lead.hidden = each.name === group.leader || each.role !== "voter" || !isWell(group);
+        lead.hidden = each.name === cluster.leader || each.role !== "voter" || !isHealthy(cluster);
         lead.setAttribute("aria-label", `Make ${each.name} the leader`);
       };
     },
@@ -52,7 +52,7 @@ function role(member) {
   const said = summaries[member.name];
   const why = said && !said.error && !said.ready ? `not ready: ${said.not_ready_reason}` : said?.error ?? "";
   if (member.live === false) return [member.role, "bad", "not responding"];
-  if (member.name === group.leader) return ["leader", why ? "warn" : "good", why];
+  if (member.name === cluster.leader) return ["leader", why ? "warn" : "good", why];
   return [member.role, why ? "warn" : "faint", why];
 }
 
@@ -62,30 +62,30 @@ function told(member, show) {
 }
 
 function contact({ last_contact_ms: ms }) {
-  if (ms === null || ms === undefined) return "–";
+  if (ms === null) return "–";
   return ms > SILENT_MS ? `${span(ms / 1000)} ago` : `${ms} ms ago`;
 }
 
-export function placeGroup() {
+export function placeCluster() {
   byId("members").append(members.element);
 }
 
-export function drawGroup(next) {
-  group = next;
-  setText(byId("group-state"), isWell(group) ? inOrder(group) : alarm(group));
-  byId("group-state").className = isWell(group) && !group.detail ? "good" : "bad";
-  setText(byId("group-facts"), `leader ${group.leader || "none"}, term ${group.term}, `
-    + `revision ${group.revision}, committed ${group.commit}, applied ${group.applied}`);
-  members.update(group.members, (each) => (each.live === false ? "out" : ""));
+export function drawCluster(next) {
+  cluster = next;
+  setText(byId("cluster-state"), isHealthy(cluster) ? inOrder(cluster) : alarm(cluster));
+  byId("cluster-state").className = isHealthy(cluster) && !cluster.detail ? "good" : "bad";
+  setText(byId("cluster-facts"), `leader ${cluster.leader || "none"}, term ${cluster.term}, `
+    + `revision ${cluster.revision}, committed ${cluster.commit}, applied ${cluster.applied}`);
+  members.update(cluster.members, (each) => (each.live === false ? "out" : ""));
 }
 
 // This instance queries every member, so an unresponsive member delays the response.
 export async function followInstances() {
   ({ members: summaries } = await ask("/v1/overview?view=cluster"));
-  if (group) drawGroup(group);
+  if (cluster) drawCluster(cluster);
   const said = Object.entries(summaries).filter(([, each]) => !each.error);
   const sum = (of) => said.reduce((all, [, each]) => all + of(each), 0);
-  setText(byId("group-sum"), `Cluster total: ${number(sum(sumOf))} requests/s, `
+  setText(byId("cluster-sum"), `Cluster total: ${number(sum(sumOf))} requests/s, `
     + `${number(sum((each) => each["5xx"]))} of them 5xx, ${count(sum((each) => each.connections))} connections, `
     + `${said.length} of ${Object.keys(summaries).length} instances responding.`);
   drawTrouble(said);
@@ -106,11 +106,11 @@ function drawTrouble(said) {
     ];
     trouble = new Table("Unavailable backends", columns, (each) => each.key, "Every instance can use every backend.");
     trouble.names = names.join();
-    byId("group-trouble").replaceChildren(trouble.element);
+    byId("cluster-unusable").replaceChildren(trouble.element);
   }
-  const keys = new Set(said.flatMap(([, each]) => Object.keys(each.troubled)));
+  const keys = new Set(said.flatMap(([, each]) => Object.keys(each.unusable)));
   trouble.update([...keys].sort().map((key) => ({
-    key, by: Object.fromEntries(said.map(([name, each]) => [name, each.troubled[key]])),
+    key, by: Object.fromEntries(said.map(([name, each]) => [name, each.unusable[key]])),
   })));
 }
 
@@ -123,13 +123,13 @@ function inOrder(state) {
   return `${voters} voters: ${state.failure_tolerance} can fail without losing the quorum`;
 }
 
-export function isWell(state) {
-  return state.quorum && (state.state === "ok" || state.state === "alone");
+export function isHealthy(state) {
+  return state.quorum && state.state === "ok";
 }
 
 export function alarm(state) {
   if (state.state === "forming" && !state.store) {
-    const waiting = (state.waiting_for ?? []).join(", ") || "the other members";
+    const waiting = state.waiting_for.join(", ") || "the other members";
     return `The cluster has not formed yet: waiting for ${waiting}; routing uses this instance's config file`;
   }
   const what = WORDS[state.state] ?? (state.quorum ? state.state : WORDS["no-quorum"]);
