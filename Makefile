@@ -252,6 +252,8 @@ soak-packages:
 	@# Debian does not package Traefik. Without Traefik or micromamba, its test is skipped.
 	@$(call have_programs,traefik) || [ -x out/traefik/bin/traefik ] || ! command -v micromamba >/dev/null \
 	  || micromamba create --yes --quiet --prefix out/traefik --channel conda-forge traefik
+	@[ -x out/compose/bin/docker-compose ] || ! command -v micromamba >/dev/null \
+	  || micromamba create --yes --quiet --prefix out/compose --channel conda-forge docker-compose
 	@$(call have_programs,skopeo docker-registry) || $(call apt_install,skopeo docker-registry)
 	@$(call have_programs,actionlint) || [ -x out/actionlint/bin/actionlint ] || ! command -v micromamba >/dev/null \
 	  || micromamba create --yes --quiet --prefix out/actionlint --channel conda-forge actionlint

@@ -26,6 +26,7 @@ from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, ApiProblemError, T, api_path, resolve_admin_client
 from lb.cli.options import config_and_ca_options, output_option
 from lb.cli.output import echo_err, print_result, print_table, wants_json
+from lb.discovery.container_labels import AddressPolicy, network_owner
 from lb.discovery.docker import (
     AGENT_NAME_LENGTH_MAX,
     BackendKey,
@@ -36,10 +37,13 @@ from lb.discovery.docker import (
 )
 from lb.errors import AccordError, OperatorError, UsageError, error_reason
 from lb.model import AGENT_LABEL
+from lb.support.json_types import JsonDict
 
 TTL_S = 15
 RENEW_INTERVAL_S = 5.0
 LIST_INTERVAL_S = 30.0  # The containers are listed this often, in case an event was missed.
+PODMAN_LIST_INTERVAL_S = 1.0  # Podman has no event for the start of a stop, so its list is polled.
+NETWORK_OWNERS_MAX = 4  # A container can join the network of one that has itself joined another.
 RETRY_INTERVAL_S = 0.5
 # After an event, details are read twice: Podman reports a health check before it stores the result.
 EVENT_DELAYS_S = (0.0, 1.0)
@@ -70,6 +74,14 @@ REFUSAL_STATUSES = (400, 403, 404, 409)  # These concern one backend, so another
     " this address and their published ports, instead of their own addresses.",
 )
 @click.option(
+    "--network",
+    "networks",
+    metavar="NAME",
+    multiple=True,
+    help="Network to use for containers that are connected to several and have no label lb.network."
+    " If it is repeated, the first that applies is used. Defaults to each container's first network.",
+)
+@click.option(
     "--host",
     metavar="URL",
     envvar="DOCKER_HOST",
@@ -88,12 +100,20 @@ REFUSAL_STATUSES = (400, 403, 404, 409)  # These concern one backend, so another
     is_flag=True,
     help="Print what would be registered, and exit. The exit status is 1 if a container is skipped.",
 )
-def docker(admins: tuple[str, ...], advertise: str | None, host: str, name: str | None, check: bool) -> None:
+def docker(
+    admins: tuple[str, ...],
+    advertise: str | None,
+    networks: tuple[str, ...],
+    host: str,
+    name: str | None,
+    check: bool,
+) -> None:
     """Register this host's Docker or Podman containers as backends.
 
     Runs until it is stopped. A container with the label lb.upstream is added to that upstream when
     it is running and healthy, and is removed as soon as it is told to stop. The optional labels are
-    lb.port, lb.network, lb.weight and lb.backup.
+    lb.port, lb.network, lb.weight and lb.backup. For a further port, use labels such as
+    lb.ssh.upstream and lb.ssh.port.
 
     Run one copy on each container host, with a token that has the role "register". Stopping the
     command removes nothing, so it can be restarted without affecting traffic.
@@ -117,10 +137,14 @@ def docker(admins: tuple[str, ...], advertise: str | None, host: str, name: str 
         raise UsageError(
             f'"{advertise}" is not a valid value for --advertise', "use an IP address without a port"
         ) from None
+    if advertise and networks:
+        raise UsageError(
+            "--network has no effect with --advertise, which uses published ports", "remove one of the two"
+        )
     if wants_json() and not check:
         raise UsageError("--output has no effect without --check", "add --check, or remove --output")
     clients = [resolve_admin_client(address) for address in admins] or [resolve_admin_client()]
-    watcher = DockerWatcher(host, ContainerTracker(advertise), name or "")
+    watcher = DockerWatcher(host, ContainerTracker(AddressPolicy(advertise, networks)), name or "")
     registrar = Registrar(clients, watcher)
     if check:
         _print_plan(asyncio.run(_check(watcher, registrar)))
@@ -239,8 +263,10 @@ class DockerWatcher:
         ):
             events.raise_for_status()
             group.create_task(self._list_periodically(session, group))
+            if "Libpod-API-Version" in events.headers:
+                group.create_task(self._poll_for_stops(session))
             async for line in events.content:
-                if container_id := self.containers.apply_event(json.loads(line)):
+                for container_id in self.containers.apply_event(json.loads(line)):
                     self.changed.set()
                     self._start_inspection(session, group, container_id, EVENT_DELAYS_S)
             raise ConnectionError("the event stream has ended")
@@ -253,10 +279,20 @@ class DockerWatcher:
             self.listed.set()
             await asyncio.sleep(LIST_INTERVAL_S)
 
+    async def _poll_for_stops(self, session: aiohttp.ClientSession) -> None:
+        while True:
+            await asyncio.sleep(PODMAN_LIST_INTERVAL_S)
+            # Podman can fail to list its containers while one is being removed.
+            with suppress(aiohttp.ClientResponseError):
+                await self._list(session)
+
     async def _list(self, session: aiohttp.ClientSession) -> list[str]:
         # The host name of this process would change with its container, so Docker's is used.
         self.agent = self.agent or default_agent_name((await self._get(session, "/info"))["Name"])
-        return self.containers.apply_list(await self._get(session, "/containers/json"))
+        expected = self.containers.known_ids()
+        ids = self.containers.apply_list(await self._get(session, "/containers/json"), expected)
+        self.changed.set()
+        return ids
 
     def _start_inspection(
         self,
@@ -278,13 +314,20 @@ class DockerWatcher:
                 await self._read_details(session, container_id)
         except (TimeoutError, aiohttp.ClientResponseError, *INVALID_JSON_ERRORS) as error:
             # One stuck or invalid container must not interrupt the events of the others.
-            echo_err(f"cannot inspect container {container_id}, so its last known state is used: {error}")
+            # Podman returns 500 for a container that is being removed.
+            if not self.containers.has_exited(container_id):
+                echo_err(f"cannot inspect container {container_id}, so its last known state is used: {error}")
         del self._inspections[container_id]
 
     async def _read_details(self, session: aiohttp.ClientSession, container_id: str) -> None:
-        async with session.get(f"/containers/{container_id}/json") as response:
-            details = None if response.status == 404 else await _read_json(response)
-        self.containers.apply_details(container_id, details, _response_time(response))
+        details, inspected_at = await _get_details(session, container_id)
+        owner = details
+        for _ in range(NETWORK_OWNERS_MAX):
+            if owner and (reference := network_owner(owner)):
+                owner = (await _get_details(session, reference))[0]
+        self.containers.apply_details(
+            container_id, details, inspected_at, None if owner is details else owner
+        )
         self.changed.set()
 
     def _new_session(self) -> aiohttp.ClientSession:
@@ -320,7 +363,7 @@ class Registrar:
         self._registered: dict[BackendKey, str] = {}  # The address, or "" if the outcome is unknown.
         self._refusals: dict[BackendKey, str] = {}
         self._renewed_at: float | None = None
-        self._warnings: set[str] = set()  # At most one per upstream. Each is logged only once.
+        self._warnings: set[str] = set()  # At most two per upstream. Each is logged only once.
         self._problems = ProblemLog()
         self._outage = ProblemLog()
 
@@ -450,6 +493,12 @@ class Registrar:
                     echo_err(f"switched to the instance at {client.address}: {failures[0].message}")
                 return response.data
         raise failures[0]
+
+
+async def _get_details(session: aiohttp.ClientSession, container: str) -> tuple[JsonDict | None, float]:
+    """Return a container's details, or None if it does not exist, and the time of the response."""
+    async with session.get(api_path("containers", container, "json")) as response:
+        return None if response.status == 404 else await _read_json(response), _response_time(response)
 
 
 async def _read_json(response: aiohttp.ClientResponse) -> Any:

@@ -12,18 +12,20 @@ import re
 import signal
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from math import inf
 
-from lb.errors import OperatorError
-from lb.registry.validate import NAME_LENGTH_MAX, WEIGHT_MAX
-from lb.support.host_port import join_host_port
+from lb.discovery.container_labels import (
+    AddressPolicy,
+    LabelError,
+    LabelledBackend,
+    parse_backends,
+    started_at,
+)
+from lb.registry.validate import NAME_LENGTH_MAX
 from lb.support.json_types import JsonDict
 
-LABELS = ("lb.upstream", "lb.port", "lb.network", "lb.weight", "lb.backup")
 SHORT_ID_LENGTH = 12  # As in `docker ps`.
 AGENT_NAME_LENGTH_MAX = NAME_LENGTH_MAX - SHORT_ID_LENGTH - 1  # A backend's name is AGENT-ID.
-PORT_MAX = 65_535
 # Events after which a container's details may differ.
 STATE_ACTIONS = frozenset({"start", "restart", "kill", "die", "stop", "pause", "unpause", "health_status"})
 DEFAULT_STOP_TIMEOUT_S = 10  # Docker's default for the time between the stop signal and SIGKILL.
@@ -33,13 +35,9 @@ EXITED = -1  # Takes the place of a signal's number for a `die` event.
 BackendKey = tuple[str, str]  # The upstream and the backend's name.
 
 
-class LabelError(OperatorError):
-    """A container's labels do not describe a backend. The hint says how to fix them."""
-
-
 @dataclass(frozen=True, slots=True)
 class ContainerBackend:
-    """The backend that a container's labels describe. `container` is the container's name."""
+    """A backend to register. `container` is the container's name."""
 
     container: str
     upstream: str
@@ -54,7 +52,8 @@ class Container:
     A running container with `lb.` labels.
 
     Attributes:
-        backend: The backend that it provides, or why it provides none.
+        backends: The backend of each label set, or why the set provides none.
+        network_owner: The ID of the container whose network it uses, or "".
         started_at: The Unix time of its latest start.
         inspected_at: The Unix time at which Docker reported these details, or 0 if it is unknown.
         stop_timeout_s: The time that `docker stop` waits before it sends SIGKILL, which may be infinite.
@@ -63,7 +62,8 @@ class Container:
     """
 
     name: str
-    backend: ContainerBackend | LabelError
+    backends: list[LabelledBackend | LabelError]
+    network_owner: str
     started_at: float
     inspected_at: float
     stop_signal: int
@@ -90,22 +90,18 @@ class RegistrationPlan:
 
 
 class ContainerTracker:
-    """
-    The labelled containers of one host, by ID.
+    """The labelled containers of one host, by ID."""
 
-    Args:
-        advertise: The host's address. If it is set, backends use published ports.
-    """
-
-    def __init__(self, advertise: str = "") -> None:
-        self._advertise = advertise
+    def __init__(self, policy: AddressPolicy) -> None:
+        self._policy = policy
         self._containers: dict[str, Container | None] = {}  # None until the details have arrived.
         # When each signal was last sent. Docker's details do not show that a container is stopping.
         self._signalled_at: dict[str, dict[int, float]] = {}
+        self._unlisted: set[str] = set()  # Podman shows a stop only by omitting the container from its list.
 
-    def apply_event(self, event: JsonDict) -> str | None:
+    def apply_event(self, event: JsonDict) -> list[str]:
         """
-        Record an event. Return the ID of a container whose details must be read again, if any.
+        Record an event. Return the IDs of the containers whose details must be read again.
 
         A stop takes effect immediately, without waiting for the details. Replaying old events is
         harmless, because a signal counts only if it was sent after the container's latest start.
@@ -113,36 +109,68 @@ class ContainerTracker:
         actor = event.get("Actor") or {}
         attributes = actor.get("Attributes") or {}
         if event.get("Type") == "network":
-            return attributes["container"] if attributes.get("container") in self._containers else None
+            # Docker's actor is the network, and Podman's is the container.
+            container_id: str = attributes.get("container") or actor.get("ID", "")
+            itself = [container_id] if container_id in self._containers else []
+            return [*itself, *self._users_of_network(container_id)]
         action = event.get("Action", "").partition(":")[0]
-        if event.get("Type") != "container" or action not in STATE_ACTIONS or not _has_lb_label(attributes):
-            return None
-        container_id: str = actor["ID"]
+        if event.get("Type") != "container" or action not in STATE_ACTIONS:
+            return []
+        container_id = actor["ID"]
+        if not _has_lb_label(attributes):
+            return self._users_of_network(container_id)
         if action == "start":
             known = self._containers.get(container_id)
             if known is not None and self._unavailable_state(container_id, known) == "stopping":
                 del self._containers[container_id]  # Its new run may have another address and health.
             self._signalled_at.pop(container_id, None)
+            self._unlisted.discard(container_id)
         elif action in ("kill", "die"):
-            # Podman omits the signal. Its details show whether the container is stopping.
+            # Podman omits the signal; see `apply_list`.
             number = _signal_number(attributes.get("signal", "")) if action == "kill" else EXITED
             self._signalled_at.setdefault(container_id, {})[number] = event["timeNano"] / 1e9
-        return container_id
+        return [container_id, *self._users_of_network(container_id)]
 
-    def apply_list(self, summaries: Iterable[JsonDict]) -> list[str]:
-        """Record the list of running containers. Return the IDs whose details must be read."""
-        for summary in summaries:
-            if _has_lb_label(summary.get("Labels") or {}):
-                self._containers.setdefault(summary["Id"], None)
+    def _users_of_network(self, owner: str) -> list[str]:
+        return [
+            key for key, each in self._containers.items() if each and owner and each.network_owner == owner
+        ]
+
+    def known_ids(self) -> list[str]:
+        """Return the IDs of the containers that are running or were recently signalled."""
         return list({**self._containers, **self._signalled_at})
 
-    def apply_details(self, container_id: str, details: JsonDict | None, inspected_at: float = 0.0) -> None:
+    def has_exited(self, container_id: str) -> bool:
+        """Whether the container's exit was reported, and no later start."""
+        return EXITED in self._signalled_at.get(container_id, {})
+
+    def apply_list(self, summaries: Iterable[JsonDict], expected: Iterable[str] = ()) -> list[str]:
+        """
+        Record the list of running containers. Return the IDs whose details must be read.
+
+        `expected` is the result of `known_ids` from before the list was requested. Each of these
+        containers that the list lacks is stopping.
+        """
+        listed = [each["Id"] for each in summaries if _has_lb_label(each.get("Labels") or {})]
+        for container_id in listed:
+            self._containers.setdefault(container_id, None)
+        self._unlisted = set(expected).difference(listed)
+        return self.known_ids()
+
+    def apply_details(
+        self,
+        container_id: str,
+        details: JsonDict | None,
+        inspected_at: float = 0.0,
+        owner: JsonDict | None = None,
+    ) -> None:
         """
         Record a container's details, or None if it does not exist any more.
 
         `inspected_at` is the Unix time of the response on Docker's clock, or 0 if it is unknown.
+        `owner` has the details of the container whose network it uses, if any.
         """
-        container = details and parse_container(details, self._advertise, inspected_at)
+        container = details and parse_container(details, self._policy, inspected_at, owner)
         if container:
             self._containers[container_id] = container
             self._signalled_at.get(container_id, {}).pop(EXITED, None)  # It has been restarted.
@@ -168,22 +196,9 @@ class ContainerTracker:
                 unknown.add(name)  # A slow response from Docker must not remove a backend.
             elif state := self._unavailable_state(container_id, container):
                 plan.waiting.append((container.name, state))
-            elif isinstance(backend := container.backend, LabelError):
-                plan.skipped.append(f"skipping container {container.name}: {backend.message}; {backend.hint}")
-            elif backend.upstream not in upstreams:
-                plan.skipped.append(
-                    f'skipping container {container.name}: the label lb.upstream is "{backend.upstream}", but'
-                    " that upstream does not exist or the token may not use it; correct the label, or add the"
-                    " upstream to Accord's config and to the token's `upstreams`"
-                )
             else:
-                plan.wanted[backend.upstream, name] = backend
-                if not container.health and not upstreams[backend.upstream]:
-                    plan.warnings.append(
-                        f"upstream {backend.upstream} has no health check and its containers have no"
-                        " HEALTHCHECK, so a new container receives requests before it listens; add"
-                        " `health` to the upstream, or a HEALTHCHECK to the image"
-                    )
+                for backend in container.backends:
+                    _plan_backend(plan, container, name, backend, upstreams, registered)
         plan.add = [key for key, backend in plan.wanted.items() if registered.get(key) != backend.address]
         plan.remove = [key for key in registered if key not in plan.wanted and key[1] not in unknown]
         return plan
@@ -200,7 +215,49 @@ class ContainerTracker:
             return "stopping"
         if container.status != "running":
             return container.status
+        if container_id in self._unlisted:
+            return "stopping"
         return "" if container.health == "healthy" else container.health
+
+
+def _plan_backend(
+    plan: RegistrationPlan,
+    container: Container,
+    name: str,
+    backend: LabelledBackend | LabelError,
+    upstreams: Mapping[str, bool],
+    registered: Mapping[BackendKey, str],
+) -> None:
+    """Add one label set of an available container to `plan`. `name` is the name of its backends."""
+    skipping = f"skipping {'a port of ' if len(container.backends) > 1 else ''}container {container.name}"
+    if isinstance(backend, LabelError):
+        plan.skipped.append(f"{skipping}: {backend.message}; {backend.hint}")
+        return
+    upstream = backend.upstream
+    if upstream not in upstreams:
+        plan.skipped.append(
+            f'{skipping}: the label {backend.prefix}upstream is "{upstream}", but that upstream does not'
+            " exist or the token may not use it; correct the label, or add the upstream to Accord's config"
+            " and to the token's `upstreams`"
+        )
+        return
+    # A further network must not move a backend whose address still exists.
+    current = registered.get((upstream, name), "")
+    address = current if current in backend.addresses else backend.addresses[0]
+    plan.wanted[upstream, name] = ContainerBackend(
+        container.name, upstream, address, backend.weight, backend.backup
+    )
+    if len(backend.addresses) > 1:
+        plan.warnings.append(
+            f"a container of upstream {upstream} is connected to several networks, so its first network is"
+            " used; if Accord cannot reach that network, set the label lb.network or the option --network"
+        )
+    if not container.health and not upstreams[upstream]:
+        plan.warnings.append(
+            f"upstream {upstream} has no health check and its containers have no HEALTHCHECK, so a new"
+            " container receives requests before it listens; add `health` to the upstream, or a"
+            " HEALTHCHECK to the image"
+        )
 
 
 def default_agent_name(host_name: str) -> str:
@@ -208,7 +265,9 @@ def default_agent_name(host_name: str) -> str:
     return re.sub(r"[^A-Za-z0-9_.-]", "-", host_name)[:AGENT_NAME_LENGTH_MAX]
 
 
-def parse_container(details: JsonDict, advertise: str, inspected_at: float = 0.0) -> Container | None:
+def parse_container(
+    details: JsonDict, policy: AddressPolicy, inspected_at: float = 0.0, owner: JsonDict | None = None
+) -> Container | None:
     """Parse a container's details. Return None if it has exited, or is a `docker compose run` job."""
     state, config = details["State"], details["Config"]
     labels = config.get("Labels") or {}
@@ -217,23 +276,28 @@ def parse_container(details: JsonDict, advertise: str, inspected_at: float = 0.0
         labels.get("com.docker.compose.oneoff") == "True"
     ):
         return None
-    name = details["Name"].removeprefix("/")
-    backend: ContainerBackend | LabelError
-    try:
-        backend = _parse_labels(name, labels, details, advertise)
-    except LabelError as error:
-        backend = error.with_traceback(None)  # The traceback would retain the container's environment.
     stop_timeout_s = DEFAULT_STOP_TIMEOUT_S if config.get("StopTimeout") is None else config["StopTimeout"]
     return Container(
-        name,
-        backend,
-        datetime.fromisoformat(state["StartedAt"]).timestamp(),
+        details["Name"].removeprefix("/"),
+        parse_backends(details, owner, policy),
+        owner["Id"] if owner else "",
+        started_at(details),
         inspected_at,
         _signal_number(str(config.get("StopSignal") or "SIGTERM")),
         inf if stop_timeout_s < 0 else stop_timeout_s,
-        (state.get("Health") or {}).get("Status") or "",
+        _health(state.get("Health") or {}),
         state["Status"],
     )
+
+
+def _health(health: JsonDict) -> str:
+    """Return a container's health status, disregarding the effect of an earlier pause."""
+    status: str = health.get("Status") or ""
+    # After a pause, as in `docker commit`, these statuses last until the next check, 30 s by default.
+    if status in ("unhealthy", "reset") and not health.get("FailingStreak"):
+        last_check = (health.get("Log") or [{}])[-1]
+        return "healthy" if last_check.get("ExitCode") == 0 else "starting"
+    return status
 
 
 def _has_lb_label(labels: Iterable[str]) -> bool:
@@ -246,78 +310,3 @@ def _signal_number(text: str) -> int:
         return int(text)
     found = re.fullmatch(r"(?:SIG)?(\w+)([+-]\d+)?", text.upper())
     return getattr(signal, f"SIG{found[1]}", 0) + int(found[2] or 0) if found else 0
-
-
-def _parse_labels(
-    name: str, labels: Mapping[str, str], details: JsonDict, advertise: str
-) -> ContainerBackend:
-    for label in labels:
-        if label.startswith("lb.") and label not in LABELS:
-            raise LabelError(f"the label {label} is unknown", f"use only {', '.join(LABELS)}")
-    if not labels.get("lb.upstream"):
-        raise LabelError("the label lb.upstream is missing", "set it to the name of an upstream")
-    backup = labels.get("lb.backup", "false").lower()
-    if backup not in ("true", "false"):
-        raise LabelError(f'the label lb.backup is "{labels["lb.backup"]}"', 'set it to "true" or "false"')
-    weight = _integer_label(labels, "lb.weight", 0, WEIGHT_MAX) if "lb.weight" in labels else 1
-    port = _integer_label(labels, "lb.port", 1, PORT_MAX) if "lb.port" in labels else _only_port(details)
-    network = labels.get("lb.network")
-    if network is None and details["HostConfig"].get("NetworkMode") == "host":
-        address = join_host_port(advertise or "127.0.0.1", port)
-    elif network is None and advertise:
-        address = join_host_port(advertise, _published_port(details, port, advertise))
-    else:
-        address = join_host_port(_container_ip(details, network), port)
-    return ContainerBackend(name, labels["lb.upstream"], address, weight, backup == "true")
-
-
-def _integer_label(labels: Mapping[str, str], name: str, lowest: int, highest: int) -> int:
-    text = labels[name]
-    if not re.fullmatch(r"[0-9]{1,9}", text) or not lowest <= int(text) <= highest:
-        raise LabelError(f'the label {name} is "{text}"', f"set it to an integer from {lowest} to {highest}")
-    return int(text)
-
-
-def _only_port(details: JsonDict) -> int:
-    exposed = {
-        *(details["Config"].get("ExposedPorts") or ()),
-        *(details["NetworkSettings"].get("Ports") or ()),
-    }
-    ports = sorted(int(each.removesuffix("/tcp")) for each in exposed if re.fullmatch(r"\d+/tcp", each))
-    if len(ports) != 1:
-        found = f"the TCP ports {', '.join(map(str, ports))}" if ports else "no TCP port"
-        raise LabelError(
-            f"it exposes {found}", "set the label lb.port to the port on which the application listens"
-        )
-    return ports[0]
-
-
-def _published_port(details: JsonDict, port: int, advertise: str) -> str:
-    """Return the host's port that forwards connections from the advertised address to `port`."""
-    # Docker can choose different ports for IPv4 and IPv6.
-    reachable = (advertise, "", "::" if ":" in advertise else "0.0.0.0")
-    for binding in (details["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp") or ():
-        if binding["HostIp"] in reachable:
-            return str(binding["HostPort"])
-    raise LabelError(
-        f"its port {port} is not published on {advertise}",
-        f"publish it with `-p {port}`, or correct the label lb.port",
-    )
-
-
-def _container_ip(details: JsonDict, network: str | None) -> str:
-    addresses: dict[str, str] = {
-        name: address
-        for name, settings in (details["NetworkSettings"].get("Networks") or {}).items()
-        if (address := settings.get("IPAddress") or settings.get("GlobalIPv6Address"))
-    }
-    choice = f"set the label lb.network to one of {', '.join(sorted(addresses))}"
-    if not addresses:
-        raise LabelError(
-            "it has no IP address", "connect it to a network, or publish its port and use --advertise"
-        )
-    if network is None and len(addresses) > 1:
-        raise LabelError("it is connected to several networks", choice)
-    if network is not None and network not in addresses:
-        raise LabelError(f'it is not connected to the network "{network}"', choice)
-    return addresses[network or next(iter(addresses))]

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from discovery.container_recordings import ENGINES, EXPECTED_PORTS, load_steps
+from lb.discovery.container_labels import AddressPolicy, LabelError, LabelledBackend, parse_backends
 from lb.discovery.docker import (
     ContainerBackend,
     ContainerTracker,
-    LabelError,
     RegistrationPlan,
     default_agent_name,
     parse_container,
@@ -18,6 +18,7 @@ from lb.discovery.docker import (
 from lb.registry.validate import is_valid_name
 
 HOST = "10.0.1.7"
+PUBLISHED = AddressPolicy(HOST)
 UPSTREAMS = {"app": True}
 
 
@@ -31,7 +32,7 @@ def addresses(tracker: ContainerTracker) -> set[str]:
 
 def apply_events(tracker: ContainerTracker, step: dict[str, Any]) -> None:
     for event in step["events"]:
-        if container_id := tracker.apply_event(event):
+        for container_id in tracker.apply_event(event):
             tracker.apply_details(container_id, step["details"].get(container_id))
 
 
@@ -41,7 +42,7 @@ def apply_list(tracker: ContainerTracker, step: dict[str, Any]) -> None:
 
 
 def tracker_after(step: dict[str, Any], advertise: str = HOST) -> ContainerTracker:
-    tracker = ContainerTracker(advertise)
+    tracker = ContainerTracker(AddressPolicy(advertise))
     apply_list(tracker, step)
     return tracker
 
@@ -51,7 +52,7 @@ def tracker_after(step: dict[str, Any], advertise: str = HOST) -> ContainerTrack
 
 @pytest.mark.parametrize("engine", ENGINES)
 def test_events_alone_give_the_right_backends(engine: str) -> None:
-    tracker = ContainerTracker(HOST)
+    tracker = ContainerTracker(PUBLISHED)
     for name, step in load_steps(engine).items():
         apply_events(tracker, step)
         if (engine, name) == ("podman", "begin to stop"):
@@ -66,7 +67,7 @@ def test_a_restarted_agent_reaches_the_same_result_from_old_events_and_the_list(
     history: list[Any] = []
     for name, step in load_steps(engine).items():
         history += step["events"]
-        tracker = ContainerTracker(HOST)
+        tracker = ContainerTracker(PUBLISHED)
         apply_events(tracker, step | {"events": history})
         apply_list(tracker, step)
 
@@ -128,7 +129,7 @@ def test_only_the_stop_signal_and_sigkill_remove_a_container(
     [details] = step["details"].values()
     [kill] = [event for event in step["events"] if event["Action"] == "kill"]
     details["Config"]["StopSignal"], kill["Actor"]["Attributes"]["signal"] = stop_signal, sent
-    tracker = ContainerTracker(HOST)
+    tracker = ContainerTracker(PUBLISHED)
 
     apply_events(tracker, step)
 
@@ -155,7 +156,7 @@ def test_a_stop_signal_expires_if_the_container_is_seen_running_well_after_its_s
     [kill] = [event for event in step["events"] if event["Action"] == "kill"]
     details["Config"] |= {"StopSignal": "15", "StopTimeout": stop_timeout}
     kill["Actor"]["Attributes"]["signal"] = sent
-    tracker = ContainerTracker(HOST)
+    tracker = ContainerTracker(PUBLISHED)
     apply_events(tracker, step)
 
     tracker.apply_details(container_id, details, kill["timeNano"] / 1e9 + elapsed_s)
@@ -164,17 +165,78 @@ def test_a_stop_signal_expires_if_the_container_is_seen_running_well_after_its_s
     assert bool(addresses(tracker)) is is_registered
 
 
-def test_connecting_a_second_network_makes_the_address_ambiguous() -> None:
-    steps = load_steps("docker")
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_second_network_neither_removes_nor_moves_a_backend(engine: str) -> None:
+    steps = load_steps(engine)
     tracker = tracker_after(steps["restart"], advertise="")
+    registered = {key: each.address for key, each in plan_of(tracker).wanted.items()}
+    assert registered
 
-    apply_events(tracker, steps["connect"])
-    assert plan_of(tracker).skipped == [
-        "skipping container web: it is connected to several networks;"
-        " set the label lb.network to one of back, bridge"
-    ]
-    apply_events(tracker, steps["disconnect"])
-    assert addresses(tracker) == {"172.17.0.2:80"}
+    for step in ("connect", "disconnect"):
+        apply_events(tracker, steps[step])
+        plan = tracker.plan("host", UPSTREAMS, registered)
+        assert (plan.add, plan.remove, plan.skipped) == ([], [], [])
+
+
+def test_the_registered_address_is_preferred_while_it_exists() -> None:
+    tracker = tracker_after(load_steps("docker")["connect"], advertise="")
+    [key] = plan_of(tracker).wanted
+
+    for registered, expected in {
+        "": "172.17.0.2",
+        "172.18.0.2": "172.18.0.2",
+        "172.19.0.2": "172.17.0.2",
+    }.items():
+        plan = tracker.plan("host", UPSTREAMS, {key: f"{registered}:80"})
+        assert (plan.wanted[key].address, plan.remove) == (f"{expected}:80", [])
+        assert "several networks" in plan.warnings[0]
+
+
+def test_podman_names_the_container_as_the_actor_of_a_network_event() -> None:
+    tracker = tracker_after(load_steps("podman")["restart"])
+    [container_id] = tracker.known_ids()
+
+    for actor, expected in {container_id: [container_id], "another": []}.items():
+        event = {
+            "Type": "network",
+            "Action": "connect",
+            "Actor": {"ID": actor, "Attributes": {"network": "n"}},
+        }
+        assert tracker.apply_event(event) == expected
+
+
+def test_a_container_that_leaves_the_list_is_stopping() -> None:
+    step = load_steps("podman")["restart"]
+    tracker = tracker_after(step)
+
+    tracker.apply_list([], expected=[])  # This list was requested before the container started.
+    assert addresses(tracker)
+    tracker.apply_list([], tracker.known_ids())
+    assert plan_of(tracker).waiting == [("web", "stopping")]
+    tracker.apply_list(step["list"], tracker.known_ids())
+    assert addresses(tracker)
+
+
+@pytest.mark.parametrize(
+    ("status", "streak", "exit_codes", "expected"),
+    [
+        ("unhealthy", 0, [1, 0], "healthy"),
+        ("reset", 0, [0], "healthy"),
+        ("unhealthy", 0, [1], "starting"),
+        ("unhealthy", 0, [], "starting"),
+        ("unhealthy", 3, [1, 1, 1], "unhealthy"),
+    ],
+)
+def test_a_pause_does_not_make_a_container_unhealthy(
+    status: str, streak: int, exit_codes: list[int], expected: str
+) -> None:
+    details, log = web({}), [{"ExitCode": code} for code in exit_codes]
+    details["State"]["Health"] = {"Status": status, "FailingStreak": streak, "Log": log}
+
+    container = parse_container(details, PUBLISHED)
+
+    assert container is not None
+    assert container.health == expected
 
 
 # --- Comparing with the registry ---
@@ -192,7 +254,7 @@ def test_plan_adds_missing_backends_and_removes_stale_ones() -> None:
 
 
 def test_a_backend_stays_while_its_details_have_not_arrived() -> None:
-    tracker = ContainerTracker(HOST)
+    tracker = ContainerTracker(PUBLISHED)
     [container_id] = tracker.apply_list(load_steps("docker")["start unlabelled"]["list"])
 
     assert not tracker.plan("host", UPSTREAMS, {("app", f"host-{container_id[:12]}"): "x:1"}).remove
@@ -233,10 +295,9 @@ def web(labels: dict[str, str], step: str = "start", **network_settings: Any) ->
     return dict(details)
 
 
-def backend_of(details: dict[str, Any], advertise: str = "") -> ContainerBackend | LabelError:
-    container = parse_container(details, advertise)
-    assert container is not None
-    return container.backend
+def backend_of(details: dict[str, Any], advertise: str = "") -> LabelledBackend | LabelError:
+    [backend] = parse_backends(details, None, AddressPolicy(advertise))
+    return backend
 
 
 def published(*bindings: tuple[str, str]) -> dict[str, Any]:
@@ -246,7 +307,7 @@ def published(*bindings: tuple[str, str]) -> dict[str, Any]:
 def test_weight_and_backup_labels() -> None:
     backend = backend_of(web({"lb.weight": "3", "lb.backup": "True", "lb.port": "8000"}))
 
-    assert backend == ContainerBackend("web", "app", "172.17.0.2:8000", weight=3, backup=True)
+    assert backend == LabelledBackend("lb.", "app", ("172.17.0.2:8000",), weight=3, backup=True)
 
 
 @pytest.mark.parametrize(
@@ -264,7 +325,7 @@ def test_weight_and_backup_labels() -> None:
 def test_address(labels: dict[str, str], settings: dict[str, Any], advertise: str, address: str) -> None:
     backend = backend_of(web(labels, "connect", **settings), advertise)
 
-    assert backend == ContainerBackend("web", "app", address, weight=1, backup=False)
+    assert backend == LabelledBackend("lb.", "app", (address,), weight=1, backup=False)
 
 
 @pytest.mark.parametrize(("advertise", "address"), [("", "127.0.0.1:80"), (HOST, f"{HOST}:80")])
@@ -273,7 +334,7 @@ def test_host_network_needs_no_published_port(advertise: str, address: str) -> N
         "HostConfig": {"NetworkMode": "host"}
     }
 
-    assert backend_of(details, advertise) == ContainerBackend("web", "app", address, weight=1, backup=False)
+    assert backend_of(details, advertise) == LabelledBackend("lb.", "app", (address,), weight=1, backup=False)
 
 
 @pytest.mark.parametrize(
@@ -303,5 +364,106 @@ def test_a_bad_label_is_explained(
 
 
 def test_a_one_off_compose_container_is_ignored() -> None:
-    assert parse_container(web({"com.docker.compose.oneoff": "True"}), "") is None
-    assert parse_container(web({"com.docker.compose.oneoff": "False"}), "") is not None
+    assert parse_container(web({"com.docker.compose.oneoff": "True"}), PUBLISHED) is None
+    assert parse_container(web({"com.docker.compose.oneoff": "False"}), PUBLISHED) is not None
+
+
+@pytest.mark.parametrize(
+    ("labels", "networks", "expected"),
+    [({}, ("other", "back"), "172.18.0.2:80"), ({"lb.network": "bridge"}, ("back",), "172.17.0.2:80")],
+)
+def test_preferred_network(labels: dict[str, str], networks: tuple[str, ...], expected: str) -> None:
+    [backend] = parse_backends(web(labels, "connect"), None, AddressPolicy(networks=networks))
+
+    assert backend == LabelledBackend("lb.", "app", (expected,), weight=1, backup=False)
+
+
+# --- Several ports ---
+
+
+def plan_for(
+    details: dict[str, Any], owner: dict[str, Any] | None = None, advertise: str = ""
+) -> RegistrationPlan:
+    tracker = ContainerTracker(AddressPolicy(advertise))
+    tracker.apply_details("c" * 64, details, owner=owner)
+    return tracker.plan("host", {"app": True, "ssh": True}, {})
+
+
+@pytest.mark.parametrize("prefix", ["lb.", "lb.web."])
+def test_each_label_set_is_a_backend(prefix: str) -> None:
+    details = web({})
+    details["Config"]["Labels"] = {
+        f"{prefix}upstream": "app",
+        "lb.weight": "3",
+        "lb.git.upstream": "ssh",
+        "lb.git.port": "22",
+        "lb.git.backup": "true",
+    }
+
+    assert set(plan_for(details).wanted.values()) == {
+        ContainerBackend("web", "app", "172.17.0.2:80", weight=3, backup=False),
+        ContainerBackend("web", "ssh", "172.17.0.2:22", weight=3, backup=True),
+    }
+
+
+@pytest.mark.parametrize(
+    ("labels", "problem"),
+    [
+        ({"lb.git.port": "22"}, "lb.git.upstream is missing"),
+        ({"lb.git.weight": "2"}, "lb.git.upstream is missing"),
+        ({"lb.git.upstream": "ssh", "lb.git.port": "x"}, 'lb.git.port is "x"'),
+        ({"lb.git.upstream": "nowhere"}, 'lb.git.upstream is "nowhere"'),
+        ({"lb.git.upstream": "app", "lb.git.port": "22"}, "have the same value"),
+    ],
+)
+def test_a_bad_label_set_does_not_affect_the_others(labels: dict[str, str], problem: str) -> None:
+    plan = plan_for(web(labels))
+
+    assert [each.address for each in plan.wanted.values()] == ["172.17.0.2:80"]
+    [message] = plan.skipped
+    assert message.startswith("skipping a port of container web: ")
+    assert problem in message
+
+
+# --- Shared network namespaces ---
+
+
+def behind(owner: dict[str, Any]) -> dict[str, Any]:
+    details = web({}, Ports={}, Networks={})
+    return details | {"HostConfig": {"NetworkMode": f"container:{owner['Id']}"}}
+
+
+@pytest.mark.parametrize(("advertise", "address"), [("", "172.17.0.2:80"), (HOST, f"{HOST}:8001")])
+def test_a_shared_network_has_the_address_of_its_owner(advertise: str, address: str) -> None:
+    owner = web({}) | {"Id": "vpn"}
+
+    assert [each.address for each in plan_for(behind(owner), owner, advertise).wanted.values()] == [address]
+
+
+@pytest.mark.parametrize(
+    ("state", "problem"),
+    [({"Status": "exited"}, "is not running"), ({"StartedAt": "2100-01-01T00:00:00Z"}, "was restarted")],
+)
+def test_a_shared_network_is_lost_with_its_owner(state: dict[str, str], problem: str) -> None:
+    owner = web({})
+    owner["Id"] = "vpn"
+    owner["State"] |= state
+
+    plan = plan_for(behind(owner), owner)
+
+    assert not plan.wanted
+    assert problem in plan.skipped[0]
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        {"Type": "container", "Action": "die", "Actor": {"ID": "vpn"}},
+        {"Type": "network", "Action": "connect", "Actor": {"ID": "net", "Attributes": {"container": "vpn"}}},
+    ],
+)
+def test_an_event_of_the_unlabelled_owner_refreshes_the_containers_behind_it(event: dict[str, Any]) -> None:
+    owner, tracker = web({}) | {"Id": "vpn"}, ContainerTracker(PUBLISHED)
+    tracker.apply_details("app", behind(owner), owner=owner)
+
+    assert tracker.apply_event(event) == ["app"]

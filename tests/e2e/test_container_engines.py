@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from e2e.container_hosts import SOCKETS, install_checkout, missing_requirement, start_engine
-from e2e.harness import until
+from e2e.harness import ROOT, until
 from e2e.systemd_machine import Machine, machine
 
 pytestmark = pytest.mark.long
@@ -22,11 +23,22 @@ data_dir = "/var/lib/lb"
 shutdown_delay = "0s"
 [listener.web]
 address = ":8080"
+upstream = "shop"
 [upstream.shop]
+[upstream.ssh]
 """
 HEALTHCHECK = "--health-cmd 'wget -q -O /dev/null 127.0.0.1/name' --health-interval 2s"
 REQUEST = "curl --silent --max-time 20 --write-out ' %{http_code}\\n' http://127.0.0.1:8080/name"
+COMPOSE_FILE = """\
+services:
+  app:
+    image: nginx
+    hostname: VERSION
+    labels: {lb.upstream: shop}
+    healthcheck: {test: wget -q -O /dev/null 127.0.0.1/name, interval: 2s}
+"""
 REPLACEMENTS = 5
+IDLE = "--entrypoint /bin/busybox nginx sleep 600"  # As process 1, it ignores its stop signal.
 
 
 class ContainerHost:
@@ -34,6 +46,7 @@ class ContainerHost:
 
     def __init__(self, host: Machine, engine: str) -> None:
         self.run = host.run
+        self.put = host.put
         self.engine = engine
 
     def start_container(self, name: str, options: str = "") -> None:
@@ -173,3 +186,64 @@ def test_containers_are_tracked_across_a_restart_of_the_engine(host: ContainerHo
     host.wait_for_backends("web", "later", *(["once"] if host.engine == "podman" else []))
     host.wait_for_response("web 200")
     host.wait_for_response("later 200")
+
+
+def test_containers_behind_another_container_and_with_several_ports(host: ContainerHost) -> None:
+    host.run(f"{host.engine} run --detach --name vpn --hostname vpn nginx")
+    labels = "--label lb.a.upstream=shop --label lb.a.port=80 --label lb.b.upstream=ssh --label lb.b.port=22"
+    host.run(f"{host.engine} run --detach --name app --network container:vpn {labels} {IDLE}")
+
+    host.wait_for_backends("app")
+    host.wait_for_response("vpn 200")
+    until(lambda: ":22" in host.run("lb backend list ssh"), "the second port")
+    host.run(f"{host.engine} rm --force app")
+
+
+def test_network_changes_and_a_pause_do_not_lose_a_reachable_container(host: ContainerHost) -> None:
+    for name in ("front", "back"):
+        host.run(f"{host.engine} network create {name}")
+    # The interval is long enough to show whether the container must wait for its next check.
+    host.start_container("web", f"--network front {HEALTHCHECK} --health-interval 20s")
+    host.wait_for_response("web 200")
+    name, first = (host.backends()["web"][key] for key in ("name", "address"))
+
+    host.run(f"{host.engine} network connect back web; {host.engine} network disconnect front web")
+
+    until(lambda: host.backends()["web"]["address"] != first, "the address in the other network")
+    assert f"removed {name}" not in host.log()
+    host.run(f"{host.engine} pause web")
+    host.wait_for_backends()
+    host.run(f"{host.engine} unpause web")
+    host.wait_for_response("web 200")
+
+
+def test_a_stopping_container_is_removed_before_it_exits(host: ContainerHost) -> None:
+    host.run(f"{host.engine} run --detach --name slow --label lb.upstream=shop --label lb.port=80 {IDLE}")
+    host.wait_for_backends("slow")
+
+    host.run(f"systemd-run {host.engine} stop --time 20 slow")
+
+    host.wait_for_backends()
+    assert host.run("pgrep --count --full '^/bin/busybox sleep 600'").strip() == "1"
+    assert "cannot inspect" not in host.log()
+
+
+def test_compose_recipe_replaces_a_container_without_a_failed_request(host: ContainerHost) -> None:
+    compose = ROOT / "out/compose/bin/docker-compose"
+    if host.engine != "docker" or not compose.exists():
+        pytest.skip(
+            "the recipe needs Docker and Compose; `make soak-packages` installs Compose with micromamba"
+        )
+    page = (ROOT / "docs/how-to/container-discovery.md").read_text()
+    [recipe] = re.findall(r"^```bash\n(old=.*?)^```", page, re.MULTILINE | re.DOTALL)
+    host.put("/shop/compose.yaml", COMPOSE_FILE.replace("VERSION", "old"))
+    host.run(f"cd /shop; {compose} up --detach --wait")
+    host.wait_for_response("old 200")
+    host.put("/shop/compose.yaml", COMPOSE_FILE.replace("VERSION", "new"))
+
+    with host.traffic() as responses:
+        host.run(f"cd /shop\n{recipe.replace('docker compose', str(compose))}")
+        host.wait_for_response("new 200")
+
+    assert set(responses) <= {"old 200", "new 200"}
+    host.wait_for_backends("shop-app-2")
