@@ -26,7 +26,7 @@ from lb.admin.purge_request import parse_purge_request
 from lb.admin.write_endpoints import ROUTED_TIMEOUT_S, WriteHandlers, raise_if_refused
 from lb.config.http_types import HostPattern, PathPattern
 from lb.http.routing import normalise_path_pattern
-from lb.registry import Outcome, PurgeCache, Reply
+from lb.registry import Outcome, PurgeCache, RefusalError, Reply
 from lb.registry.purges import TAGS_MAX, check_purge, format_purge
 
 log = logging.getLogger("lb.audit")
@@ -80,8 +80,7 @@ class CacheHandlers:
         starts = range(0, len(wanted.tags), TAGS_MAX)
         commands = [PurgeCache(tags=wanted.tags[at : at + TAGS_MAX], **fields) for at in starts]
         for command in commands:
-            if refusal := check_purge(command):
-                raise_if_refused(Reply(Outcome.REFUSED, self._instance.store.registry.revision, refusal))
+            self._validate_purge(command)
         for command in commands[:-1]:
             await self._writes.write(bare, command)
         return await self._writes.write(bare, commands[-1])
@@ -99,8 +98,7 @@ class CacheHandlers:
     async def _purge_locally(self, command: PurgeCache) -> JsonResponse[api.WriteResult]:
         """Purge only this instance's cache."""
         instance, revision = self._instance, self._instance.store.registry.revision
-        if refusal := check_purge(command):
-            raise_if_refused(Reply(Outcome.REFUSED, revision, refusal))
+        self._validate_purge(command)
         rest = command.host, command.path, command.route
         scopes = [(tag, *rest) for tag in command.tags or ("",)]
         routed = await instance.purge_locally(scopes, ROUTED_TIMEOUT_S)
@@ -110,6 +108,12 @@ class CacheHandlers:
             command.by.token or command.by.source,
         )
         return respond({"revision": revision, "routed": routed})
+
+    def _validate_purge(self, command: PurgeCache) -> None:
+        try:
+            check_purge(command)
+        except RefusalError as error:
+            raise_if_refused(Reply(Outcome.REFUSED, self._instance.store.registry.revision, error.refusal))
 
     def _validate_route(self, name: object) -> str:
         """Validate a route name, because purging a misspelt route would silently do nothing."""

@@ -36,7 +36,6 @@ from lb.cluster.state_machine import AppliedEntry
 from lb.registry import (
     BackendChange,
     BlockClient,
-    Command,
     Lock,
     MoveMember,
     PurgeCache,
@@ -46,7 +45,6 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.support.aligned_timers import aligned_delay
-from lb.support.wall_clock import wall_time
 
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_AGE_MAX_S: Final = 600.0
@@ -422,25 +420,20 @@ def encode_revision(applied: AppliedEntry) -> bytes:
 def event_dict(applied: AppliedEntry) -> api.Event:
     """Describe an applied entry as JSON data. `by` is None if the author is unknown."""
     registry, command = applied.registry, applied.command
-    if command is None:
-        return {
-            "revision": registry.revision,
-            "at": applied.at or wall_time(),
-            "by": None if applied.by is None else to_full_dict(applied.by),
-            "kind": f"member-{applied.member_change}",
-            "upstream": "",
-            "member": applied.member,
-            "changes": [],
-        }
+    by, at = applied.author_and_time
     changes = applied.reply.changes if applied.reply is not None else ()
+    upstream = "" if command is None else command.upstream
     data: api.Event = {
         "revision": registry.revision,
-        "at": command.at,
-        "by": to_full_dict(command.by),
-        "kind": command.kind,
-        "upstream": command.upstream,
-        "changes": [_change_dict(registry, command, change) for change in changes],
+        "at": at,
+        "by": None if by is None else to_full_dict(by),
+        "kind": applied.kind,
+        "text": applied.text,
+        "upstream": upstream,
+        "changes": [_change_dict(registry, change.upstream or upstream, change) for change in changes],
     }
+    if command is None:
+        return data | {"member": applied.member}
     if applied.reply is not None and applied.reply.locks:
         data["locks"] = [_lock_dict(name, lock) for name, lock in applied.reply.locks.items()]
     if isinstance(command, SetSplits):
@@ -468,9 +461,8 @@ def _lock_dict(name: str, lock: Lock | None) -> api.LockChange:
     return {"name": name, "owner": lock.holder.owner, "token": lock.token}
 
 
-def _change_dict(registry: Registry, command: Command, change: BackendChange) -> api.BackendChange:
-    """Describe a backend change, including the new state so that clients need not fetch it."""
-    name = change.upstream or command.upstream
+def _change_dict(registry: Registry, name: str, change: BackendChange) -> api.BackendChange:
+    """Describe a change to upstream `name`, with the new state so that clients need not fetch it."""
     data: api.BackendChange = {"upstream": name, "key": change.key, "action": change.action}
     upstream = registry.upstreams.get(name)
     entry = None if upstream is None else upstream.backends.get(change.key)

@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import RESPONSE_BYTES_MAX, resolve_admin_client, send_write_request
+from lb.cli.events import now
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import confirm, echo, echo_err, print_json, print_result, wants_json
 from lb.errors import OperatorError, UsageError
 from lb.storage.atomic_file import write_atomically
 from lb.storage.data_format import require_backup_format
+from lb.support.lazy_import import LazyModule
+
+if TYPE_CHECKING:
+    from lb import registry
+else:
+    registry = LazyModule("lb.registry")  # The other `lb cluster` commands start faster without it.
 
 RESTORE_TIMEOUT_S = 60.0  # Allows for writing 10,000 backends to every member's disk.
+INVALID_BACKUP_HINT = "use a file written by `lb cluster backup`"
 UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
 
 
@@ -76,7 +84,11 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
       lb cluster restore registry-2026-11-24.json
     """
     saved = _read_backup(file)
-    changes = list(diff_backup(resolve_admin_client().get(api.Backup, "/v1/cluster/backup"), saved))
+    current = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
+    try:
+        changes = list(diff_backup(current, saved))
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
+        raise UsageError(f"{file} is not a valid backup: {error!r}", INVALID_BACKUP_HINT) from None
     for line in () if wants_json() else changes:
         echo(line)
     if dry_run or not changes:
@@ -113,28 +125,13 @@ def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterato
         if name not in old:
             yield f"+ {name}: a new upstream"
         yield from _diff_backends(name, _backends_by_key(old.get(name)), _backends_by_key(new[name]))
-    yield from _diff_splits_blocks_and_rollouts(current, saved)
-    if saved.get("id") != current["id"] or saved["revision"] > current["revision"]:
-        yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
-
-
-def _diff_splits_blocks_and_rollouts(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the changes to splits, blocks and rollouts; see `lb.registry.restore`."""
-    old, new = current.get("splits", {}), saved.get("splits", {})
-    for route in sorted({*old, *new}):
-        before, after = _format_split(old.get(route)), _format_split(new.get(route))
-        if before != after:
-            yield f"~ route {route} is split: {before} -> {after}"
-    for client in sorted(set(saved.get("blocks", {})) - set(current.get("blocks", {}))):
-        yield f"+ client {client} is blocked, unless the block has expired"
+    for table in registry.RESTORED_TABLES:
+        yield from table.diff_restore(current, saved, now())
     if not current.get("rollouts"):
         for each in saved.get("rollouts", ()):
             yield f"+ rollout {each['id']} ({each['name']}): {each['stage']}"
-
-
-def _format_split(split: dict[str, Any] | None) -> str:
-    shares = split["shares"] if split else ()
-    return ", ".join(f"{name}={share * 100:g}%" for name, share in shares) or "as in the config file"
+    if saved.get("id") != current["id"] or saved["revision"] > current["revision"]:
+        yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
 
 
 def _diff_backends(
@@ -175,22 +172,18 @@ def _read_backup(file: str) -> dict[str, Any]:
     try:
         data = json.loads(raw)
     except (ValueError, RecursionError) as error:
-        raise UsageError(
-            f"{file} is not a valid backup: {error}", "use a file written by `lb cluster backup`"
-        ) from None
+        raise UsageError(f"{file} is not a valid backup: {error}", INVALID_BACKUP_HINT) from None
     require_backup_format(data, file)
     if not isinstance(data, dict) or not isinstance(data.get("upstreams"), dict):
-        raise UsageError(
-            f"{file} is not a valid backup: it has no upstreams", "use a file written by `lb cluster backup`"
-        )
+        raise UsageError(f"{file} is not a valid backup: it has no upstreams", INVALID_BACKUP_HINT)
     return data
 
 
 def _summarize_backup(data: Mapping[str, Any]) -> str:
     upstreams = data["upstreams"]
     backends = sum(len(each.get("backends") or ()) for each in upstreams.values())
-    others = ((len(data.get(kind, ())), kind) for kind in ("splits", "blocks", "rollouts"))
-    more = "".join(f", {count} {kind}" for count, kind in others if count)
+    kinds = [*(table.name for table in registry.RESTORED_TABLES), "rollouts"]
+    more = "".join(f", {len(data[kind])} {kind}" for kind in kinds if data.get(kind))
     return f"{len(upstreams)} upstreams with {backends} backends{more}"
 
 

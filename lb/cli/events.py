@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -89,7 +88,7 @@ def now() -> float:
     return datetime.now(UTC).timestamp()
 
 
-def format_change(change: api.Change) -> str:
+def format_change(change: api.Change | api.Event) -> str:
     """Format a change and its author."""
     return f"{change['text']}  {format_actor(change['by'] or {})}".rstrip()
 
@@ -189,67 +188,10 @@ def newest_revision(instance: AdminClient) -> int:
 
 
 def print_event(event: ServerSentEvent) -> None:
-    """Print an event as one JSON object, or as one line per change."""
-    if wants_json():
-        echo(to_safe_json(event.data))
-        return
-    for line in format_event_lines(event):
-        echo(line)
-
-
-def format_event_lines(event: ServerSentEvent) -> Iterator[str]:
-    """Yield the text lines for an event."""
-    data = event.data
-    at = data.get("at")
-    when = format_utc(at) if at else "-"
-    by = format_actor(data.get("by") or {})
-    summaries = [_format_backend_change(each) for each in data.get("changes") or []]
-    summaries += [_format_lock_change(each) for each in data.get("locks") or []]
-    summaries = summaries or [_format_split_block_or_purge(data)]
-    for summary in summaries:
-        yield f"{event.id or '-':>6}  {when}  {summary}  {by}".rstrip()
-
-
-def _format_backend_change(data: dict[str, Any]) -> str:
-    backend = data.get("backend") or {}
-    details = [_format_field(field, backend.get(field)) for field in data.get("fields") or []]
-    if data["action"] == "added" and backend.get("weight", 1) != 1:
-        details.append(f"weight {backend['weight']}")
-    summary = f"{data['upstream']}: {data['key']} {data['action']}"
-    return f"{summary}: {', '.join(details)}" if details else summary
-
-
-def _format_lock_change(data: dict[str, Any]) -> str:
-    if data["owner"] is None:
-        return f"lock {data['name']} is free"
-    return f"lock {data['name']} is held by {data['owner']}"
-
-
-def _format_split(route: str, shares: dict[str, float]) -> str:
-    parts = ", ".join(f"{share * 100:g}% to {name}" for name, share in shares.items())
-    return f"route {route} is split {parts or 'as in the config file'}"
-
-
-def _format_split_block_or_purge(data: dict[str, Any]) -> str:
-    """Describe an event that changed no backend or lock, such as a split, block or purge."""
-    if "splits" in data:
-        return "; ".join(_format_split(route, shares) for route, shares in data["splits"].items())
-    if "client" in data:
-        until = data["until"] and f"blocked until {format_utc(data['until'])}"
-        return f"client {data['client']} is {until or 'unblocked'}"
-    if "purged" in data:
-        filters = {**data["purged"], "tag": " or ".join(data["purged"]["tag"])}
-        return f"purged: {', '.join(f'{key} {text}' for key, text in filters.items() if text)}"
-    subject = data.get("route") or data.get("member") or data.get("upstream") or ""
-    return f"{data.get('kind') or 'changed'} {subject}".rstrip()
-
-
-def _format_field(name: str, value: Any) -> str:
-    if name == "until":
-        return f"until {'further notice' if value is None else format_utc(value)}"
-    if name == "labels":
-        value = " ".join(f"{label}={text}" for label, text in (value or {}).items()) or "none"
-    return f"{name} {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
+    """Print an event as one JSON object, or as one line in the words of the change history."""
+    data = cast("api.Event", event.data)
+    line = f"{data['revision']:>6}  {format_utc(data['at'])}  {format_change(data)}"
+    echo(to_safe_json(data) if wants_json() else line)
 
 
 def format_admin_state(backend: Mapping[str, Any]) -> str:

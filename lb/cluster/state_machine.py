@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import replace
+from functools import cached_property
 
 import orjson
 
@@ -33,6 +34,11 @@ from lb.support.fast_dataclass import dataclass
 STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
 CHANGES = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
+MEMBER_MESSAGES = {
+    "add": "member {} added as a learner",
+    "promote": "member {} promoted to voter",
+    "remove": "member {} removed",
+}
 
 
 class UnsupportedLogEntryError(AccordError):
@@ -43,7 +49,7 @@ class UnreadableSnapshotError(StartError):
     """This version cannot decode the state in a snapshot."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class AppliedEntry:
     """
     The result of applying one entry.
@@ -74,6 +80,18 @@ class AppliedEntry:
     def revision(self) -> int:
         """The registry's revision after the entry."""
         return self.registry.revision
+
+    @property
+    def kind(self) -> str:
+        """The public kind of the entry's event."""
+        return f"member-{self.member_change}" if self.command is None else self.command.kind
+
+    @cached_property
+    def text(self) -> str:
+        """The description of an entry that `changed`, for the audit log, the change history and events."""
+        if self.command is None or self.reply is None:
+            return MEMBER_MESSAGES[self.member_change].format(self.member)
+        return self.command.describe(self.reply, self.registry)
 
     @property
     def author_and_time(self) -> tuple[Actor | None, float]:

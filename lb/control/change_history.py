@@ -22,8 +22,7 @@ import orjson
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.cluster.state_machine import AppliedEntry
-from lb.control.audit import BATCH_THRESHOLD, created_upstream_from_file, describe_applied_entry
-from lb.control.reloader import summarize_changes
+from lb.control.audit import BATCH_THRESHOLD, created_upstream_from_file
 from lb.errors import error_reason
 from lb.registry import (
     AcquireLock,
@@ -40,6 +39,7 @@ from lb.registry import (
     SetSplits,
     to_full_dict,
 )
+from lb.registry.describe import summarize_changes
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_types import JsonDict
@@ -107,11 +107,9 @@ class ChangeHistory:
                 new_upstreams.append(each.command.upstream if each.command else "")
                 continue
             by, at = each.author_and_time
-            kind = each.command.kind if each.command else f"member-{each.member_change}"
             undo = build_undo_request(each, before)
             touched = [] if undo else changed_api_paths(each)
-            text = describe_applied_entry(each)
-            self.record(kind, text, by, undo=undo, touched=touched, at=at, revision=each.revision)
+            self.record(each.kind, each.text, by, undo=undo, touched=touched, at=at, revision=each.revision)
         if new_upstreams:
             self.record("apply-file", f"{len(new_upstreams)} new upstreams added from a config file")
 

@@ -47,7 +47,7 @@ from lb.control.file_watcher import CHANGED, FileWatcher
 from lb.control.parser_client import ParserClient
 from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
 from lb.control.readiness import IsolationDetector
-from lb.control.reloader import Reloader, ReloaderDeps, Wait, listener_addresses, summarize_changes
+from lb.control.reloader import Reloader, ReloaderDeps, Wait, listener_addresses
 from lb.control.rollouts import RolloutManager, WaitForRollout
 from lb.control.supervisor_client import SupervisorClient
 from lb.control.ticket_secrets import TicketSecretRotator
@@ -69,6 +69,7 @@ from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import PURGES, ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory, Scope
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
+from lb.registry.describe import summarize_changes
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
 from lb.support.linux import malloc_trim

@@ -25,7 +25,7 @@ from lb.ipc.config_snapshot import (
     digest,
     pack,
 )
-from lb.registry import Registry
+from lb.registry import TABLES, Registry
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.wall_clock import wall_time
 
@@ -166,9 +166,7 @@ class SnapshotPublisher:
             self._snapshot is None
             or last is None
             or registry.upstreams is not last.upstreams
-            or registry.splits is not last.splits
-            or registry.blocks is not last.blocks
-            or registry.purges is not last.purges
+            or any(table.rows(registry) is not table.rows(last) for table in TABLES)
             or registry.members is not last.members  # Plugins can query the member count.
         ):
             return False

@@ -51,7 +51,6 @@ log = logging.getLogger(__name__)
 
 Wait = Callable[[], Awaitable[None]]
 
-CHANGES_LISTED_MAX = 5  # Changes listed in one log line; the rest are only counted.
 RELOADS_MAX = 8  # One runs and the others wait. Further reloads are rejected.
 APPLY_TIMEOUT_S = 5.0  # Time for workers to apply a reload; more if preparing it took longer.
 APPLY_S_PER_ROUTE = 0.001  # Workers build their routing tables in small steps between requests.
@@ -451,13 +450,6 @@ def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:
         if key not in reported and key[0] not in new
     ]
     return lines
-
-
-def summarize_changes(changes: Sequence[str]) -> str:
-    """Join the first few changes into one line, followed by a count of the rest."""
-    more = len(changes) - CHANGES_LISTED_MAX
-    named = "; ".join(changes[:CHANGES_LISTED_MAX]) or "nothing changed"
-    return named + (f"; and {more} more" if more > 0 else "")
 
 
 def _backend_addresses(config: Config) -> Collection[str]:

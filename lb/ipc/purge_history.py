@@ -8,7 +8,7 @@ of the instance share. See `lb.proxy.cache.purges` for the workers' side.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -46,15 +46,17 @@ class PurgeHistory:
         self._times: dict[tuple[str, Scope], float] = {
             (origin, tuple(scope)): at for at, origin, *scope in decode_purges(saved)
         }
-        self._registry_purges: Sequence[Purge] | None = None
+        self._registry_purges: Mapping[str, Purge] | None = None
         self.body = b""
 
-    def update(self, purges: Sequence[Purge], now: float) -> None:
+    def update(self, purges: Mapping[str, Purge], now: float) -> None:
         """Follow the registry's list of purges."""
         if purges is self._registry_purges:
             return
         self._registry_purges = purges
-        current = dict.fromkeys((f"{each.revision}@{each.at}", each.scope) for each in purges)
+        current = dict.fromkeys(
+            (f"{each.changed.revision}@{each.changed.at}", each.scope) for each in purges.values()
+        )
         new = [key for key in current if key not in self._times]
         renewed = {scope for _, scope in new}
         for key in tuple(self._times):

@@ -9,13 +9,13 @@ Suggested reading order:
 - `lease_expiry`: lease expiry and the mass-expiry guard.
 - `upstream_edit`, `state_machine`: apply one command.
 - `timed_changes`: temporary backend overrides.
-- `members`, `locks`, `rollouts`, `splits`, `blocks`, `purges`: cluster membership, distributed
-  locks, config rollouts, traffic splits, client blocks and cache purges.
+- `table`: replicated tables, such as `splits`, `client_blocks` and `purges`.
+- `members`, `locks`, `rollouts`: cluster membership, distributed locks and config rollouts.
 - `restore`, `revision_bump`: recovery from an older state.
-- `timers`: the leader's expiry timers.
+- `expiry_timers`: the leader's expiry timers.
 """
 
-from lb.registry.client_blocks import BlockClient
+from lb.registry.client_blocks import Block, BlockClient
 from lb.registry.codec import UnknownCommandError, decode_command, encode_command
 from lb.registry.commands import (
     ApplyFile,
@@ -34,6 +34,7 @@ from lb.registry.commands import (
     RaiseFeatureLevel,
     Refusal,
     RefusalCode,
+    RefusalError,
     RemoveBackend,
     RemoveUpstream,
     RenewLease,
@@ -49,109 +50,28 @@ from lb.registry.expiry_timers import LeaderTimers
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry
-from lb.registry.purges import PurgeCache
+from lb.registry.purges import Purge, PurgeCache
 from lb.registry.restore import restorable_parts
 from lb.registry.revision_bump import BumpRevision, revision_above_any_issued
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict
-from lb.registry.splits import SetSplits, Shares
-from lb.registry.state import Registry, registry_from_dict, state_hash
+from lb.registry.splits import SetSplits, Shares, Split
+from lb.registry.state import RESTORED_TABLES, TABLES, Registry, registry_from_dict, state_hash
 from lb.registry.state_machine import apply
 from lb.registry.values import (
     FEATURE_LEVEL,
     Actor,
     AppliedConfig,
     BackendEntry,
-    Block,
     ChangeStamp,
     DeclaredBackends,
     FileBackend,
     Lock,
     LockRequest,
     Member,
-    Purge,
     Rollout,
     RolloutStage,
     Source,
-    Split,
     UpstreamEntry,
     backends_by_key,
 )
-
-__all__ = [
-    "FEATURE_LEVEL",
-    "AcquireLock",
-    "Actor",
-    "AppliedConfig",
-    "ApplyFile",
-    "BackendChange",
-    "BackendEntry",
-    "BackendFields",
-    "Block",
-    "BlockClient",
-    "BumpRevision",
-    "ChangeStamp",
-    "Command",
-    "DeclaredBackends",
-    "DueLease",
-    "EndLocks",
-    "EndOverrides",
-    "EndRollout",
-    "ExpireLeases",
-    "ExpireRollout",
-    "FileBackend",
-    "IfMatch",
-    "LeaderTimers",
-    "Lock",
-    "LockRequest",
-    "Member",
-    "MigrateRegistry",
-    "MoveMember",
-    "Outcome",
-    "PatchBackend",
-    "PatchUpstream",
-    "ProposeRollout",
-    "Purge",
-    "PurgeCache",
-    "PutBackend",
-    "RaiseFeatureLevel",
-    "Refusal",
-    "RefusalCode",
-    "Registry",
-    "ReleaseLock",
-    "RemoveBackend",
-    "RemoveUpstream",
-    "RenewLease",
-    "Reply",
-    "Restore",
-    "Rollout",
-    "RolloutStage",
-    "SetElection",
-    "SetSplits",
-    "Shares",
-    "Source",
-    "Split",
-    "SyncFile",
-    "UnknownCommandError",
-    "UpstreamEntry",
-    "VoteOnRollout",
-    "affected_rollout",
-    "apply",
-    "apply_member_change",
-    "backends_by_key",
-    "command_from_dict",
-    "command_to_dict",
-    "decode_command",
-    "encode_command",
-    "encode_member_context",
-    "find_member",
-    "from_dict",
-    "member_change_stamp",
-    "registry_from_dict",
-    "required_feature_level",
-    "restorable_parts",
-    "revision_above_any_issued",
-    "state_hash",
-    "to_dict",
-    "to_full_dict",
-]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import ClassVar
 
-from lb.registry.commands import Command, Outcome, Refusal, RefusalCode, Reply
-from lb.registry.state import Registry
-from lb.registry.values import Block, ChangeStamp
-from lb.support.fast_dataclass import dataclass, replace
+from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, RegistryView, Reply
+from lb.registry.describe import format_time
+from lb.registry.table import Row, Table, TableCommand
+from lb.registry.validate import truncate_for_error
+from lb.registry.values import ChangeStamp
+from lb.support.fast_dataclass import dataclass
 
 BLOCKS_MAX = 10_000
 BLOCK_MAX_S = 30 * 86_400.0
@@ -17,51 +20,67 @@ BLOCK_MAX_S = 30 * 86_400.0
 _NETWORK = re.compile(r"[0-9a-f.:]{2,39}(/[0-9]{1,3})?")
 
 
+@dataclass(frozen=True, slots=True)
+class Block(Row):
+    """A block that rejects a client's requests until the wall-clock time `until`."""
+
+    until: float
+
+
+def _check_block(client: str, block: Block) -> None:
+    if _NETWORK.fullmatch(client) is None:
+        raise InvalidCommandError("a client must be an IP address or a CIDR network")
+    if not block.changed.at <= block.until <= block.changed.at + BLOCK_MAX_S:
+        raise InvalidCommandError(
+            f"a block must not last longer than {BLOCK_MAX_S / 86_400:.0f} days",
+            "to block a client permanently, use the ip_filter plugin in the config file",
+        )
+
+
+def _merge_blocks(current: Mapping[str, Block], saved: Mapping[str, Block], at: float) -> dict[str, Block]:
+    """Add a backup's unexpired blocks, so that a restore never unblocks a client."""
+    blocks = dict(current)
+    for client, block in saved.items():
+        if block.until > at and (client not in blocks or blocks[client].until < block.until):
+            blocks[client] = block
+    return blocks
+
+
+BLOCKS = Table(
+    name="blocks",
+    row_name="client block",
+    row_type=Block,
+    rows_max=BLOCKS_MAX,
+    check_row=_check_block,
+    describe_row=lambda client, block: f"client {client} is blocked until {format_time(int(block.until))}",
+    restore=_merge_blocks,
+)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BlockClient(Command):
+class BlockClient(TableCommand):
     """Block an IP address or network for `duration_s` seconds. A duration of 0 removes the block."""
 
     kind: ClassVar[str] = "block-client"
-    targets_upstream: ClassVar[bool] = False
+    table: ClassVar[Table[Block]] = BLOCKS
 
-    upstream: str = ""
     client: str
     duration_s: float = 0.0
 
+    def edits(self, registry: RegistryView, stamp: ChangeStamp) -> Mapping[str, Block | None]:
+        """Write or remove the block, and discard expired ones."""
+        blocks = BLOCKS.rows(registry)
+        expired = dict.fromkeys(client for client, block in blocks.items() if block.until <= self.at)
+        if self.duration_s:
+            return {**expired, self.client: Block(self.at + self.duration_s, changed=stamp)}
+        if self.client not in blocks or self.client in expired:
+            raise RefusalError(
+                RefusalCode.NOT_FOUND,
+                f"no block exists for exactly {truncate_for_error(self.client)}",
+                "run `lb client list` to see the blocked addresses and networks",
+            )
+        return {**expired, self.client: None}
 
-def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Reply]:
-    """Apply a `BlockClient` command and discard expired blocks."""
-    client, duration = command.client, command.duration_s
-    active = {name: each for name, each in registry.blocks.items() if each.until > command.at}
-    if refusal := check_block(client, duration) or _check_against_active_blocks(active, client, duration):
-        return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
-    revision = registry.revision + 1
-    active.pop(client, None)
-    if duration:
-        stamp = ChangeStamp(command.by, revision, command.at)
-        active[client] = Block(command.at + duration, stamp)
-    after = replace(registry, revision=revision, blocks=active)
-    return after, Reply(Outcome.CHANGED, revision, etag=revision)
-
-
-def check_block(client: str, duration: float) -> Refusal | None:
-    """Validate a block's client and duration in seconds. Return a refusal, or None if valid."""
-    if _NETWORK.fullmatch(client) is None:
-        return Refusal(RefusalCode.INVALID, "a client must be an IP address or a CIDR network")
-    if not 0 <= duration <= BLOCK_MAX_S:
-        days = f"{BLOCK_MAX_S / 86_400:.0f} days"
-        hint = "to block a client permanently, use the ip_filter plugin in the config file"
-        return Refusal(RefusalCode.INVALID, f"a block must not last longer than {days}", hint)
-    return None
-
-
-def _check_against_active_blocks(active: dict[str, Block], client: str, duration: float) -> Refusal | None:
-    if not duration and client not in active:
-        return Refusal(
-            RefusalCode.NOT_FOUND,
-            f"no block exists for exactly {client}",
-            "run `lb client list` to see the blocked addresses and networks",
-        )
-    if len(active) >= BLOCKS_MAX and client not in active:
-        return Refusal(RefusalCode.TOO_MANY, f"the limit of {BLOCKS_MAX:,} blocked clients has been reached")
-    return None
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        block = BLOCKS.rows(registry).get(self.client)
+        return BLOCKS.describe_row(self.client, block) if block else f"client {self.client} is unblocked"

@@ -11,11 +11,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import field, fields
 from enum import StrEnum
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, Protocol
 
 from lb.model import ElectionAlgorithm, State
+from lb.registry.describe import describe_backend_fields, summarize_changes
 from lb.registry.serialize import from_dict, to_dict
-from lb.registry.values import FEATURE_LEVEL, Actor, BackendEntry, FileBackendList, Lock, digest
+from lb.registry.values import (
+    FEATURE_LEVEL,
+    Actor,
+    BackendEntry,
+    FileBackendList,
+    Lock,
+    Member,
+    Rollout,
+    UpstreamEntry,
+    digest,
+)
 from lb.support.fast_dataclass import dataclass
 from lb.support.json_types import JsonDict
 
@@ -51,12 +62,29 @@ def field_requiring_feature_level(level: int, default: Any) -> Any:
     return field(default=default, metadata={SINCE: level})
 
 
+class RegistryView(Protocol):
+    """The parts of `state.Registry` that a command's own methods can read. See also `Table.rows`."""
+
+    @property
+    def revision(self) -> int: ...
+
+    @property
+    def upstreams(self) -> Mapping[str, UpstreamEntry]: ...
+
+    @property
+    def members(self) -> Mapping[int, Member]: ...
+
+    def rollout(self, id_: int) -> Rollout | None: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
     """
     Base class of all commands.
 
     Attributes:
+        kind: The tag of the stored command and the public kind of its event: the class name in
+            kebab case.
         needs_level: The feature level that the registry must have before the command is proposed,
             because a member stops at a command that it does not know. For fields that were added
             later, see `field_requiring_feature_level`.
@@ -70,9 +98,8 @@ class Command:
 
     kind: ClassVar[str]
     needs_level: ClassVar[int] = 1
-    targets_upstream: ClassVar[bool] = True
 
-    upstream: str
+    upstream: str = ""
     by: Actor
     at: float
     force: bool = False
@@ -81,16 +108,43 @@ class Command:
     idempotency_key: str | None = None
 
     def __init_subclass__(cls) -> None:
-        COMMANDS[cls.kind] = cls
+        if "kind" in vars(cls):
+            COMMANDS[cls.kind] = cls
 
     @property
     def idempotency_cache_key(self) -> str:
         """Where its result is recorded. Each token has its own keys, so none can read another's."""
         return f"{self.by.token}/{self.idempotency_key}"
 
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        """Describe the revision that this command created. `registry` is the state after it."""
+        raise NotImplementedError
+
+    def describe_backends(self, reply: Reply, registry: RegistryView) -> str:
+        """Describe the changes to backends in `reply`."""
+        parts = []
+        for change in reply.changes:
+            subject = change.key if self.upstream else f"{change.upstream} {change.key}"
+            if change.action == "changed":
+                entry = registry.upstreams[self.upstream or change.upstream].backends[change.key]
+                parts.append(f"{subject} {describe_backend_fields(entry, change.fields)}")
+            else:
+                parts.append(f"{subject} {change.action}")
+        return summarize_changes(parts or ["no backends changed"])
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PutBackend(Command):
+class UpstreamCommand(Command):
+    """Base class of the commands that are about a single upstream."""
+
+    upstream: str
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"{self.upstream}: {self.describe_backends(reply, registry)}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutBackend(UpstreamCommand):
     """
     Add or replace a backend. Unspecified fields get their defaults, but `state` is preserved.
 
@@ -106,7 +160,7 @@ class PutBackend(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PatchBackend(Command):
+class PatchBackend(UpstreamCommand):
     """Change the specified fields of one backend, for `duration_s` seconds if that is set."""
 
     kind: ClassVar[str] = "patch-backend"
@@ -117,7 +171,7 @@ class PatchBackend(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveBackend(Command):
+class RemoveBackend(UpstreamCommand):
     """Remove a backend."""
 
     kind: ClassVar[str] = "remove-backend"
@@ -126,7 +180,7 @@ class RemoveBackend(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PatchUpstream(Command):
+class PatchUpstream(UpstreamCommand):
     """Change several backends in one revision. An edit whose fields are None removes one."""
 
     kind: ClassVar[str] = "patch-upstream"
@@ -135,7 +189,7 @@ class PatchUpstream(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ApplyFile(Command):
+class ApplyFile(UpstreamCommand):
     """
     Report that an instance's config file changed from `previous` to `declared`.
 
@@ -152,7 +206,7 @@ class ApplyFile(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SyncFile(Command):
+class SyncFile(UpstreamCommand):
     """Unconditionally make this file the last-applied config (`lb config sync`)."""
 
     kind: ClassVar[str] = "sync-file"
@@ -162,16 +216,19 @@ class SyncFile(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveUpstream(Command):
+class RemoveUpstream(UpstreamCommand):
     """Remove an upstream. `used_by` lists the live members whose config still declares it."""
 
     kind: ClassVar[str] = "remove-upstream"
 
     used_by: tuple[str, ...] = ()
 
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"{self.upstream}: upstream removed from the registry"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RenewLease(Command):
+class RenewLease(UpstreamCommand):
     """
     Renew a backend's lease through the log.
 
@@ -182,6 +239,9 @@ class RenewLease(Command):
     kind: ClassVar[str] = "renew-lease"
 
     key: str
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"{self.upstream}: lease of {self.key} renewed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,13 +255,14 @@ class ExpireLeases(Command):
     """
 
     kind: ClassVar[str] = "expire-leases"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     by: Actor = LEASE_ACTOR
     term: int
     due: tuple[DueLease, ...]
     witnessed: tuple[tuple[str, str], ...] = ()
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"lease expired: {self.describe_backends(reply, registry)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -213,10 +274,11 @@ class EndOverrides(Command):
     """
 
     kind: ClassVar[str] = "end-overrides"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     due: tuple[tuple[str, str, float], ...]
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"temporary change expired: {self.describe_backends(reply, registry)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -224,9 +286,7 @@ class RaiseFeatureLevel(Command):
     """Raise the feature level to `level`, once every member has reported that it supports it."""
 
     kind: ClassVar[str] = "raise-feature-level"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     level: int
 
     def __post_init__(self) -> None:
@@ -235,16 +295,20 @@ class RaiseFeatureLevel(Command):
                 f"feature level {self.level} is not supported; this version supports up to {FEATURE_LEVEL}"
             )
 
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"cluster feature level set to {self.level}"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetElection(Command):
     """Switch the election algorithm, once the config files of all members specify it."""
 
     kind: ClassVar[str] = "set-election"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     algorithm: ElectionAlgorithm
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"election algorithm set to {self.algorithm.title()}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,11 +316,12 @@ class MoveMember(Command):
     """Change a member's peer address to the one in that member's config."""
 
     kind: ClassVar[str] = "move-member"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     member: int
     address: str
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"member {registry.members[self.member].name} changed its address to {self.address or 'none'}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -268,10 +333,11 @@ class Restore(Command):
     """
 
     kind: ClassVar[str] = "restore"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     content: JsonDict
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"restored from a backup: {self.describe_backends(reply, registry)}"
 
 
 class Outcome(StrEnum):
@@ -308,6 +374,21 @@ class Refusal:
     code: RefusalCode
     detail: str
     hint: str = ""
+
+
+class RefusalError(Exception):
+    """Aborts a command with a refusal. `apply` turns it into a reply."""
+
+    def __init__(self, code: RefusalCode, detail: str, hint: str = "") -> None:
+        super().__init__(detail)
+        self.refusal = Refusal(code, detail, hint)
+
+
+class InvalidCommandError(RefusalError):
+    """Refuses a command that is malformed."""
+
+    def __init__(self, detail: str, hint: str = "") -> None:
+        super().__init__(RefusalCode.INVALID, detail, hint)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,9 +16,20 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import ClassVar, Final
 
-from lb.registry.commands import LEASE_ACTOR, Command, Outcome, Refusal, RefusalCode, Reply
+from lb.registry.commands import (
+    LEASE_ACTOR,
+    Command,
+    InvalidCommandError,
+    Outcome,
+    Refusal,
+    RefusalCode,
+    RefusalError,
+    RegistryView,
+    Reply,
+)
+from lb.registry.describe import summarize_changes
 from lb.registry.state import Registry
-from lb.registry.validate import QUOTED_LENGTH_MAX, TTL_MAX, TTL_MIN, is_valid_name, is_valid_text
+from lb.registry.validate import TTL_MAX, TTL_MIN, is_valid_name, is_valid_text, truncate_for_error
 from lb.registry.values import Actor, Lock, LockRequest
 from lb.support.fast_dataclass import dataclass, replace
 
@@ -33,13 +44,24 @@ LockEnd = tuple[str, str]  # (lock name, request that stops holding or waiting)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AcquireLock(Command):
+class _ChangesLocks(Command):
+    """Base class of the lock commands."""
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return summarize_changes(
+            [
+                f"lock {name} is held by {_describe_holder(lock)}" if lock else f"lock {name} was released"
+                for name, lock in reply.locks.items()
+            ]
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AcquireLock(_ChangesLocks):
     """Acquire a lock, waiting up to `wait` seconds. An idempotency key is required."""
 
     kind: ClassVar[str] = "acquire-lock"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     lock: str
     owner: str
     ttl: float
@@ -48,23 +70,21 @@ class AcquireLock(Command):
     @property
     def request(self) -> str:
         """The identifier of this request, which is the same for its retries."""
-        return f"{self.by.token}/{self.idempotency_key}"
+        return self.idempotency_cache_key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReleaseLock(Command):
+class ReleaseLock(_ChangesLocks):
     """Release a lock if `token` is its fencing token, or unconditionally with `force`."""
 
     kind: ClassVar[str] = "release-lock"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     lock: str
     token: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndLocks(Command):
+class EndLocks(_ChangesLocks):
     """
     Remove abandoned requests, whether they hold a lock or are waiting for it.
 
@@ -73,9 +93,7 @@ class EndLocks(Command):
     """
 
     kind: ClassVar[str] = "end-locks"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     by: Actor = LEASE_ACTOR
     requests: tuple[LockEnd, ...]
     term: int = 0
@@ -135,12 +153,10 @@ def reply_to_acquire_retry(registry: Registry, command: AcquireLock, refusal: Re
 def _acquire(registry: Registry, command: AcquireLock) -> tuple[Registry, Reply]:
     name, lock = command.lock, registry.locks.get(command.lock)
     requester = LockRequest(command.owner, float(command.ttl), command.request, command.by)
-    if refusal := _check_acquire(command):
-        return _refuse(registry, refusal)
+    _check_acquire(command)
     if lock is None:
         if len(registry.locks) >= LOCKS_MAX:
-            refusal = Refusal(RefusalCode.TOO_MANY, f"the limit of {LOCKS_MAX} held locks has been reached")
-            return _refuse(registry, refusal)
+            raise RefusalError(RefusalCode.TOO_MANY, f"the limit of {LOCKS_MAX} held locks has been reached")
         lock = Lock(requester, registry.revision + 1, command.at)
         return _store_changed_locks(registry, {name: lock}, Outcome.CREATED)
     if not command.wait:
@@ -157,9 +173,7 @@ def _acquire(registry: Registry, command: AcquireLock) -> tuple[Registry, Reply]
 def _release(registry: Registry, command: ReleaseLock) -> tuple[Registry, Reply]:
     name, lock = command.lock, registry.locks.get(command.lock)
     if command.force and lock is None:
-        return _refuse(
-            registry, Refusal(RefusalCode.NOT_FOUND, f"lock {_truncate_for_error(name)} is not held")
-        )
+        raise RefusalError(RefusalCode.NOT_FOUND, f"lock {truncate_for_error(name)} is not held")
     if not command.force and (lock is None or lock.token != command.token):
         return _refuse(registry, lock_lost_refusal(name, command.token, lock), {name: lock})
     assert lock is not None
@@ -210,54 +224,47 @@ def _store_changed_locks(
     return after, Reply(outcome, after.revision, locks=touched)
 
 
-def _refuse(
-    registry: Registry, refusal: Refusal, locks: Mapping[str, Lock | None] | None = None
-) -> tuple[Registry, Reply]:
-    return registry, Reply(Outcome.REFUSED, registry.revision, refusal, locks=locks or {})
+def _refuse(registry: Registry, refusal: Refusal, locks: Mapping[str, Lock | None]) -> tuple[Registry, Reply]:
+    return registry, Reply(Outcome.REFUSED, registry.revision, refusal, locks=locks)
+
+
+def _describe_holder(lock: Lock) -> str:
+    return f"{lock.holder.owner} with fencing token {lock.token}"
 
 
 def lock_held_refusal(name: str, lock: Lock) -> Refusal:
     """Build the refusal for a lock that another owner holds."""
     return Refusal(
         RefusalCode.LOCK_HELD,
-        f"lock {name} is held by {lock.holder.owner} with fencing token {lock.token}",
+        f"lock {name} is held by {_describe_holder(lock)}",
         "to wait for the lock, use `lb lock run --wait 30s`, or ?wait=30s in the admin API",
     )
 
 
 def lock_lost_refusal(name: str, token: int, lock: Lock | None) -> Refusal:
     """Build the refusal for a fencing token that does not hold the lock."""
-    now = f"held by {lock.holder.owner} with fencing token {lock.token}" if lock else "free"
+    now = f"held by {_describe_holder(lock)}" if lock else "free"
     return Refusal(
         RefusalCode.LOCK_LOST,
-        f"fencing token {token} is not valid for lock {_truncate_for_error(name)}, which is {now}",
+        f"fencing token {token} is not valid for lock {truncate_for_error(name)}, which is {now}",
         "stop the work that the lock protects, and acquire the lock again before you continue",
     )
 
 
-def _check_acquire(command: AcquireLock) -> Refusal | None:
+def _check_acquire(command: AcquireLock) -> None:
     if not is_valid_name(command.lock):
-        return _invalid_refusal(
-            f'"{_truncate_for_error(command.lock)}" is not a valid lock name',
+        raise InvalidCommandError(
+            f'"{truncate_for_error(command.lock)}" is not a valid lock name',
             "a name must have at most 63 characters: letters, digits, _ - and .",
         )
     if not command.owner or not is_valid_text(command.owner, OWNER_LENGTH_MAX):
-        return _invalid_refusal(f"the owner must be a string of 1 to {OWNER_LENGTH_MAX} characters")
+        raise InvalidCommandError(f"the owner must be a string of 1 to {OWNER_LENGTH_MAX} characters")
     if type(command.ttl) not in (int, float) or not TTL_MIN <= command.ttl <= TTL_MAX:
-        return _invalid_refusal(
+        raise InvalidCommandError(
             f"the ttl of a lock must be from {TTL_MIN} s to {TTL_MAX // 3600} h",
             "renew the lock at intervals of one third of the ttl",
         )
     if type(command.wait) not in (int, float) or not 0 <= command.wait <= LOCK_WAIT_MAX_S:
-        return _invalid_refusal(f"the wait for a lock must not exceed {LOCK_WAIT_MAX_S // 60} minutes")
+        raise InvalidCommandError(f"the wait for a lock must not exceed {LOCK_WAIT_MAX_S // 60} minutes")
     if command.idempotency_key is None:
-        return _invalid_refusal("acquiring a lock requires an idempotency key")
-    return None
-
-
-def _invalid_refusal(detail: str, hint: str = "") -> Refusal:
-    return Refusal(RefusalCode.INVALID, detail, hint)
-
-
-def _truncate_for_error(name: str) -> str:
-    return name[:QUOTED_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
+        raise InvalidCommandError("acquiring a lock requires an idempotency key")

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from lb.registry.commands import Command, Outcome, Refusal, RefusalCode, Reply
+from lb.registry.commands import (
+    Command,
+    InvalidCommandError,
+    Outcome,
+    Refusal,
+    RefusalCode,
+    RegistryView,
+    Reply,
+)
 from lb.registry.state import Registry
 from lb.registry.validate import is_valid_text
 from lb.support.fast_dataclass import dataclass, replace
@@ -17,17 +25,17 @@ class MigrateRegistry(Command):
     """Reject further writes because the registry has moved to `to`. An empty `to` undoes this."""
 
     kind: ClassVar[str] = "migrate-registry"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     to: str = ""
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"registry migrated to {self.to or 'its previous location'}"
 
 
 def mark_registry_moved(registry: Registry, command: MigrateRegistry) -> tuple[Registry, Reply]:
     """Apply a `MigrateRegistry` command."""
     if not is_valid_text(command.to, LOCATION_LENGTH_MAX):
-        refusal = Refusal(RefusalCode.INVALID, "the migration destination is not valid")
-        return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
+        raise InvalidCommandError("the migration destination is not valid")
     if command.to == registry.migrated_to:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
     after = replace(registry, revision=registry.revision + 1, migrated_to=command.to)

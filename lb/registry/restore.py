@@ -1,9 +1,9 @@
 """
 Restores the contents of a registry from a backup.
 
-Upstreams, backends and traffic splits are replaced by those in the backup. Its client blocks are
-added to the current ones. Rollouts are restored only if the registry has none, as after the loss of
-all disks. The remaining state concerns the cluster itself and is preserved.
+Upstreams and backends are replaced by those in the backup, and each table follows its own
+`Table.restore`. Rollouts are restored only if the registry has none, as after the loss of all disks.
+The remaining state concerns the cluster itself and is preserved.
 
 Items that already match the backup keep their revision. The others get the revision of the restore,
 which is higher than any that may have been issued since (see `revision_bump`). Restored backends get
@@ -14,29 +14,26 @@ from __future__ import annotations
 
 from typing import Any
 
-from lb.registry.client_blocks import BLOCKS_MAX, check_block
-from lb.registry.commands import RefusalCode, Restore
+from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, Restore
 from lb.registry.revision_bump import revision_above_any_issued
-from lb.registry.splits import SPLITS_MAX, check_shares
-from lb.registry.state import Registry, registry_from_dict
-from lb.registry.upstream_edit import WRITTEN_FIELDS, RefusalError, UpstreamEdit
+from lb.registry.state import RESTORED_TABLES, TABLES, Registry, registry_from_dict
+from lb.registry.upstream_edit import WRITTEN_FIELDS, UpstreamEdit
 from lb.registry.validate import check_backend_entry, check_file_backends, is_valid_name
 from lb.registry.values import (
     PAST_VIEWS_MAX,
     UPSTREAMS_MAX,
-    AppliedConfig,
     BackendEntry,
-    Block,
     ChangeStamp,
     Rollout,
     RolloutStage,
-    Split,
     UpstreamEntry,
 )
 from lb.support.fast_dataclass import replace
 
 # These fields are never restored, so they are omitted to keep the log entry small.
-NOT_RESTORED = ("idempotency_results", "locks", "purges", "removed_members")
+NOT_RESTORED = {"idempotency_results", "locks", "removed_members"} | {
+    each.name for each in TABLES if each.is_history
+}
 
 
 def restorable_parts(backup: dict[str, Any]) -> dict[str, Any]:
@@ -61,10 +58,13 @@ def plan_restore(
     content = _parse_backup(command.content, registry.feature_level)
     revision = revision_above_any_issued(content, command.at, registry.revision)
     stamp = ChangeStamp(command.by, revision + 1, command.at)
+    tables: dict[str, Any] = {
+        table.name: table.restored_rows(table.rows(registry), table.rows(content), stamp)
+        for table in RESTORED_TABLES
+    }
     base = replace(
         registry,
-        splits=_restore_splits(registry, content, stamp),
-        blocks=_restore_blocks(registry, content, stamp),
+        **tables,
         rollouts=registry.rollouts or _restorable_rollouts(content),
         lease_generation=max(registry.lease_generation, content.lease_generation),
     )
@@ -86,25 +86,6 @@ def is_own_backup(registry: Registry, content: Registry) -> bool:
     return content.id == registry.id and content.revision <= registry.revision
 
 
-def _restore_splits(registry: Registry, content: Registry, stamp: ChangeStamp) -> dict[str, Split]:
-    current = registry.splits
-    return {
-        route: current[route]
-        if route in current and current[route].shares == split.shares
-        else replace(split, changed=stamp)
-        for route, split in content.splits.items()
-    }
-
-
-def _restore_blocks(registry: Registry, content: Registry, stamp: ChangeStamp) -> dict[str, Block]:
-    blocks = dict(registry.blocks)
-    for client, block in content.blocks.items():
-        known = blocks.get(client)
-        if block.until > stamp.at and (known is None or known.until < block.until):
-            blocks[client] = replace(block, changed=stamp)
-    return blocks
-
-
 def _restorable_rollouts(content: Registry) -> tuple[Rollout, ...]:
     """Return the backup's rollouts except those still voting, whose voters may be gone."""
     return tuple(each for each in content.rollouts if each.stage is not RolloutStage.VOTING)
@@ -120,13 +101,9 @@ def _restore_upstream(edit: UpstreamEdit, content: UpstreamEntry, stamp: ChangeS
             continue
         lease = edit.next_lease_generation() if entry.ttl is not None else 0
         edit.put(key, replace(entry, changed=stamp, suspect=False, lease=lease))
-    view = content.last_applied
-    if (
-        view is None
-        or edit.last_applied is None
-        or replace(view, changed=edit.last_applied.changed) != edit.last_applied
-    ):
-        edit.last_applied = view and replace(view, changed=stamp)
+    saved, current = content.last_applied, edit.last_applied
+    if saved is None or current is None or replace(saved, changed=current.changed) != current:
+        edit.last_applied = saved and replace(saved, changed=stamp)
 
 
 def _is_same_backend(one: BackendEntry, other: BackendEntry) -> bool:
@@ -134,61 +111,49 @@ def _is_same_backend(one: BackendEntry, other: BackendEntry) -> bool:
 
 
 def _parse_backup(data: Any, level: int) -> Registry:
+    subject = ""  # The upstream or table that is being checked.
     try:
         if data.get("feature_level", 1) > level:
-            raise _invalid_backup(
+            raise InvalidCommandError(
                 f"it requires feature level {data['feature_level']}, but this cluster has level {level}"
             )
         content = registry_from_dict(data)
+        if not all(map(is_valid_name, content.upstreams)):
+            raise InvalidCommandError("it contains an invalid upstream name")
         for name, upstream in content.upstreams.items():
-            if not is_valid_name(name):
-                raise _invalid_backup("it contains an invalid upstream name")
-            for entry in upstream.backends.values():
-                if problem := check_backend_entry(entry):
-                    raise _invalid_backup(f"{name}: {problem.detail}")
-            if upstream.last_applied is not None:
-                _check_applied_config(name, upstream.last_applied)
-        _check_splits_and_blocks(content)
+            subject = f"{name}: "
+            _check_upstream(upstream)
+        for table in RESTORED_TABLES:
+            subject = f"{table.name}: "
+            for key, row in table.rows(content).items():
+                table.check_row(key, row)
+    except RefusalError as error:
+        raise _invalid_backup(subject + error.refusal.detail) from None
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise _invalid_backup(f"a field is missing or has the wrong type ({error!r})") from error
-    if len(content.upstreams) > UPSTREAMS_MAX:
-        raise RefusalError(
-            RefusalCode.TOO_MANY, f"the cluster state can have at most {UPSTREAMS_MAX} upstreams"
-        )
+    sizes = [(len(table.rows(content)), table.rows_max, table.row_name) for table in RESTORED_TABLES]
+    for size, limit, noun in ((len(content.upstreams), UPSTREAMS_MAX, "upstream"), *sizes):
+        if size > limit:
+            raise RefusalError(RefusalCode.TOO_MANY, f"the backup exceeds the limit of {limit:,} {noun}s")
     return content
 
 
-def _check_splits_and_blocks(content: Registry) -> None:
-    """Validate the backup's traffic splits and client blocks."""
-    splits = (check_shares(route, split.shares) for route, split in content.splits.items())
-    blocks = (
-        check_block(client, max(0.0, block.until - block.changed.at))
-        for client, block in content.blocks.items()
-    )
-    if problem := next(filter(None, (*splits, *blocks)), None):
-        raise _invalid_backup(problem.detail)
-    if len(content.splits) > SPLITS_MAX or len(content.blocks) > BLOCKS_MAX:
-        raise RefusalError(
-            RefusalCode.TOO_MANY, "the backup exceeds the limit on traffic splits or client blocks"
-        )
-
-
-def _check_applied_config(name: str, view: AppliedConfig) -> None:
-    if problem := check_file_backends(view.declared.values()):
-        raise _invalid_backup(f"{name}: {problem.detail}")
-    digests = (*view.past_digests, *view.merged_digests)
+def _check_upstream(upstream: UpstreamEntry) -> None:
+    for entry in upstream.backends.values():
+        check_backend_entry(entry)
+    if (applied := upstream.last_applied) is None:
+        return
+    check_file_backends(applied.declared.values())
     valid = (
-        type(view.serial) is int
-        and all(type(digest) is str for digest in digests)
-        and all(type(backend.backup) is bool for backend in view.declared.values())
+        type(applied.serial) is int
+        and all(type(digest) is str for digest in (*applied.past_digests, *applied.merged_digests))
+        and all(type(backend.backup) is bool for backend in applied.declared.values())
     )
-    if not valid or max(len(view.past_digests), len(view.merged_digests)) > PAST_VIEWS_MAX:
-        raise _invalid_backup(
-            f"upstream {name}: the backup's record of the config file's backends is invalid"
-        )
+    if not valid or max(len(applied.past_digests), len(applied.merged_digests)) > PAST_VIEWS_MAX:
+        raise InvalidCommandError("the backup's record of the config file's backends is invalid")
 
 
 def _invalid_backup(detail: str) -> RefusalError:
-    return RefusalError(
-        RefusalCode.INVALID, f"invalid registry backup: {detail}", "create a backup with `lb cluster backup`"
+    return InvalidCommandError(
+        f"invalid registry backup: {detail}", "create a backup with `lb cluster backup`"
     )

@@ -8,13 +8,13 @@ depends on the time, so two recoveries from the same state issue different revis
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import ClassVar
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar
 
-from lb.registry.commands import Command, Outcome, Reply
-from lb.registry.state import Registry
-from lb.registry.values import UpstreamEntry
-from lb.support.fast_dataclass import dataclass, replace
+from lb.registry.commands import Command, Outcome, RegistryView, Reply
+from lb.registry.state import RESTORED_TABLES, TABLES, Registry
+from lb.support.fast_dataclass import dataclass
 
 REVISION_BUMP = 1_000_000
 REVISIONS_PER_S = 1_000  # Assumed upper bound on a cluster's sustained rate of revisions.
@@ -25,10 +25,11 @@ class BumpRevision(Command):
     """Bump the revision well past `highest_known`, the highest one known. This invalidates all ETags."""
 
     kind: ClassVar[str] = "bump-revision"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     highest_known: int = 0
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"revision bumped to {reply.revision}"
 
 
 def revision_above_any_issued(registry: Registry, at: float, highest_known: int = 0) -> int:
@@ -44,9 +45,8 @@ def _change_times(registry: Registry) -> Iterator[float]:
         if upstream.last_applied is not None:
             yield upstream.last_applied.changed.at
     yield from (lock.at for lock in registry.locks.values())
-    yield from (purge.at for purge in registry.purges)
-    for each in (registry.members, registry.splits, registry.blocks):
-        yield from (value.changed.at for value in each.values())
+    yield from (member.changed.at for member in registry.members.values())
+    yield from (row.changed.at for table in TABLES for row in table.rows(registry).values())
 
 
 def apply_revision_bump(registry: Registry, command: BumpRevision) -> tuple[Registry, Reply]:
@@ -58,16 +58,15 @@ def apply_revision_bump(registry: Registry, command: BumpRevision) -> tuple[Regi
 def set_all_etag_revisions(registry: Registry, revision: int) -> Registry:
     """Set `revision` on the registry and everything with an ETag, invalidating older ETags."""
 
-    def restamp(upstream: UpstreamEntry) -> UpstreamEntry:
-        backends = {
-            key: replace(entry, changed=replace(entry.changed, revision=revision))
-            for key, entry in upstream.backends.items()
+    def restamp(items: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            key: replace(each, changed=replace(each.changed, revision=revision))
+            for key, each in items.items()
         }
-        return replace(upstream, revision=revision, backends=backends)
 
-    upstreams = {name: restamp(upstream) for name, upstream in registry.upstreams.items()}
-    splits = {
-        route: replace(split, changed=replace(split.changed, revision=revision))
-        for route, split in registry.splits.items()
+    upstreams = {
+        name: replace(upstream, revision=revision, backends=restamp(upstream.backends))
+        for name, upstream in registry.upstreams.items()
     }
-    return replace(registry, revision=revision, upstreams=upstreams, splits=splits)
+    tables: dict[str, Any] = {table.name: restamp(table.rows(registry)) for table in RESTORED_TABLES}
+    return replace(registry, revision=revision, upstreams=upstreams, **tables)

@@ -17,9 +17,19 @@ from collections.abc import Iterable
 from typing import ClassVar
 
 from lb.registry import file_merge
-from lb.registry.commands import ROLLOUT_ACTOR, BackendChange, Command, Outcome, RefusalCode, Reply
+from lb.registry.commands import (
+    ROLLOUT_ACTOR,
+    BackendChange,
+    Command,
+    InvalidCommandError,
+    Outcome,
+    RefusalCode,
+    RefusalError,
+    RegistryView,
+    Reply,
+)
 from lb.registry.state import Registry
-from lb.registry.upstream_edit import RefusalError, UpstreamEdit, check_active_min, check_size_limits
+from lb.registry.upstream_edit import UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import check_file_backends, is_valid_name, is_valid_text
 from lb.registry.values import (
     DIGEST_LENGTH,
@@ -47,13 +57,27 @@ VOTERS_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProposeRollout(Command):
+class _ChangesRollout(Command):
+    """Base class of the rollout commands."""
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        rollout = affected_rollout(self, registry)
+        if rollout is None:
+            return "a rollout has ended"  # It was the oldest one, so it was dropped immediately.
+        text = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
+        if rollout.stage is RolloutStage.VOTING:
+            text += f", {len(rollout.votes) - len(rollout.pending_voters)} of {len(rollout.votes)} have voted"
+        elif rollout.reason:
+            text += f": {rollout.reason}"
+        return f"{text}; {self.describe_backends(reply, registry)}" if reply.changes else text
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProposeRollout(_ChangesRollout):
     """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
     kind: ClassVar[str] = "propose-rollout"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     name: str
     config: str
     voters: tuple[str, ...]
@@ -61,7 +85,7 @@ class ProposeRollout(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VoteOnRollout(Command):
+class VoteOnRollout(_ChangesRollout):
     """
     The vote of `by.member` on a rollout. `rejection` is the reason for rejection, or empty for yes.
 
@@ -70,9 +94,7 @@ class VoteOnRollout(Command):
     """
 
     kind: ClassVar[str] = "vote-on-rollout"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     rollout: int
     rejection: str = ""
     digest: str = ""
@@ -80,19 +102,17 @@ class VoteOnRollout(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndRollout(Command):
+class EndRollout(_ChangesRollout):
     """An operator's action on a rollout. `action` is "confirm", "rollback" or "detach"."""
 
     kind: ClassVar[str] = "end-rollout"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     rollout: int
     action: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExpireRollout(Command):
+class ExpireRollout(_ChangesRollout):
     """
     Time out a rollout. The leader of `term` proposes this command, and it is never forwarded.
 
@@ -100,9 +120,7 @@ class ExpireRollout(Command):
     """
 
     kind: ClassVar[str] = "expire-rollout"
-    targets_upstream: ClassVar[bool] = False
 
-    upstream: str = ""
     by: Actor = ROLLOUT_ACTOR
     term: int
     rollout: int
@@ -161,14 +179,12 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
     if rollout.stage is not RolloutStage.VOTING or rollout.votes.get(voter) is not None:
         return _unchanged_reply(registry)  # The rollout is already decided, or this is a duplicate vote.
     if voter not in rollout.votes:
-        raise RefusalError(
-            RefusalCode.INVALID,
+        raise InvalidCommandError(
             f"{voter} is not a voter for {describe_rollout(rollout)}: it was not asked to validate "
             "that config",
         )
     if command.declared is None and not command.rejection and voter == rollout.proposed.by.member:
-        raise RefusalError(
-            RefusalCode.INVALID,
+        raise InvalidCommandError(
             "the instance that proposes a rollout must report its backends (those that "
             "the new config defines)",
         )
@@ -197,8 +213,7 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
     assert declared is not None, "internal error: the rollout's proposer has not voted"
     digest = declared.digest()
     if others := [name for name, vote in rollout.votes.items() if vote and vote.digest != digest]:
-        raise RefusalError(
-            RefusalCode.INVALID,
+        raise InvalidCommandError(
             f"the config produces different backends on {', '.join(others)} than on "
             f"{rollout.proposed.by.member}",
         )
@@ -341,37 +356,28 @@ def _restore_backend(old: BackendEntry, current: BackendEntry | None, stamp: Cha
 
 def _check_proposal(command: ProposeRollout) -> None:
     config, within, voters = command.config, command.confirm_within, command.voters
-    valid = is_valid_text(config, CONFIG_BYTES_MAX) and len(config.encode()) <= CONFIG_BYTES_MAX
-    _require(bool(config) and valid, "a rollout must have a config of at most 1 MiB")
-    _require(
-        is_valid_text(command.name, NAME_LENGTH_MAX),
-        f"the file name must have at most {NAME_LENGTH_MAX} characters",
-    )
-    _require(
-        not within or CONFIRM_MIN <= within <= CONFIRM_MAX,
-        f"confirm_within must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds",
-    )
-    _require(
-        command.by.member in voters and len(voters) <= VOTERS_MAX and all(map(is_valid_name, voters)),
-        "a rollout's voters (the instances that validate the new config) must include "
-        "the instance that proposes it",
-    )
+    if not config or not is_valid_text(config, CONFIG_BYTES_MAX) or len(config.encode()) > CONFIG_BYTES_MAX:
+        raise InvalidCommandError("a rollout must have a config of at most 1 MiB")
+    if not is_valid_text(command.name, NAME_LENGTH_MAX):
+        raise InvalidCommandError(f"the file name must have at most {NAME_LENGTH_MAX} characters")
+    if within and not CONFIRM_MIN <= within <= CONFIRM_MAX:
+        raise InvalidCommandError(f"confirm_within must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds")
+    if command.by.member not in voters or len(voters) > VOTERS_MAX or not all(map(is_valid_name, voters)):
+        raise InvalidCommandError(
+            "a rollout's voters (the instances that validate the new config) must include "
+            "the instance that proposes it"
+        )
 
 
 def _check_vote(command: VoteOnRollout) -> None:
-    fits = is_valid_text(command.rejection, REASON_LENGTH_MAX) and is_valid_text(
-        command.digest, DIGEST_LENGTH
-    )
-    _require(fits, f"a reason must have at most {REASON_LENGTH_MAX} characters")
+    if not (
+        is_valid_text(command.rejection, REASON_LENGTH_MAX) and is_valid_text(command.digest, DIGEST_LENGTH)
+    ):
+        raise InvalidCommandError(f"a reason must have at most {REASON_LENGTH_MAX} characters")
     for name, backends in command.declared.upstreams.items() if command.declared else ():
-        _require(is_valid_name(name), "an upstream must have a valid name")
-        if problem := check_file_backends(backends or ()):
-            raise RefusalError(problem.code, problem.detail, problem.hint)
-
-
-def _require(condition: bool, rule: str) -> None:
-    if not condition:
-        raise RefusalError(RefusalCode.INVALID, rule)
+        if not is_valid_name(name):
+            raise InvalidCommandError("an upstream must have a valid name")
+        check_file_backends(backends or ())
 
 
 # State updates
@@ -447,7 +453,7 @@ def pending_rollout_id(registry: Registry, applied: int, failed: int | None) -> 
     return None if wanted in (applied, failed) else wanted
 
 
-def affected_rollout(command: Command, registry: Registry) -> Rollout | None:
+def affected_rollout(command: Command, registry: RegistryView) -> Rollout | None:
     """Return the rollout that a command affected, or None. `registry` is the state after it."""
     match command:
         case ProposeRollout():

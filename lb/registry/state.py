@@ -7,17 +7,18 @@ from dataclasses import field
 from typing import Annotated, Any
 
 from lb.model import ElectionAlgorithm
+from lb.registry.client_blocks import BLOCKS, Block
 from lb.registry.idempotency import IdempotencyCache
+from lb.registry.purges import PURGES, Purge
 from lb.registry.serialize import from_dict, to_dict
+from lb.registry.splits import SPLITS, Split
+from lb.registry.table import Table
 from lb.registry.values import (
     FEATURE_LEVEL,
-    Block,
     Lock,
     Member,
-    Purge,
     Rollout,
     RolloutStage,
-    Split,
     UpstreamEntry,
     digest_chunks,
     encode,
@@ -25,6 +26,8 @@ from lb.registry.values import (
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.json_types import JsonDict
 
+TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, PURGES)
+RESTORED_TABLES = tuple(table for table in TABLES if not table.is_history)
 CHUNK_DEPTH = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 
 
@@ -34,13 +37,13 @@ class Registry:
     The immutable replicated state. `lb.registry.apply` returns the next version.
 
     Attributes:
-        revision: Increases by one for each change to an upstream, a backend, a lock holder or the
-            membership. Changes to the last-applied config, idempotency results, lease renewals and
-            lock queues do not increase it.
+        revision: Increases by one for each change to an upstream, a backend, a lock holder, a
+            table or the membership. Changes to the last-applied config, idempotency results, lease
+            renewals and lock queues do not increase it.
         removed_members: The IDs of the last `REMOVED_MAX` removed members, newest last.
         feature_level: The feature level that every member must support.
         lease_generation: The number of leases ever granted, used as the lease generation counter.
-        rollouts: Recent rollouts in offer order. At most one is voting and at most one is active.
+        rollouts: Recent rollouts in proposal order. At most one is voting and at most one is active.
     """
 
     id: str
@@ -53,12 +56,12 @@ class Registry:
     lease_generation: int = 0
     locks: Mapping[str, Lock] = field(default_factory=dict)
     rollouts: tuple[Rollout, ...] = ()
-    splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
-    # By client; may include expired ones.
-    blocks: Mapping[str, Block] = field(default_factory=dict)
-    purges: tuple[Purge, ...] = ()  # The latest purge of each scope, newest last.
     election: ElectionAlgorithm = "raft"  # Initially set when the cluster is bootstrapped.
     migrated_to: str = ""  # The store that the registry has moved to; see `migration`.
+    # The rows of each table in `TABLES`.
+    splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
+    blocks: Mapping[str, Block] = field(default_factory=dict)  # By client; may include expired ones.
+    purges: Annotated[Mapping[str, Purge], "key"] = field(default_factory=dict)
 
     def rollout(self, id_: int) -> Rollout | None:
         """Return the rollout with this ID, or None if it is unknown or no longer retained."""

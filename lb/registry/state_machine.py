@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from lb.model import State
 from lb.registry import file_merge, timed_changes
-from lb.registry.client_blocks import BlockClient, block_client
 from lb.registry.commands import (
     ApplyFile,
     BackendChange,
@@ -22,6 +21,7 @@ from lb.registry.commands import (
     Command,
     EndOverrides,
     ExpireLeases,
+    InvalidCommandError,
     MoveMember,
     Outcome,
     PatchBackend,
@@ -30,6 +30,7 @@ from lb.registry.commands import (
     RaiseFeatureLevel,
     Refusal,
     RefusalCode,
+    RefusalError,
     RemoveBackend,
     RemoveUpstream,
     RenewLease,
@@ -37,13 +38,13 @@ from lb.registry.commands import (
     Restore,
     SetElection,
     SyncFile,
+    UpstreamCommand,
     command_digest,
 )
 from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
 from lb.registry.migration import MigrateRegistry, mark_registry_moved, registry_moved_reply
-from lb.registry.purges import PurgeCache, purge_cache
 from lb.registry.restore import is_own_backup, plan_restore
 from lb.registry.revision_bump import BumpRevision, apply_revision_bump, set_all_etag_revisions
 from lb.registry.rollouts import (
@@ -54,9 +55,9 @@ from lb.registry.rollouts import (
     apply_rollout_command,
 )
 from lb.registry.serialize import from_dict, to_dict
-from lb.registry.splits import SetSplits, set_splits
 from lb.registry.state import Registry
-from lb.registry.upstream_edit import RefusalError, UpstreamEdit, check_active_min, check_size_limits
+from lb.registry.table import TableCommand
+from lb.registry.upstream_edit import UpstreamEdit, check_active_min, check_size_limits
 from lb.registry.validate import LABELS_MAX, check_command, is_valid_name
 from lb.registry.values import BackendEntry, ChangeStamp, Source, UpstreamEntry, backends_by_key
 from lb.support.fast_dataclass import replace
@@ -82,18 +83,15 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
         return registry, _replay_idempotent_result(registry, command, result)
     after, reply = _apply_command(registry, command, term)
     if reply.refusal is not None and reply.refusal.code is RefusalCode.INVALID:
-        return (
-            after,
-            reply,
-        )  # Not recorded: a retry is refused again anyway, and the key itself may be invalid.
+        # Not recorded: a retry is refused again anyway, and the key itself may be invalid.
+        return after, reply
     results = registry.idempotency_results.with_result(key, _make_recorded_result(command, reply))
     return replace(after, idempotency_results=results), reply
 
 
 def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Registry, Reply]:
     try:
-        if refusal := check_command(command):
-            raise RefusalError(refusal.code, refusal.detail, refusal.hint)
+        check_command(command)
         if handled := _apply_with_handler(registry, command, term):
             return handled
         match command:
@@ -111,6 +109,8 @@ def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Reg
 def _apply_with_handler(registry: Registry, command: Command, term: int) -> tuple[Registry, Reply] | None:
     """Apply a command that has a dedicated handler. Return None for any other command."""
     match command:
+        case TableCommand():
+            return _write_table(registry, command)
         case AcquireLock() | ReleaseLock() | EndLocks():
             return apply_lock_command(registry, command, term)
         case ProposeRollout() | VoteOnRollout() | EndRollout() | ExpireRollout():
@@ -118,6 +118,18 @@ def _apply_with_handler(registry: Registry, command: Command, term: int) -> tupl
         case _:
             handler = HANDLERS.get(type(command))
             return handler and handler(registry, command)
+
+
+def _write_table(registry: Registry, command: TableCommand) -> tuple[Registry, Reply]:
+    table, revision = command.table, registry.revision + 1
+    before = table.rows(registry)
+    edits = command.edits(registry, ChangeStamp(command.by, revision, command.at))
+    rows = table.write(before, edits, command.if_match)
+    if rows is before:
+        etag = max((before[key].changed.revision for key in edits if key in before), default=0)
+        return registry, Reply(Outcome.UNCHANGED, registry.revision, etag=etag)
+    changes: dict[str, Any] = {"revision": revision, table.name: rows}
+    return replace(registry, **changes), Reply(Outcome.CHANGED, revision, etag=revision)
 
 
 def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
@@ -253,14 +265,12 @@ def _require_backend(edit: UpstreamEdit, key: str) -> BackendEntry:
 def _check_key_matches_address(key: str, address: str) -> None:
     """Require that a backend's key is either a name with a separate address, or its address."""
     if not is_valid_name(key) and address != key:
-        raise RefusalError(
-            RefusalCode.INVALID,
+        raise InvalidCommandError(
             f"the address of {key} cannot be changed because the backend has no name",
             "remove the backend and add the new address, optionally with a name",
         )
     if is_valid_name(key) and address == key:
-        raise RefusalError(
-            RefusalCode.INVALID,
+        raise InvalidCommandError(
             f"{key} is a backend name, so an address is required",
             'also specify "address"',
         )
@@ -363,7 +373,7 @@ def _commit_edits(
         for name, each in changes.items()
         for change in each
     )
-    if not command.targets_upstream:
+    if not isinstance(command, UpstreamCommand):
         outcome = Outcome.CHANGED if is_new else Outcome.UNCHANGED
         return registry, Reply(outcome, revision, changes=all_changes)
     (edit,) = edits
@@ -512,14 +522,11 @@ def _make_recorded_result(command: Command, reply: Reply) -> RecordedResult:
 
 
 HANDLERS: Final[Mapping[type[Command], Callable[[Registry, Any], tuple[Registry, Reply]]]] = {
-    BlockClient: block_client,
     MoveMember: _change_member_address,
     MigrateRegistry: mark_registry_moved,
-    PurgeCache: purge_cache,
     RaiseFeatureLevel: _raise_feature_level,
     RemoveUpstream: _remove_upstream,
     BumpRevision: apply_revision_bump,
     Restore: _restore,
     SetElection: _set_election_algorithm,
-    SetSplits: set_splits,
 }

@@ -18,10 +18,8 @@ from itertools import islice
 from lb.model import State
 from lb.registry.commands import BackendFields, PatchBackend
 from lb.registry.state import Registry
-from lb.registry.values import BackendEntry
+from lb.registry.values import OVERRIDE_FIELDS, BackendEntry
 from lb.support.fast_dataclass import replace
-
-OVERRIDE_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
 
 DUE_MAX = 1_000  # Overrides ended per command; the rest follow in the next one.
 # Backends timed by the monotonic clock. Beyond this limit, the oldest overrides use the wall clock.

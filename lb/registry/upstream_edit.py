@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from lb.registry.commands import BackendChange, Refusal, RefusalCode
+from lb.registry.commands import BackendChange, RefusalCode, RefusalError
 from lb.registry.file_merge import MergeResult, apply_file_change
 from lb.registry.state import Registry
-from lb.registry.timed_changes import OVERRIDE_FIELDS, make_permanent
+from lb.registry.timed_changes import make_permanent
 from lb.registry.values import (
     BACKENDS_MAX,
+    OVERRIDE_FIELDS,
     UPSTREAMS_MAX,
     AppliedConfig,
     BackendEntry,
@@ -30,14 +31,6 @@ WRITTEN_FIELDS = (
     "address", "weight", "state", "backup", "source", "labels", "ttl", "suspect", "until",
     "networks",
 )  # fmt: skip
-
-
-class RefusalError(Exception):
-    """Aborts a command with a refusal. It never propagates out of this package."""
-
-    def __init__(self, code: RefusalCode, detail: str, hint: str = "") -> None:
-        super().__init__(detail)
-        self.refusal = Refusal(code, detail, hint)
 
 
 class UpstreamEdit:

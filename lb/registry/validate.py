@@ -3,6 +3,7 @@ Stateless validation of commands: formats and limits.
 
 The admin API and the config checker perform most of these checks earlier, with their own messages.
 The checks here are authoritative and apply regardless of where a command came from.
+Each `check_` function raises `RefusalError` if its argument is invalid.
 """
 
 from __future__ import annotations
@@ -17,18 +18,19 @@ from lb.registry.commands import (
     ApplyFile,
     BackendFields,
     Command,
+    InvalidCommandError,
     PatchBackend,
     PatchUpstream,
     PutBackend,
-    Refusal,
     RefusalCode,
+    RefusalError,
     RemoveBackend,
     RenewLease,
     SyncFile,
+    UpstreamCommand,
 )
 from lb.registry.serialize import to_dict
-from lb.registry.timed_changes import OVERRIDE_FIELDS
-from lb.registry.values import BACKENDS_MAX, BackendEntry, FileBackend
+from lb.registry.values import BACKENDS_MAX, OVERRIDE_FIELDS, BackendEntry, FileBackend
 from lb.support.host_port import join_host_port, split_host_port
 
 WEIGHT_MAX = 1_000
@@ -56,59 +58,55 @@ _KUBERNETES = re.compile(r"kubernetes://[a-z0-9-]{1,63}/[a-z0-9-]{1,63}(?::[a-z0
 _HTTPS = "https://"
 
 
-def check_command(command: Command) -> Refusal | None:
-    """Validate a command without reference to the state. Return a refusal, or None if valid."""
-    problem = _check_common(command)
-    if problem:
-        return problem
+def check_command(command: Command) -> None:
+    """Validate the fields that all commands have, and the commands that change backends."""
+    _check_common(command)
     match command:
-        case PutBackend() | PatchBackend():
-            extra_problem = (
-                _check_put(command) if isinstance(command, PutBackend) else _check_temporary_patch(command)
-            )
-            return _first_refusal(
-                _check_backend_key(command.key), _check_fields(command.fields), extra_problem
-            )
+        case PutBackend():
+            _check_edit(command.key, command.fields)
+            _check_put(command)
+        case PatchBackend():
+            _check_edit(command.key, command.fields)
+            _check_temporary_patch(command)
         case RemoveBackend() | RenewLease():
-            return _check_backend_key(command.key)
+            _check_edit(command.key, None)
         case PatchUpstream():
-            return _check_edits(command.edits)
+            _check_edits(command.edits)
         case ApplyFile() | SyncFile():
-            return check_file_backends(command.declared or ())
+            check_file_backends(command.declared or ())
         case _:
-            return None
+            pass  # Every other command is validated when it is applied.
 
 
-def check_address(address: str) -> Refusal | None:
-    """Validate a backend address. Return a refusal, or None if valid."""
+def check_address(address: str) -> None:
+    """Validate a backend address."""
     valid = is_valid_text(address, ADDRESS_LENGTH_MAX)
     if not valid or not (
         _is_unix(address) or _is_discovery_address(address) or _is_host_port(address.removeprefix(_HTTPS))
     ):
-        return Refusal(
-            RefusalCode.INVALID,
-            f'"{_truncate_for_error(address)}" is not a valid backend address',
+        raise InvalidCommandError(
+            f'"{truncate_for_error(address)}" is not a valid backend address',
             'write "host:port", "[ipv6]:port", "https://host:port" or "unix:/path"',
         )
-    return None
 
 
-def check_backend_entry(entry: BackendEntry) -> Refusal | None:
-    """Validate a complete backend entry from outside, such as a backup. Return None if valid."""
+def check_backend_entry(entry: BackendEntry) -> None:
+    """Validate a complete backend entry from outside, such as a backup."""
     if entry.name is not None and not is_valid_name(entry.name):
-        return _invalid_refusal(f'"{_truncate_for_error(entry.name)}" is not a valid backend name')
+        raise InvalidCommandError(f'"{truncate_for_error(entry.name)}" is not a valid backend name')
     if (
         type(entry.backup) is not bool
         or None in entry.labels.values()
         or entry.ttl == 0
         or not are_valid_networks(entry.networks or ())
     ):
-        return _invalid_refusal(f"{_truncate_for_error(entry.key)} has a field of the wrong type")
+        raise InvalidCommandError(f"{truncate_for_error(entry.key)} has a field of the wrong type")
     fields = BackendFields(address=entry.address, weight=entry.weight, labels=entry.labels, ttl=entry.ttl)
-    return _first_refusal(_check_fields(fields), _check_override(entry))
+    _check_fields(fields)
+    _check_override(entry)
 
 
-def _check_override(entry: BackendEntry) -> Refusal | None:
+def _check_override(entry: BackendEntry) -> None:
     """Validate a temporary override now, since all members will later apply its expiry."""
     previous, until = entry.revert_to, entry.until
     valid = (
@@ -118,27 +116,25 @@ def _check_override(entry: BackendEntry) -> Refusal | None:
         and type(previous.get("backup", False)) is bool
     )
     if not valid:
-        return _invalid_refusal(
-            f"{_truncate_for_error(entry.key)} has an invalid expiry time or previous state"
+        raise InvalidCommandError(
+            f"{truncate_for_error(entry.key)} has an invalid expiry time or previous state"
         )
-    return _check_weight(previous.get("weight", 1))
+    _check_weight(previous.get("weight", 1))
 
 
-def check_file_backends(backends: Iterable[FileBackend]) -> Refusal | None:
-    """Validate the backend list of a config file. Return a refusal, or None if valid."""
+def check_file_backends(backends: Iterable[FileBackend]) -> None:
+    """Validate the backend list of a config file."""
     seen: set[str] = set()
     for backend in backends:
         if backend.name is not None and not is_valid_name(backend.name):
-            return _invalid_refusal(f'"{_truncate_for_error(backend.name)}" is not a valid backend name')
-        problem = _first_refusal(check_address(backend.address), _check_weight(backend.weight))
-        if problem:
-            return problem
+            raise InvalidCommandError(f'"{truncate_for_error(backend.name)}" is not a valid backend name')
+        check_address(backend.address)
+        _check_weight(backend.weight)
         if backend.key in seen:
-            return _invalid_refusal(f"{backend.key} is listed twice")
+            raise InvalidCommandError(f"{backend.key} is listed twice")
         seen.add(backend.key)
     if len(seen) > BACKENDS_MAX:
-        return Refusal(RefusalCode.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends")
-    return None
+        raise RefusalError(RefusalCode.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends")
 
 
 def _is_unix(address: str) -> bool:
@@ -172,20 +168,19 @@ def _is_host_port(address: str) -> bool:
     return True
 
 
-def _check_common(command: Command) -> Refusal | None:
+def _check_common(command: Command) -> None:
     key = command.idempotency_key
-    if not command.targets_upstream:
+    if not isinstance(command, UpstreamCommand):
         if command.upstream:
-            return _invalid_refusal(f"{command.kind} does not apply to a single upstream")
+            raise InvalidCommandError(f"{command.kind} does not apply to a single upstream")
     elif not is_valid_name(command.upstream):
-        return _invalid_refusal(f'"{_truncate_for_error(command.upstream)}" is not a valid upstream name')
+        raise InvalidCommandError(f'"{truncate_for_error(command.upstream)}" is not a valid upstream name')
     if not is_valid_text(command.by.note, NOTE_LENGTH_MAX):
-        return _invalid_refusal(f"a note must be a string of at most {NOTE_LENGTH_MAX} characters")
+        raise InvalidCommandError(f"a note must be a string of at most {NOTE_LENGTH_MAX} characters")
     if key is not None and not (key and key.isascii() and is_valid_text(key, KEY_LENGTH_MAX)):
-        return _invalid_refusal(f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters")
+        raise InvalidCommandError(f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters")
     if not 0 <= command.active_min <= 1:
-        return _invalid_refusal("active_min must be a fraction from 0 to 1")
-    return None
+        raise InvalidCommandError("active_min must be a fraction from 0 to 1")
 
 
 def is_valid_name(text: str) -> bool:
@@ -213,86 +208,76 @@ def is_valid_text(text: str, length_max: int) -> bool:
     return True
 
 
-def _truncate_for_error(text: str) -> str:
+def truncate_for_error(text: str) -> str:
+    """Shorten and escape untrusted text, so that a refusal can quote it."""
     return text[:QUOTED_LENGTH_MAX].encode("utf-8", "backslashreplace").decode()
 
 
-def _check_backend_key(key: str) -> Refusal | None:
-    return None if is_valid_name(key) else check_address(key)
+def _check_edit(key: str, fields: BackendFields | None) -> None:
+    if not is_valid_name(key):
+        check_address(key)
+    if fields is not None:
+        _check_fields(fields)
 
 
-def _check_put(command: PutBackend) -> Refusal | None:
+def _check_put(command: PutBackend) -> None:
     if None in (command.fields.labels or {}).values():
-        return _invalid_refusal("a label value must be a string")
+        raise InvalidCommandError("a label value must be a string")
     if not are_valid_networks(command.networks or ()):
-        return _invalid_refusal("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")
-    return None
+        raise InvalidCommandError("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")
 
 
-def _check_fields(fields: BackendFields) -> Refusal | None:
-    return _first_refusal(
-        None if fields.ttl is None else _check_ttl(fields.ttl),
-        None if fields.address is None else check_address(fields.address),
-        None if fields.weight is None else _check_weight(fields.weight),
-        None if fields.labels is None else _check_labels(fields.labels),
-    )
+def _check_fields(fields: BackendFields) -> None:
+    if fields.ttl is not None:
+        _check_ttl(fields.ttl)
+    if fields.address is not None:
+        check_address(fields.address)
+    if fields.weight is not None:
+        _check_weight(fields.weight)
+    if fields.labels is not None:
+        _check_labels(fields.labels)
 
 
-def _check_temporary_patch(command: PatchBackend) -> Refusal | None:
+def _check_temporary_patch(command: PatchBackend) -> None:
     duration, fields = command.duration_s, command.fields
     if duration is None:
-        return None
+        return
     if type(duration) not in (int, float) or not OVERRIDE_MIN_S <= duration <= OVERRIDE_MAX_S:
-        return _invalid_refusal(
+        raise InvalidCommandError(
             f"a temporary change must last from {OVERRIDE_MIN_S} s to {OVERRIDE_MAX_S // 86400} days"
         )
-    if set(to_dict(fields)) <= {*OVERRIDE_FIELDS}:
-        return None
-    return _invalid_refusal("only state, weight and backup can be changed temporarily")
+    if not set(to_dict(fields)) <= {*OVERRIDE_FIELDS}:
+        raise InvalidCommandError("only state, weight and backup can be changed temporarily")
 
 
-def _check_ttl(ttl: float) -> Refusal | None:
+def _check_ttl(ttl: float) -> None:
     valid = type(ttl) in (int, float) and (ttl == 0 or TTL_MIN <= ttl <= TTL_MAX)
     if not valid:
-        return _invalid_refusal(
+        raise InvalidCommandError(
             f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease (the backend never expires)",
             "renew the backend's registration at intervals of one third of the ttl",
         )
-    return None
 
 
-def _check_weight(weight: int) -> Refusal | None:
+def _check_weight(weight: int) -> None:
     if type(weight) is not int or not 0 <= weight <= WEIGHT_MAX:  # `type` also rejects bool.
-        return _invalid_refusal(f"weight must be an integer from 0 to {WEIGHT_MAX}")
-    return None
+        raise InvalidCommandError(f"weight must be an integer from 0 to {WEIGHT_MAX}")
 
 
-def _check_labels(labels: Mapping[str, str | None]) -> Refusal | None:
+def _check_labels(labels: Mapping[str, str | None]) -> None:
     if len(labels) > LABELS_MAX:
-        return _invalid_refusal(f"a backend can have at most {LABELS_MAX} labels")
+        raise InvalidCommandError(f"a backend can have at most {LABELS_MAX} labels")
     for name, value in labels.items():
         if not is_valid_name(name) or not is_valid_text(value or "", LABEL_LENGTH_MAX):
-            return _invalid_refusal(
+            raise InvalidCommandError(
                 f"a label must have a valid name and a string value of at most {LABEL_LENGTH_MAX} characters"
             )
-    return None
 
 
-def _check_edits(edits: tuple[tuple[str, BackendFields | None], ...]) -> Refusal | None:
+def _check_edits(edits: tuple[tuple[str, BackendFields | None], ...]) -> None:
     if len(edits) > EDITS_MAX:
-        return Refusal(RefusalCode.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends")
+        raise RefusalError(RefusalCode.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends")
     if len({key for key, _ in edits}) < len(edits):
-        return _invalid_refusal("a backend is listed twice")
+        raise InvalidCommandError("a backend is listed twice")
     for key, fields in edits:
-        problem = _first_refusal(_check_backend_key(key), None if fields is None else _check_fields(fields))
-        if problem:
-            return problem
-    return None
-
-
-def _first_refusal(*problems: Refusal | None) -> Refusal | None:
-    return next((problem for problem in problems if problem), None)
-
-
-def _invalid_refusal(detail: str, hint: str = "") -> Refusal:
-    return Refusal(RefusalCode.INVALID, detail, hint)
+        _check_edit(key, fields)

@@ -28,6 +28,7 @@ ROLLOUTS_MAX = 30  # Recent rollouts retained, most of them without their config
 # The highest feature level that this version supports. If you add something that an older version
 # cannot apply, increment this, list the feature here and set `Command.needs_level`.
 FEATURE_LEVEL = 1
+OVERRIDE_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
 DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
 
 
@@ -212,44 +213,6 @@ class Lock:
     token: int
     at: float
     waiting: tuple[LockRequest, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class Split:
-    """A runtime traffic split for a route, as (upstream, fraction) pairs that sum to 1."""
-
-    shares: tuple[tuple[str, float], ...]
-    changed: ChangeStamp
-
-
-@dataclass(frozen=True, slots=True)
-class Block:
-    """A block that rejects a client's requests until the wall-clock time `until`."""
-
-    until: float
-    changed: ChangeStamp
-
-
-@dataclass(frozen=True, slots=True)
-class Purge:
-    """
-    A purge, which invalidates cached responses to earlier requests that match all its filters.
-
-    An empty filter matches everything. `path` is a prefix of whole segments, or `=` followed by an
-    exact path.
-    """
-
-    revision: int
-    at: float
-    tag: str = ""
-    host: str = ""
-    path: str = ""
-    route: str = ""
-
-    @property
-    def scope(self) -> tuple[str, str, str, str]:
-        """The purge's filters, without its time or revision."""
-        return self.tag, self.host, self.path, self.route
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,8 +57,8 @@ def with_group(**more: Any) -> JsonDict:
     return {**dashboard_fixture.overview(), "cluster": group() | more}
 
 
-def event(number: int, *changes: JsonDict, **more: Any) -> str:
-    plain = {"revision": number, "at": 1.0, "kind": "put-backend", "changes": changes, **more}
+def event(number: int, text: str, **more: Any) -> str:
+    plain = {"revision": number, "at": 1.0, "kind": "put-backend", "text": text, **more}
     return f"id: {number}\ndata: {json.dumps(plain)}\n\n"
 
 
@@ -475,27 +475,20 @@ def with_upstream(upstream: JsonDict) -> JsonDict:
 
 
 def test_events_are_shown_newest_first_and_resume(view: View, fake: SampleAdmin) -> None:
-    added = {"upstream": "app", "key": "x:1", "action": "added", "backend": {"weight": 1}}
-    changed = {
-        "upstream": "app",
-        "key": "<b>x:1</b>",
-        "action": "changed",
-        "fields": ["weight"],
-        "backend": {"weight": 3},
-    }
+    changed = "app: <b>x:1</b> now has weight 3"
     by = {"token": "ops", "member": "b", "source": "api", "note": "more"}
     fake.answers["GET", "/v1/events"] = [
-        (200, first_event_frame(8) + event(8, added, by=by)),
-        (200, first_event_frame(9) + event(9, changed) + event(10, kind="member-add", member="e")),
-        (200, first_event_frame(11) + event(11, kind="raise-feature-level")),
+        (200, first_event_frame(8) + event(8, "app: x:1 added", by=by)),
+        (200, first_event_frame(9) + event(9, changed) + event(10, "member e removed")),
+        (200, first_event_frame(11) + event(11, "rollout 2 (new.toml) is active")),
         (200, first_event_frame(12)),
     ]
 
     view.open("changes")
 
-    view.expect_text("#events li >> nth=0", "raise-feature-level")
-    view.expect_text("#events li >> nth=1", "member-add e")
-    view.expect_text("#events li >> nth=2", "app: <b>x:1</b> changed: weight 3")
+    view.expect_text("#events li >> nth=0", "rollout 2 (new.toml) is active")
+    view.expect_text("#events li >> nth=1", "member e removed")
+    view.expect_text("#events li >> nth=2", "app: <b>x:1</b> now has weight 3")
     view.expect_text("#events li >> nth=3", "app: x:1 added (ops through b: more)")
     expect(view.tab.locator("#events-none")).to_be_hidden()
     asked = [each for each in fake.asked if each.path == "/v1/events"]
@@ -505,10 +498,10 @@ def test_events_are_shown_newest_first_and_resume(view: View, fake: SampleAdmin)
 
 def test_missed_events_are_reported(view: View, fake: SampleAdmin) -> None:
     fake.answers["GET", "/v1/events"] = [
-        (200, first_event_frame(8) + event(8)),
+        (200, first_event_frame(8) + event(8, "earlier")),
         (410, {"code": "compacted", "detail": "it was compacted"}),
         (410, {"code": "compacted", "detail": "it was compacted"}),
-        (200, first_event_frame(99) + event(99, kind="of-later")),
+        (200, first_event_frame(99) + event(99, "of-later")),
         (200, first_event_frame(100)),
     ]
 
@@ -567,7 +560,7 @@ def test_signing_out_ends_the_session(view: View, fake: SampleAdmin) -> None:
 def test_untrusted_text_is_rendered_as_plain_text(view: View, fake: SampleAdmin) -> None:
     """It is not parsed as HTML and cannot change the direction of adjacent text."""
     evil = "<b>x</b>\u202e\u2066\x1b[2J"
-    change = {"upstream": "app", "key": evil, "action": "added", "backend": {}}
+    change = f"app: {evil} added"
     fake.says("GET /v1/events", first_event_frame(1) + event(2, change, by={"token": "a", "note": evil}))
     fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "name": evil})
 

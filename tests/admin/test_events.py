@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from admin_harness import APP, FIRST, WAIT_TIMEOUT_S, AdminHarness, admin_harness_in
 
+from compat.current import event_kinds
 from e2e.harness import UnixConnection
 from lb.admin import events
 from lb.admin.events import CLOSE_DETAILS, EventLog, event_dict
@@ -25,9 +26,12 @@ from lb.registry import (
     Actor,
     FileBackend,
     Member,
+    Outcome,
+    ProposeRollout,
     PutBackend,
     Registry,
     RemoveBackend,
+    Reply,
     SyncFile,
     apply_member_change,
     encode_member_context,
@@ -118,6 +122,7 @@ def test_event_has_the_change_time_author_and_new_state(admin_api: AdminHarness)
     assert (event.kind, event.id) == ("message", 3)
     plain = event.plain
     assert (plain["revision"], plain["kind"], plain["upstream"]) == (3, "patch-backend", "app")
+    assert plain["text"] == "app: 127.0.0.1:9001 now has weight 5"
     assert plain["by"] == {"token": "", "member": "a", "source": "api", "note": "ticket 42"}
     assert plain["at"] == pytest.approx(admin_api.backend("127.0.0.1:9001")["changed"]["at"])
     [change] = plain["changes"]
@@ -125,6 +130,26 @@ def test_event_has_the_change_time_author_and_new_state(admin_api: AdminHarness)
     assert (change["action"], change["fields"]) == ("changed", ["weight"])
     assert change["backend"]["weight"] == 5
     assert "changed" not in change["backend"]
+
+
+def test_event_of_a_rollout_names_the_rollout_and_its_state(admin_api: AdminHarness) -> None:
+    with Stream(admin_api) as stream:
+        stream.event()
+        admin_api.propose(
+            ProposeRollout(name="new.toml", config="x = 1", voters=("a",), by=Actor(member="a"), at=1.0)
+        )
+        event = stream.event().plain
+
+    assert event["kind"] == "propose-rollout"
+    assert event["text"] == "rollout 3 (new.toml) is voting, 0 of 1 have voted"
+
+
+def test_the_reference_lists_every_kind_of_event() -> None:
+    page = (Path(__file__).parents[2] / "docs/reference/admin-api.md").read_text()
+    section = page.partition("### Event kinds")[2].partition("\n#")[0]
+    first_cells = " ".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
+
+    assert sorted(re.findall(r"`(.*?)`", first_cells)) == sorted(event_kinds())
 
 
 def test_one_revision_is_one_event(admin_api: AdminHarness) -> None:
@@ -167,6 +192,7 @@ def test_membership_changes_produce_events() -> None:
     assert (added["member"], added["by"]["token"], added["changes"]) == ("b", "ops", [])
     assert (removed["revision"], removed["at"], removed["kind"]) == (2, 10.0, "member-remove")
     assert (removed["member"], removed["by"]["token"]) == ("b", "ops")
+    assert (added["text"], removed["text"]) == ("member b added as a learner", "member b removed")
     assert isinstance(registry.members[7], Member)
 
 
@@ -434,7 +460,7 @@ def applied(registry: Registry, count: int) -> Iterator[AppliedEntry]:
     command = RemoveBackend(upstream="app", by=Actor(), at=1.0, key="x")
     for number in range(1, count + 1):
         after = replace(registry, revision=registry.revision + number)
-        yield AppliedEntry(number, 1, after, True, command)
+        yield AppliedEntry(number, 1, after, True, command, Reply(Outcome.CHANGED, after.revision))
 
 
 def taken(log: EventLog, count: int) -> None:

@@ -388,24 +388,41 @@ def test_differences_name_whole_upstreams() -> None:
 
 
 def test_differences_include_changes_outside_upstreams() -> None:
-    def split(**shares: float) -> dict[str, Any]:
-        return {"shares": [*shares.items()]}
+    changed = {"by": {}, "revision": 1, "at": 1.0}
 
-    now = {**kept(app={}), "splits": {"r": split(old=1.0)}}
+    def split(**shares: float) -> dict[str, Any]:
+        return {"shares": [*shares.items()], "changed": changed}
+
+    now = {**kept(app={}), "splits": {"r": split(old=1.0), "same": split(old=1.0)}}
     then = {
         **kept(app={}),
         "id": "another",
-        "splits": {"r": split(old=0.0, new=1.0)},
-        "blocks": {"203.0.113.7": {}},
+        "splits": {"r": split(old=0.0, new=1.0), "same": split(old=1.0)},
+        "blocks": {
+            "203.0.113.7": {"until": 4e9, "changed": changed},
+            "203.0.113.8": {"until": 2.0, "changed": changed},
+        },
         "rollouts": [{"id": 9, "name": "release 3", "stage": "active"}],
     }
 
     assert list(diff_backup(now, then)) == [
-        "~ route r is split: old=100% -> old=0%, new=100%",
-        "+ client 203.0.113.7 is blocked, unless the block has expired",
+        "- traffic split of route r set to 100% to old",
+        "+ traffic split of route r set to 0% to old, 100% to new",
+        "+ client 203.0.113.7 is blocked until 2096-10-02T07:06:40Z",
         "+ rollout 9 (release 3): active",
         "~ the revision is bumped, so that revisions issued since the backup are not reused",
     ]
+
+
+def test_backup_with_a_malformed_row_is_not_sent(fake: FakeAdmin, tmp_path: Path) -> None:
+    fake.says("GET /v1/cluster/backup", kept(app={}))
+    tmp_path.joinpath("there.json").write_text(json.dumps({**kept(app={}), "splits": {"r": {}}}))
+
+    result = run(fake, "cluster", "restore", "there.json", "--yes")
+
+    assert result.exit_code == 2
+    assert "there.json is not a valid backup" in result.stderr
+    assert [each.method for each in fake.asked] == ["GET"]
 
 
 @pytest.mark.parametrize("text", ["nonsense", "[]", '{"upstreams": 1}'])

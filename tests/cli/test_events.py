@@ -11,9 +11,7 @@ from click.testing import CliRunner, Result
 from fake_admin import FakeAdmin, fake_admin
 
 from lb.cli import events
-from lb.cli.events import format_event_lines
 from lb.cli.root import lb
-from lb.cli.sse import ServerSentEvent
 
 
 @pytest.fixture
@@ -28,13 +26,16 @@ def run(fake: FakeAdmin, *words: str) -> Result:
     return CliRunner().invoke(lb, ["events", *words], env=env, prog_name="lb")
 
 
-def frame(number: int, *said: str, **plain: Any) -> str:
-    """Return the event of one revision: `x:1 added`, or any other fields."""
-    changes = [
-        {"upstream": "app", "key": key, "action": what}
-        for key, _, what in (each.partition(" ") for each in said)
-    ]
-    whole = {"revision": number, "kind": "put-backend", "changes": changes, **plain}
+def frame(number: int, change: str = "x:1 added", **more: Any) -> str:
+    """Return the event of one revision, which makes `change` to the upstream `app`."""
+    whole = {
+        "revision": number,
+        "at": 0.0,
+        "by": None,
+        "kind": "put-backend",
+        "text": f"app: {change}",
+        **more,
+    }
     return f"id: {number}\ndata: {json.dumps(whole)}\n\n"
 
 
@@ -69,45 +70,10 @@ def test_event_history_is_printed_up_to_now(fake: FakeAdmin) -> None:
 
     assert result.exit_code == 0
     assert [" ".join(line.split()) for line in result.stdout.splitlines()] == [
-        "4 - app: x:1 added (ops via a: more)",
-        "5 - app: y removed",
+        "4 1970-01-01 00:00:00 UTC app: x:1 added (ops via a: more)",
+        "5 1970-01-01 00:00:00 UTC app: y removed",
     ]
     assert asked_from(fake) == [("0", None)]
-
-
-@pytest.mark.parametrize(
-    ("plain", "says"),
-    [
-        (
-            {"changes": [{"upstream": "app", "key": "x:1", "action": "changed"}
-                         | {"fields": ["weight", "state"]}
-                         | {"backend": {"weight": 3, "state": "draining"}}]},
-            "app: x:1 changed: weight 3, state draining",
-        ),
-        (
-            {"changes": [{"upstream": "app", "key": "x:1", "action": "added"}
-                         | {"backend": {"weight": 3}}]},
-            "app: x:1 added: weight 3",
-        ),
-        (
-            {"changes": [{"upstream": "app", "key": "x:1", "action": "changed"}
-                         | {"fields": ["until", "labels"]}
-                         | {"backend": {"until": None, "labels": {"zone": "b"}}}]},
-            "app: x:1 changed: until further notice, labels zone=b",
-        ),
-        ({"kind": "set-splits", "splits": {"api": {"app": 1.0}, "shop": {}}},
-         "route api is split 100% to app; route shop is split as in the config file"),
-        ({"kind": "block-client", "client": "192.0.2.1", "until": None},
-         "client 192.0.2.1 is unblocked"),
-        ({"kind": "purge-cache"}
-         | {"purged": {"tag": ["a", "b"], "host": "", "path": "/x", "route": ""}},
-         "purged: tag a or b, path /x"),
-        ({"kind": "member-add", "member": "d", "changes": [], "by": None}, "member-add d"),
-        ({"kind": "remove-upstream", "upstream": "old", "changes": []}, "remove-upstream old"),
-    ],
-)  # fmt: skip
-def test_event_is_printed_as_readable_text(plain: dict[str, Any], says: str) -> None:
-    assert list(format_event_lines(ServerSentEvent("message", 7, plain))) == [f"     7  -  {says}"]
 
 
 def test_json_prints_one_object_per_line(fake: FakeAdmin) -> None:
@@ -153,7 +119,7 @@ def test_following_resumes_at_the_last_event(fake: FakeAdmin, monkeypatch: pytes
     result = run(fake, "-f")
 
     assert result.exit_code == 1
-    assert [line.split()[3] for line in result.stdout.splitlines()] == ["one", "two", "three"]
+    assert [line.split()[5] for line in result.stdout.splitlines()] == ["one", "two", "three"]
     assert asked_from(fake) == [
         (None, None), ("6", None), ("9", "8"), ("10", "9"), ("10", "9"), ("11", "10")
     ]  # fmt: skip

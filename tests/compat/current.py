@@ -22,8 +22,11 @@ from lb.admin.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
+from lb.cluster.state_machine import CHANGES, AppliedEntry
 from lb.config.key_docs import describe_key, list_keys
 from lb.errors import ExitCode
+from lb.registry import RaiseFeatureLevel, Registry
+from lb.registry.commands import COMMANDS
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES
 
@@ -37,7 +40,7 @@ RECORD = Path(__file__).with_name("recorded.txt")
 
 def promises() -> dict[str, str]:
     """Return the current guarantees by name."""
-    sorts = (_config, _api, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
+    sorts = (_config, _api, _events, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
     return dict(sorted(promise for sort in sorts for promise in sort()))
 
 
@@ -83,6 +86,17 @@ def _api() -> Iterator[tuple[str, str]]:
             yield f"api {name}.{field}", _shape(shape)
     for code, kind in PROBLEM_KINDS.items():
         yield f"api problem {code}", str(kind.status)
+
+
+def _events() -> Iterator[tuple[str, str]]:
+    yield from ((f"event kind {kind}", "is there") for kind in event_kinds())
+
+
+def event_kinds() -> list[str]:
+    """Return the kinds of the events in `GET /v1/events`. Raising the feature level creates no revision."""
+    commands = [kind for kind, cls in COMMANDS.items() if cls is not RaiseFeatureLevel]
+    entries = [AppliedEntry(1, 1, Registry(""), member_change=each) for each in CHANGES.values()]
+    return [*commands, *(each.kind for each in entries)]
 
 
 def _referenced(node: object, schemas: dict[str, Any]) -> set[str]:

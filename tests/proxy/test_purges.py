@@ -7,7 +7,7 @@ import pytest
 from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.model import PURGES_MAX
 from lb.proxy.cache.purges import PurgeLog, PurgeScope
-from lb.registry import Purge
+from lb.registry import Actor, ChangeStamp, Purge
 
 ANSWER = (("product-17", "shelf"), "shop.example", "/catalogue/17", "shop")
 
@@ -29,9 +29,14 @@ def is_purged(history: PurgeHistory, since: float, tag: str) -> bool:
     return log_of(history).is_purged(since, [tag], "", "/", "")
 
 
-def numbered(first: int) -> list[Purge]:
-    """Return a full list of purges whose tags are their revisions."""
-    return [Purge(each, 1.0, str(each)) for each in range(first, first + PURGES_MAX)]
+def rows(*purges: tuple[int, float, str]) -> dict[str, Purge]:
+    """Return the registry's purges, given the revision, time and tag of each."""
+    return {tag: Purge(tag, changed=ChangeStamp(Actor(), revision, at)) for revision, at, tag in purges}
+
+
+def numbered(first: int, count: int = PURGES_MAX) -> dict[str, Purge]:
+    """Return purges whose tags are their revisions."""
+    return rows(*((each, 1.0, str(each)) for each in range(first, first + count)))
 
 
 @pytest.mark.parametrize(
@@ -73,11 +78,11 @@ def test_purge_matches_equivalent_path_spellings(path: str) -> None:
 @pytest.mark.parametrize("restarted", [False, True])
 def test_purge_keeps_the_time_at_which_it_arrived(restarted: bool) -> None:
     history = PurgeHistory()
-    history.update([Purge(7, 1.0, "a")], 10.0)
+    history.update(rows((7, 1.0, "a")), 10.0)
     history.add_local([("local", "", "", "")], 11.0)
     if restarted:
         history = PurgeHistory(history.body)
-    history.update([Purge(7, 1.0, "a"), Purge(9, 1.0, "b")], 20.0)
+    history.update(rows((7, 1.0, "a"), (9, 1.0, "b")), 20.0)
 
     assert [is_purged(history, 10.5, tag) for tag in ("a", "local", "b", "c")] == [False, True, True, False]
     assert log_of(history).newest == 20.0
@@ -85,8 +90,8 @@ def test_purge_keeps_the_time_at_which_it_arrived(restarted: bool) -> None:
 
 def test_repeated_purge_replaces_the_earlier_one_and_affects_nothing_else() -> None:
     history = PurgeHistory()
-    history.update([Purge(7, 1.0, "a")], 10.0)
-    history.update([Purge(8, 2.0, "a")], 20.0)
+    history.update(rows((7, 1.0, "a")), 10.0)
+    history.update(rows((8, 2.0, "a")), 20.0)
 
     assert is_purged(history, 15.0, "a")
     assert not is_purged(history, 5.0, "b")
@@ -94,8 +99,8 @@ def test_repeated_purge_replaces_the_earlier_one_and_affects_nothing_else() -> N
 
 def test_purges_from_another_cluster_may_have_lower_revisions() -> None:
     history = PurgeHistory()
-    history.update([Purge(7_000, 1.0, "a")], 10.0)
-    history.update([Purge(3, 2.0, "b")], 20.0)
+    history.update(rows((7_000, 1.0, "a")), 10.0)
+    history.update(rows((3, 2.0, "b")), 20.0)
 
     assert is_purged(history, 15.0, "b")
     assert is_purged(history, 5.0, "a")
@@ -103,7 +108,7 @@ def test_purges_from_another_cluster_may_have_lower_revisions() -> None:
 
 def test_response_older_than_the_purge_history_is_invalid() -> None:
     history = PurgeHistory()
-    history.update(numbered(0)[:1], 10.0)
+    history.update(numbered(0, 1), 10.0)
     history.update(numbered(0), 20.0)
     assert not is_purged(history, 5.0, "x")
 
@@ -116,7 +121,7 @@ def test_response_older_than_the_purge_history_is_invalid() -> None:
 def test_local_purges_are_limited() -> None:
     history = PurgeHistory()
     history.add_local([("first", "", "", "")], 10.0)
-    history.add_local([each.scope for each in numbered(0)], 20.0)
+    history.add_local([each.scope for each in numbered(0).values()], 20.0)
 
     assert len(decode_purges(history.body)) == PURGES_MAX + 1
     assert is_purged(history, 5.0, "first")
@@ -125,7 +130,7 @@ def test_local_purges_are_limited() -> None:
 
 def test_gap_in_the_purge_history_invalidates_older_responses() -> None:
     history = PurgeHistory()
-    history.update([Purge(1, 1.0, "a")], 10.0)
+    history.update(rows((1, 1.0, "a")), 10.0)
     history.update(numbered(5_000), 20.0)
 
     assert is_purged(history, 15.0, "x")

@@ -200,6 +200,8 @@ def test_commands_give_the_same_result_on_every_member(
 
         before, (here, reply) = here, apply(here, command, term)
         check(before, here, reply)
+        if here.revision != before.revision:
+            assert command.describe(reply, here).isprintable()
         restored = registry_from_dict(json_round_trip(to_dict(there)))
         there, echo = apply(restored, travelled, term)
 

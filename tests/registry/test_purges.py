@@ -21,7 +21,7 @@ def purge(*tags: str, **more: Any) -> PurgeCache:
 
 
 def remembered(registry: Registry) -> list[tuple[int, str]]:
-    return [(each.revision, each.tag or each.path or each.route) for each in registry.purges]
+    return [(each.changed.revision, each.tag or each.path or each.route) for each in registry.purges.values()]
 
 
 def test_latest_purge_of_each_scope_is_retained() -> None:
@@ -39,7 +39,7 @@ def test_oldest_purges_are_evicted() -> None:
         registry = apply_accepted(registry, purge(*map(str, range(start, start + TAGS_MAX))))
 
     assert len(registry.purges) == PURGES_MAX
-    assert registry.purges[0].tag == str(TAGS_MAX)
+    assert next(iter(registry.purges.values())).tag == str(TAGS_MAX)
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def test_routes_change_in_one_revision() -> None:
 def test_one_refused_route_refuses_all(
     command: SetSplits, code: RefusalCode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(splits, "SPLITS_MAX", 2)
+    monkeypatch.setattr(splits.SPLITS, "rows_max", 2)
     before = apply_accepted(EMPTY, switch(("a", BLUE)))
 
     assert refusal_code(before, command) is code

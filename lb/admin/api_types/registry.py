@@ -355,6 +355,7 @@ class Event(Revision, total=False):
     at: Required[UnixTime]
     by: Required[Actor | None]
     kind: Required[str]
+    text: Required[Annotated[str, "What happened, for display. The wording may change between versions."]]
     upstream: Required[str]
     changes: Required[list[BackendChange]]
     member: str

@@ -39,8 +39,7 @@ function open() {
   });
   source.addEventListener("message", (event) => {
     seen(event);
-    const plain = JSON.parse(event.data);
-    for (const line of lines(plain)) show(item(plain, line));
+    show(item(JSON.parse(event.data)));
   });
   source.addEventListener("error", () => {
     if (source.readyState !== EventSource.CLOSED) {
@@ -77,22 +76,8 @@ function show(line) {
   while (list.children.length > SHOWN_MAX) list.lastElementChild.remove();
 }
 
-function item(plain, text) {
-  const at = plain.at ? clock(plain.at) : "";
-  return make("li", "", make("span", "faint", `${plain.revision} ${at} `), text,
-    make("span", "faint", plain.by ? ` (${whose(plain.by)})` : ""));
-}
-
-function lines(plain) {
-  const about = plain.member || plain.upstream || "";
-  if (!plain.changes?.length) return [`${plain.kind} ${about}`];
-  return plain.changes.map((change) => {
-    const now = (change.fields ?? []).map((field) => `${field} ${said(change.backend?.[field])}`);
-    const words = `${change.upstream}: ${change.key} ${change.action}`;
-    return now.length ? `${words}: ${now.join(", ")}` : words;
-  });
-}
-
-function said(value) {
-  return typeof value === "string" ? value : JSON.stringify(value);
+function item(change) {
+  const at = change.at ? clock(change.at) : "";
+  return make("li", "", make("span", "faint", `${change.revision} ${at} `), change.text,
+    make("span", "faint", change.by ? ` (${whose(change.by)})` : ""));
 }

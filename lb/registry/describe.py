@@ -1,0 +1,40 @@
+"""
+Helpers for `Command.describe`, whose text appears in the audit log, `lb events` and the dashboard.
+
+A description is never stored in the registry, so its wording may change between versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import lru_cache
+
+from lb.registry.values import BackendEntry
+
+CHANGES_LISTED_MAX = 5  # Changes listed in one line; the rest are only counted.
+
+
+def summarize_changes(changes: Sequence[str]) -> str:
+    """Join the first few changes into one line, followed by a count of the rest."""
+    more = len(changes) - CHANGES_LISTED_MAX
+    named = "; ".join(changes[:CHANGES_LISTED_MAX]) or "nothing changed"
+    return named + (f"; and {more} more" if more > 0 else "")
+
+
+@lru_cache(maxsize=16)
+def format_time(at: int) -> str:
+    """Format a Unix time as an RFC 3339 timestamp in UTC."""
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def describe_backend_fields(entry: BackendEntry, names: Sequence[str]) -> str:
+    """Describe the new values of a backend's changed fields, for example `now has weight 3`."""
+    if names == ("suspect",):
+        return "is suspect (kept after a mass expiry)" if entry.suspect else "is no longer suspect"
+    values = {name: getattr(entry, name) for name in names}
+    if "labels" in values:
+        values["labels"] = " ".join(f"{label}={text}" for label, text in entry.labels.items()) or "none"
+    if "until" in values:
+        values["until"] = "further notice" if entry.until is None else format_time(int(entry.until))
+    return "now has " + ", ".join(f"{name} {value}" for name, value in values.items())
