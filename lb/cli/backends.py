@@ -215,7 +215,8 @@ def _print_upstream(data: api.Upstream, view: str | None) -> None:
         print_table(HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]])
     for each in data["backends"]:
         if each["changed"] and (each["state"] != "active" or each["until"]):
-            echo_err(f"{each['name'] or each['address']}: {format_admin_state(each)}")
+            state = format_admin_state(each["state"], each["changed"], each["until"])
+            echo_err(f"{each['name'] or each['address']}: {state}")
     for removed in data["leaving"]:
         echo_err(f"being removed: {removed['address']}, {removed['in_flight']} requests in flight")
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Any, cast
+from typing import cast
 
 import click
 
@@ -90,7 +90,7 @@ def now() -> float:
 
 def format_change(change: api.Change | api.Event) -> str:
     """Format a change and its author."""
-    return f"{change['text']}  {format_actor(change['by'] or {})}".rstrip()
+    return f"{change['text']}  {format_actor(change['by'])}".rstrip()
 
 
 def _follow_events(instance: AdminClient, first: int | None) -> None:
@@ -176,8 +176,7 @@ def _stream_events(instance: AdminClient, cursor: EventCursor) -> Iterator[Serve
         for event in read_events(response):
             cursor.advance(event)
             if event.kind == CLOSED:
-                data = event.data
-                raise StreamEndedError(str(data.get("detail") or data.get("reason")))
+                raise StreamEndedError(str(event.data.get("detail") or event.data.get("reason")))
             if event.kind not in (CREATED, BOOKMARK):
                 yield event
 
@@ -194,20 +193,22 @@ def print_event(event: ServerSentEvent) -> None:
     echo(to_safe_json(data) if wants_json() else line)
 
 
-def format_admin_state(backend: Mapping[str, Any]) -> str:
-    """Describe a backend's administrative state: its age, author, note and expiry."""
-    if not (changed := backend.get("changed")):
-        return str(backend["state"])
+def format_admin_state(state: str, changed: api.ChangeStamp | None, until: float | None = None) -> str:
+    """Describe an administrative state, such as a backend's: its age, author, note and expiry."""
+    if changed is None:
+        return state
     age = now() - changed["at"]
-    text = f"{backend['state']} for {format_short_duration(age)} {format_actor(changed['by'])}".rstrip()
-    if backend.get("until"):
-        return f"{text}, until {format_utc(backend['until'])}"
+    text = f"{state} for {format_short_duration(age)} {format_actor(changed['by'])}".rstrip()
+    if until:
+        return f"{text}, until {format_utc(until)}"
     return f"{text}; is this still intended?" if age > STALE_STATE_S else text
 
 
-def format_actor(by: Mapping[str, Any]) -> str:
+def format_actor(by: api.Actor | None) -> str:
     """Format the author of a write, for example `(ops via a: more load)`."""
-    actor = by.get("token") or by.get("source") or ""
-    via = f" via {by['member']}" if by.get("member") else ""
-    note = f": {by['note']}" if by.get("note") else ""
+    if by is None:
+        return ""
+    actor = by["token"] or by["source"]
+    via = f" via {by['member']}" if by["member"] else ""
+    note = f": {by['note']}" if by["note"] else ""
     return f"({actor}{via}{note})" if actor or via or note else ""

@@ -343,7 +343,7 @@ def _print_cluster(data: api.Status) -> None:
 
 def _format_split(split: api.SplitOverride) -> str:
     shares = ", ".join(f"{100 * share:.4g}% to {name}" for name, share in split["shares"].items())
-    since = format_admin_state({"state": f"split {shares}", "changed": split["changed"]})
+    since = format_admin_state(f"split {shares}", split["changed"])
     return f"route {split['route']} is {since}; to undo, run `lb split reset {split['route']}`"
 
 
@@ -384,5 +384,5 @@ def _format_backend_problem(backend: api.Backend) -> str:
         return f"in use, but {backend['reason']}"
     health = colourize_state(backend["health"])
     if backend["state"] != "active" and not backend["forced"]:
-        return f"{format_admin_state(backend)}, {health}"
+        return f"{format_admin_state(backend['state'], backend['changed'], backend['until'])}, {health}"
     return f"{colourize_state(backend['state'])}, {health}: {backend['reason']}"

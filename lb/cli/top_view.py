@@ -349,7 +349,7 @@ def _backend_detail_lines(
             "upstream": upstream,
             "backend": row["key"],
             "address": row["address"],
-            "state": format_admin_state(details or row),
+            "state": format_admin_state(row["state"], details["changed"] if details else None, row["until"]),
             "weight": f"{row['weight']}{', backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {format_utc(check['at'])}" if check else "",

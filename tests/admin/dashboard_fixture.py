@@ -424,7 +424,10 @@ DETAILS: JsonDict = {  # Used for every backend.
     "address": "10.0.0.13:8080",
     "source": "file",
     "labels": {"rack": "7"},
-    "changed": {"by": {"token": "ops", "note": "twice the cores"}, "at": NOW - 90_000},
+    "changed": {
+        "by": {"token": "ops", "member": "", "source": "api", "note": "twice the cores"},
+        "at": NOW - 90_000,
+    },
     "last_check": {"reason": "status 200", "duration_ms": 1.2, "at": NOW - 2},
     "members": {
         "lb-1": {"health": "healthy", "usable": True, "in_flight": 3},

@@ -20,7 +20,6 @@ COMMANDS = {
 UNTYPED = {
     "cluster_backup": "a backup has the registry's storage format",
     "docker": "it also reads the responses of Docker",
-    "events": "each kind of event has its own fields",
 }
 
 
