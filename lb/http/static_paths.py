@@ -49,6 +49,7 @@ _JSON_BY_NAME: Final = "".join(
         *("matrix/server", "matrix/support", "nodeinfo"),
     )
 )
+_JSON_NAMES: Final = frozenset(_JSON_BY_NAME.split())
 
 _MIME_TYPES: Final = {
     ending: kind
@@ -148,6 +149,16 @@ def mime_type(name: str, overrides: Mapping[str, str]) -> str:
     _, dot, extension = name.rpartition(".")
     extension = extension.lower() if dot else ""
     return overrides.get(extension) or _MIME_TYPES.get(extension, UNKNOWN_TYPE)
+
+
+def well_known_type(target: bytes) -> str:
+    """
+    Return the MIME type that a well-known URI requires (RFC 8615), or "" for any other request target.
+
+    The file's own name may not show this, because a route's prefix or a rewrite can remove `.well-known`.
+    """
+    name = target_path(target).rpartition("/.")[2]
+    return _MIME_TYPES[name] if name in _JSON_NAMES else ""
 
 
 def mount_prefix(pattern: str | None) -> str:

@@ -306,6 +306,23 @@ def test_well_known_file_without_an_extension_is_json(workdir: Path) -> None:
     assert types == ["application/json", "application/octet-stream"]
 
 
+@pytest.mark.parametrize(
+    ("prefix", "name"),
+    [("/.well-known/", "webauthn"), ("/.well-known/", "matrix/client"), ("/.well-known/matrix/", "server")],
+)
+def test_well_known_file_is_json_whatever_prefix_its_route_has(workdir: Path, prefix: str, name: str) -> None:
+    (workdir / "matrix").mkdir()
+    for each in (name, "other"):
+        (workdir / each).write_text("{}")
+    routes = [Route(each, path=each, files=Files(str(workdir))) for each in (prefix, "/s/")]
+    with Proxy([], listener=replace(LISTENER, upstream=None), routes=routes) as proxy:
+        targets = (f"{prefix}{name}?a=b.c", f"/s/{name}", f"{prefix}other")
+        types = [ask(proxy, target)[1]["content-type"] for target in targets]
+        status, fields, body = ask(proxy, prefix + name, Range="bytes=1-")
+    assert types == ["application/json", "application/octet-stream", "application/octet-stream"]
+    assert (status, fields["content-type"], body) == (206, "application/json", b"}")
+
+
 def test_html_pages_are_never_immutable(workdir: Path) -> None:
     """One directory holds both pages and the content-hashed assets that they refer to."""
     with serving(workdir, cache_control="max-age=31536000, immutable") as proxy:

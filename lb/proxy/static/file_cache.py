@@ -29,8 +29,16 @@ from lb.http.conditional import (
     partial_or_conditional_head,
 )
 from lb.http.local_reply import REASONS
-from lb.http.message import build_response_head
-from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, NOT_FOUND, is_hidden_site_asset, mime_type
+from lb.http.message import ResponseHead, build_response_head
+from lb.http.static_paths import (
+    CODINGS,
+    HTML_SUFFIX,
+    INDEX,
+    NOT_FOUND,
+    UNKNOWN_TYPE,
+    is_hidden_site_asset,
+    mime_type,
+)
 from lb.model import Files
 from lb.proxy.static.io_threads import PENDING_JOBS_MAX, DiskThreads, OpenFile
 from lb.proxy.static.precompressed import COMPARED_BYTES_MAX, decompresses_to_original
@@ -62,6 +70,7 @@ _RECENT_CHANGE_NS: Final = 100_000_000  # a change this soon after another may l
 _PLACEHOLDER_MTIME_MAX: Final = 315_619_200  # 1980: images and archives use dates up to this for "no date"
 _DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
 _TAG_BYTES: Final = 12
+_UNKNOWN_TYPE_LINE: Final = f"\r\nContent-Type: {UNKNOWN_TYPE}\r\n".encode()
 _INVALID_NAME: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
 # Opening a socket fails with ENXIO.
 _NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_INVALID_NAME)
@@ -79,6 +88,7 @@ class Representation:
         "etag",
         "file",
         "full_selection",
+        "has_type",
         "head",
         "head_304",
         "lines",
@@ -101,6 +111,7 @@ class Representation:
         self.checked_at = 0.0
         self.size = stamp[2]
         self.lines = lines  # response header lines, except ETag
+        self.has_type = not lines.startswith(_UNKNOWN_TYPE_LINE)
         self.modified = modified
         self.deployed_at = stamp[4] // 10**9  # ctime in seconds, because deployments preserve the mtime
         self.status = OK
@@ -116,6 +127,12 @@ class Representation:
         self.head = build_response_head(self.status, text, self.lines + tag, self.size, has_date=False)
         self.head_304 = partial_or_conditional_head(self.head, StatusAndRange(NOT_MODIFIED, 0, 0))
         self.full_selection = StatusAndRange(self.status, 0, self.size)
+
+    def head_with_type(self, kind: str) -> ResponseHead:
+        """Return `head` with this MIME type. Call it only if `has_type` is false."""
+        head = self.head
+        lines = head.fields.forwarded.replace(UNKNOWN_TYPE.encode(), kind.encode(), 1)
+        return build_response_head(head.status, head.text, lines, self.size, has_date=False)
 
     def select(self, method: bytes, conditions: ConditionalHeaders) -> StatusAndRange:
         """Evaluate a request's preconditions and Range header."""

@@ -16,7 +16,7 @@ from lb.http.local_reply import Reply
 from lb.http.message import header_values
 from lb.http.routing import normalise_host
 from lb.http.static_mounts import Mount
-from lb.http.static_paths import add_trailing_slash, wants_fallback_page
+from lb.http.static_paths import add_trailing_slash, wants_fallback_page, well_known_type
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.static.file_cache import (
@@ -170,7 +170,10 @@ class StaticHandler:
         selection = variant.full_selection
         if conditions is not UNCONDITIONAL and variant.status == OK:  # RFC 9110 13.2.1
             selection = variant.select(exchange.method, conditions)
-        send_file_response(exchange, self._cache, variant, variant.head, selection, now)
+        head = variant.head
+        if not variant.has_type and (kind := well_known_type(exchange.head.target)):
+            head = variant.head_with_type(kind)
+        send_file_response(exchange, self._cache, variant, head, selection, now)
         return True
 
     def _is_allowed(
