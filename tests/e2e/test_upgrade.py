@@ -152,8 +152,8 @@ def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Pat
         assert pages() == {1}
         one.send(signal.SIGUSR2)
 
-        until(lambda: pages() != {1}, "a response from the new worker")
-        os.kill(old_worker, signal.SIGSTOP)
+        until(lambda: "taking over" in one.log(), "the new supervisor")
+        os.kill(old_worker, signal.SIGSTOP)  # Only the new worker accepts the next connections.
         try:
             # No controller waits for the new worker, so it could miss a confirmed purge.
             assert one.ask("/other").text != one.ask("/other").text
@@ -161,7 +161,7 @@ def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Pat
         finally:
             os.kill(old_worker, signal.SIGCONT)
         for pid in set(supervisors(one)) - {one.supervisor}:
-            os.kill(pid, signal.SIGTERM)
+            os.kill(pid, signal.SIGKILL)
 
         until(lambda: "upgrade: failed" in one.log() and len(pages()) == 1, "only the old worker serves")
         assert 1 not in pages()
