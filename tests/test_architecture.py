@@ -644,6 +644,21 @@ def documents() -> list[Path]:
 # --- Tests of the checks ---
 
 
+def test_only_parsers_assign_forwarded_headers() -> None:
+    """Other code must call `with_forwarded`, or the state that is derived from the headers goes stale."""
+    assigning = {
+        source.path
+        for source in sources("lb")
+        for node in nodes(source, ast.Attribute)
+        if node.attr == "forwarded"
+        and isinstance(node.ctx, ast.Store)
+        and ast.unparse(node.value) not in ("self", "self._connection")  # These have their own meaning.
+    }
+
+    parsers = {"lb/http1/parser.py", "lb/http1/fast_parser.py", "lb/http2/fast_translate.py"}
+    assert assigning == {"lb/http/message.py", *parsers}
+
+
 def example(text: str) -> Source:
     """Return a synthetic source file."""
     return Source("lb/example.py", text, ast.parse(text))

@@ -26,6 +26,7 @@ from lb.http.routing import normalise_host
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
+UNIX_TIME_DIGITS_MAX: Final = 12  # A longer time is probably in milliseconds.
 VARY_MAX: Final = 16  # Header names in Vary.
 
 # A request's identity as the backend sees it. None means that the request has credentials, and
@@ -86,9 +87,9 @@ _NOT_UPDATED_BY_304: Final = frozenset(  # A 304 does not update these (RFC 9111
     {b"content-encoding", b"content-length", b"content-range", b"content-type"}
 )
 # The cache tag headers of Cloudflare, Fastly, Varnish, API Platform, Symfony, Drupal and Magento.
-_TAGS_LINE: Final = re.compile(
-    rb"\r\n(?:cache-tag|surrogate-key|xkey|(?:x-|purge-)?cache-tags|x-magento-tags):([^\r]*)", re.I
-)
+_TAG_NAMES: Final = rb"cache-tag|surrogate-key|xkey|(?:x-|purge-)?cache-tags|x-magento-tags"
+_TAGS_LINE: Final = re.compile(rb"\r\n(?:" + _TAG_NAMES + rb"):([^\r]*)", re.I)
+_PROXY_ONLY_LINE: Final = re.compile(rb"\r\n(?:" + _TAG_NAMES + rb"|x-accel-expires):[^\r]*", re.I)
 _CONDITION_NAMES: Final = frozenset({b"if-modified-since", b"if-none-match", b"if-range", b"range"})
 _TOTAL_LENGTH: Final = re.compile(rb"bytes \d+-\d+/(\d{1,18})", re.I)
 _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
@@ -199,7 +200,15 @@ def freshness_or_no_store_reason(
     reason = reason or _no_store_reason(status, lines, directives)
     if reason:
         return f"CDN-{reason}" if targeted and reason.startswith("Cache-Control") else reason
-    freshness = _compute_freshness(directives, b"" if targeted else lines, defaults, now)
+    age = _parse_age(lines)
+    accel_s = _accel_expires_lifetime(lines, age, now)
+    if accel_s is not None and accel_s <= age:
+        return "X-Accel-Expires is zero, invalid or in the past"
+    if targeted:  # It replaces the other headers, and may have hidden `Cache-Control: private`.
+        lifetime = _standard_lifetime(directives, b"", now)
+    else:
+        lifetime = _standard_lifetime(directives, lines, now) if accel_s is None else accel_s
+    freshness = None if lifetime is None else _compute_freshness(lifetime, directives, defaults)
     if (
         freshness is None
         and not directives
@@ -212,7 +221,6 @@ def freshness_or_no_store_reason(
         )
     if freshness is None:
         return "the response has no freshness lifetime, such as max-age or Expires"
-    age = _parse_age(lines)
     if freshness.lifetime <= age:
         return "the response has a freshness lifetime of zero"
     if personal and not freshness.public:
@@ -226,7 +234,7 @@ def is_304_without_cache_headers(status: int, lines: bytes) -> bool:
 
     A 304 must repeat the caching headers (RFC 9110 15.4.5), but many servers omit them.
     """
-    names = (b"cache-control", b"cdn-cache-control", b"expires", b"pragma", b"set-cookie")
+    names = (b"cache-control", b"cdn-cache-control", b"expires", b"pragma", b"set-cookie", b"x-accel-expires")
     return status == 304 and not any(header_values(lines, name) for name in names)
 
 
@@ -260,19 +268,37 @@ def _no_store_reason(status: int, lines: bytes, directives: dict[str, bytes]) ->
     return next((f"Cache-Control: {word}" for word in words), "")
 
 
-def _compute_freshness(
-    directives: dict[str, bytes], lines: bytes, defaults: CacheDefaults, now: float
-) -> Freshness | None:
-    """Compute freshness from the directives and Expires. Return None if no lifetime is given."""
+def _standard_lifetime(directives: dict[str, bytes], lines: bytes, now: float) -> float | None:
+    """Return the lifetime that the directives or Expires give, in seconds, or None (RFC 9111 4.2.1)."""
+    for name in ("s-maxage", "max-age"):
+        if name in directives:
+            return _parse_delta_seconds(directives[name])
+    if expires := header_values(lines, b"expires"):
+        return _expires_lifetime(expires, header_values(lines, b"date"), now)
+    return 0.0 if header_values(lines, b"pragma") else None
+
+
+def _accel_expires_lifetime(lines: bytes, age: float, now: float) -> float | None:
+    """
+    Return the lifetime that nginx's X-Accel-Expires gives, in seconds, or None without that header.
+
+    Its value is a number of seconds, or `@` and a Unix time. Any other value gives 0, and the
+    shortest of several values applies.
+    """
+    lifetimes: list[float] = []
+    for value in header_values(lines, b"x-accel-expires"):
+        if value[:1] != b"@":
+            lifetimes.append(_parse_delta_seconds(value))
+        elif value[1:].isdigit() and len(value) <= UNIX_TIME_DIGITS_MAX + 1:
+            lifetimes.append(min(int(value[1:]) - now + age, float(DELTA_S_MAX)))
+        else:
+            lifetimes.append(0.0)
+    return min(lifetimes) if lifetimes else None
+
+
+def _compute_freshness(lifetime: float, directives: dict[str, bytes], defaults: CacheDefaults) -> Freshness:
+    """Combine a lifetime in seconds with the directives for sharing and for stale responses."""
     shared = "s-maxage" in directives
-    if shared or "max-age" in directives:
-        lifetime = _parse_delta_seconds(directives["s-maxage" if shared else "max-age"])
-    elif expires := header_values(lines, b"expires"):
-        lifetime = _expires_lifetime(expires, header_values(lines, b"date"), now)
-    elif header_values(lines, b"pragma"):
-        lifetime = 0.0
-    else:
-        return None
     public = shared or "public" in directives
     if "must-revalidate" in directives or "proxy-revalidate" in directives:
         return Freshness(lifetime, 0.0, public)
@@ -385,18 +411,18 @@ def variant_key(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
 
 
 def headers_to_store(lines: bytes) -> bytes:
-    """Return the header lines to store, without cache tags and Age. Each hit gets a new Age."""
-    return _AGE_LINE.sub(b"", strip_cache_tags(lines))
+    """Return the header lines to store, without Age and proxy-only headers. Each hit gets a new Age."""
+    return _AGE_LINE.sub(b"", strip_proxy_only_headers(lines))
 
 
-def strip_cache_tags(lines: bytes) -> bytes:
-    """Remove the cache tag headers, which are meant for caches and not for end users."""
-    return _TAGS_LINE.sub(b"", lines)
+def strip_proxy_only_headers(lines: bytes) -> bytes:
+    """Remove the cache tags and X-Accel-Expires, which are meant for caches and not for end users."""
+    return _PROXY_ONLY_LINE.sub(b"", lines)
 
 
-def cache_tag_lines(lines: bytes) -> bytes:
-    """Return only the lines that `strip_cache_tags` removes."""
-    return b"".join(found[0] for found in _TAGS_LINE.finditer(lines))
+def proxy_only_lines(lines: bytes) -> bytes:
+    """Return only the lines that `strip_proxy_only_headers` removes."""
+    return b"".join(found[0] for found in _PROXY_ONLY_LINE.finditer(lines))
 
 
 def parse_cache_tags(lines: bytes) -> frozenset[str]:

@@ -76,8 +76,7 @@ def replace_cert_vary_with_star(head: ResponseHead) -> ResponseHead:
     lines = head.fields.forwarded
     if not any(map(_CERTIFICATE_HEADER.search, _VARY_LINE.findall(lines))):
         return head
-    fields = head.fields.copy()
-    fields.forwarded = _VARY_LINE.sub(b"", lines) + b"\r\nVary: *"
+    fields = head.fields.with_forwarded(_VARY_LINE.sub(b"", lines) + b"\r\nVary: *")
     return ResponseHead(head.raw, head.minor, head.status, head.text, fields)
 
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 NAMES_CACHED_MAX: Final = 1024  # Header names whose rule is memoised.
 NAME_CACHED_BYTES_MAX: Final = 128  # The rule for a longer name is not memoised.
 _CLIENT_CERT_LINE: Final = re.compile(rb"\r\nclient-cert(?:-chain)?:[^\r]*", re.IGNORECASE)
+# Schemes that authenticate a connection instead of a request: NTLM, Negotiate, Nego2, Kerberos.
+_CONNECTION_AUTH: Final = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
 ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 
@@ -48,6 +50,9 @@ class RequestFields:
     CRLF, without Host, Content-Length, Via and hop-by-hop headers. `identity` holds the identity
     headers, which only a trusted proxy may send (see `header_policy`). `memo` is a cache for this
     object's owner.
+
+    Several attributes are derived from `forwarded`. Only the parsers may assign it; all other code calls
+    `with_forwarded`, which derives those attributes again.
     """
 
     __slots__ = REQUEST_FIELDS
@@ -67,10 +72,10 @@ class RequestFields:
         self.via = b""
         self.forwarded = b""
         self.identity = b""
-        self.conditions = block  # includes all `CONDITIONAL_HEADERS` lines, and only those if `plain`
+        self.conditions = b""  # `forwarded`, or just its `CONDITIONAL_HEADERS` lines
         self.memo = b""
         self.memo_key: object = None
-        self.plain = False  # no name can be mistaken for another, as X_Name for X-Name
+        self.plain = False  # no name in `block` can be mistaken for another, as X_Name for X-Name
         self.names: i64 = ANY_NAME  # `name_hash_bits` mask of `forwarded`; a clear bit means absent
 
     def trust_identity_headers(self, *, drop_client_cert: bool = False) -> None:
@@ -80,9 +85,29 @@ class RequestFields:
         Set `drop_client_cert` if the listener generates Client-Cert. Backends then rely on that
         header, and the trusted proxy may have passed on a client's value (RFC 9440 2.4).
         """
-        self.forwarded += _CLIENT_CERT_LINE.sub(b"", self.identity) if drop_client_cert else self.identity
-        self.names = ANY_NAME
+        lines = _CLIENT_CERT_LINE.sub(b"", self.identity) if drop_client_cert else self.identity
+        self._set_forwarded(self.forwarded + lines, same_authorization=True)
         self.identity = b""
+
+    def with_forwarded(self, lines: bytes, *, same_authorization: bool = False) -> RequestFields:
+        """
+        Return a copy that forwards other header lines, each preceded by CRLF.
+
+        Set `same_authorization` if the Authorization header is unchanged, which saves a search for it.
+        """
+        fields = self.copy()
+        fields._set_forwarded(lines, same_authorization=same_authorization)
+        return fields
+
+    def _set_forwarded(self, lines: bytes, *, same_authorization: bool) -> None:
+        """Replace `forwarded`, and everything that is derived from it."""
+        self.forwarded = lines
+        self.conditions = lines
+        self.names = ANY_NAME
+        self.memo_key = None
+        if not same_authorization:
+            values = header_values(lines, b"authorization")
+            self.auth_scheme = b"".join([connection_bound_auth_scheme(value) for value in values])
 
     def copy(self) -> RequestFields:
         """Return a mutable copy. The original may be shared with the connection's next request."""
@@ -192,6 +217,20 @@ class ResponseFields:
         self.trailer = b""
         self.upgrade = b""
 
+    def with_forwarded(self, lines: bytes, *, same_flags: bool = False) -> ResponseFields:
+        """
+        Return a copy that forwards other header lines, each preceded by CRLF.
+
+        Set `same_flags` if Date and X-Accel-Redirect are unchanged, which saves a search for them.
+        `grpc_status` always stays as the backend reported it.
+        """
+        fields = self.copy()
+        fields.forwarded = lines
+        if not same_flags:
+            fields.has_date = bool(header_values(lines, b"date"))
+            fields.accel_redirect = any(header_values(lines, b"x-accel-redirect"))
+        return fields
+
     def copy(self) -> ResponseFields:
         """Return a mutable copy. The original may be shared with the connection's next response."""
         fields = ResponseFields(self.block)
@@ -236,6 +275,12 @@ def header_values(block: bytes, name: bytes) -> list[bytes]:
         values.append(block[start:end].strip(b" \t"))
         at = lower.find(prefix, end)
     return values
+
+
+def connection_bound_auth_scheme(authorization: bytes) -> bytes:
+    """Return the scheme of an Authorization value if it is connection-based, otherwise b""."""
+    match = _CONNECTION_AUTH.match(authorization)
+    return b"" if match is None else match[0]
 
 
 def cookie_value(block: bytes, name: bytes) -> bytes | None:

@@ -26,6 +26,7 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
+    connection_bound_auth_scheme,
     name_hash_bits,
 )
 from lb.http1.parser import (
@@ -34,7 +35,6 @@ from lb.http1.parser import (
     RESPONSE_FIELDS_MAX,
     SPECIAL_REQUEST_HEADERS,
     SPECIAL_RESPONSE_HEADERS,
-    connection_bound_auth_scheme,
     parse_keep_alive,
     parse_request_head,
     parse_response_head,

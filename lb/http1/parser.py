@@ -33,7 +33,7 @@ from lb.http.message import (
     RequestHead,
     ResponseFields,
     ResponseHead,
-    header_values,
+    connection_bound_auth_scheme,
 )
 from lb.http.target import HOST, strip_ipv6_zone
 from lb.http1.start_lines import (
@@ -53,8 +53,6 @@ LENGTH_DIGITS_MAX: Final = 18  # Allows any realistic length, and stays below 2*
 _NAME = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 # A path with one of these may need normalising. A match of `?` ends the search at the query.
 _NEEDS_NORMALISING = re.compile(rb"\?|%|;|\\|//|/\.")
-# Schemes that authenticate a connection instead of a request: NTLM, Negotiate, Nego2, Kerberos.
-_CONNECTION_AUTH = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
 _TIMEOUT = re.compile(rb"timeout=([0-9]{1,6})")
 
 
@@ -156,20 +154,14 @@ def copy_request_with_changes(
 
     Set `same_authorization` if the Authorization header is unchanged, which saves a search for it.
     """
-    fields = head.fields.copy()
-    fields.forwarded, fields.host = forwarded, host
-    fields.length, fields.chunked = length, chunked
-    if not same_authorization:
-        fields.auth_scheme = b"".join(
-            map(connection_bound_auth_scheme, header_values(forwarded, b"authorization"))
-        )
+    fields = head.fields.with_forwarded(forwarded, same_authorization=same_authorization)
+    fields.host, fields.length, fields.chunked = host, length, chunked
     return RequestHead(head.raw, head.method, target, head.minor, fields)
 
 
 def with_headers(head: RequestHead, forwarded: bytes) -> RequestHead:
-    """Return a copy of `head` with new header lines. Framing, host and `auth_scheme` are unchanged."""
-    fields = head.fields.copy()
-    fields.forwarded = forwarded
+    """Return a copy of `head` with new header lines. Framing and host are unchanged."""
+    fields = head.fields.with_forwarded(forwarded)
     return RequestHead(head.raw, head.method, head.target, head.minor, fields)
 
 
@@ -237,7 +229,7 @@ def parse_request_fields(block: bytes, fields_max: int) -> RequestFields:
     if fields.chunked and fields.length >= 0:  # RFC 9112 6.1
         raise ClientError(400, "Content-Length and Transfer-Encoding must not both be present")
     options = _parse_hop_by_hop_headers(fields, nominated)
-    fields.forwarded = _join_forwarded_lines(forwarded, options)
+    fields.forwarded = fields.conditions = _join_forwarded_lines(forwarded, options)
     if fields.identity:
         fields.identity = _join_forwarded_lines(_identity_header_lines(lines), options)
     return fields
@@ -308,12 +300,6 @@ def _identity_header_lines(lines: list[bytes]) -> list[bytes]:
             if _find_request_header_handler(line.partition(b":")[0]) is _flag_identity_header
         ),
     ]
-
-
-def connection_bound_auth_scheme(authorization: bytes) -> bytes:
-    """Return the scheme of an Authorization value if it is connection-based, otherwise b""."""
-    match = _CONNECTION_AUTH.match(authorization)
-    return b"" if match is None else match[0]
 
 
 def grpc_to_http_status(value: bytes) -> int:

@@ -12,10 +12,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from lb.http.local_reply import REASONS
-from lb.http.message import RequestFields, RequestHead, ResponseFields, ResponseHead
+from lb.http.message import (
+    RequestFields,
+    RequestHead,
+    ResponseFields,
+    ResponseHead,
+    connection_bound_auth_scheme,
+)
 from lb.http.target import HOST
 from lb.http1.fast_parser import PLAIN_METHODS
-from lb.http1.parser import RESPONSE_FIELDS_MAX, connection_bound_auth_scheme
+from lb.http1.parser import RESPONSE_FIELDS_MAX
 from lb.http2.fields import (
     AUTHORITY,
     AUTHORIZATION,

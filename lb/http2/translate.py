@@ -162,8 +162,8 @@ def with_underscore_headers(head: RequestHead, claimed: Iterable[str]) -> Reques
     )
     if not found:
         return head
-    fields = head.fields.copy()
-    fields.forwarded += b"".join(b"\r\n%b: %b" % field for field in found)
+    lines = head.fields.forwarded + b"".join(b"\r\n%b: %b" % field for field in found)
+    fields = head.fields.with_forwarded(lines, same_authorization=True)
     return RequestHead(head.raw, head.method, head.target, head.minor, fields, head.normalised)
 
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from lb.errors import BackendError, ClientError
 from lb.http.client_info import direct_client
+from lb.http.conditional import request_conditions
 from lb.http.message import (
     REQUEST_FIELDS,
     RESPONSE_FIELDS,
@@ -311,3 +312,27 @@ def test_copy_preserves_all_parsed_fields(fields: RequestFields | ResponseFields
     copied = fields.copy()
 
     assert {name: getattr(copied, name) for name in names} == {name: getattr(fields, name) for name in names}
+
+
+@pytest.mark.parametrize("before", [b"", b"\r\nRange: bytes=1-2\r\nAuthorization: NTLM a"])
+@pytest.mark.parametrize("after", [b"", b'\r\nIf-None-Match: "1"\r\nAuthorization: Negotiate b'])
+def test_changed_request_headers_give_the_same_state_as_parsing_them(before: bytes, after: bytes) -> None:
+    def derived(fields: RequestFields) -> tuple[object, ...]:
+        conditions = request_conditions(fields)
+        return fields.forwarded, fields.auth_scheme, conditions.range, conditions.if_none_match
+
+    original = parse_request_fields(before + b"\r\n", 10)
+    expected = derived(original), derived(parse_request_fields(after + b"\r\n", 10))
+
+    changed = original.with_forwarded(after)
+
+    assert (derived(original), derived(changed)) == expected
+
+
+@pytest.mark.parametrize("before", [b"", b"\r\nDate: a\r\nX-Accel-Redirect: /a"])
+@pytest.mark.parametrize("after", [b"\r\nDate: b\r\nX-Accel-Redirect:", b"\r\nX-Accel-Redirect: /b"])
+def test_changed_response_headers_give_the_same_state_as_parsing_them(before: bytes, after: bytes) -> None:
+    changed = parse_response_fields(before + b"\r\n").with_forwarded(after)
+    parsed = parse_response_fields(after + b"\r\n")
+
+    assert (changed.has_date, changed.accel_redirect) == (parsed.has_date, parsed.accel_redirect)

@@ -24,6 +24,7 @@ NOW = 1_798_102_800.0  # Thu, 24 Dec 2026 09:00:00 GMT
 DATE = "Date: Thu, 24 Dec 2026 09:00:00 GMT"
 UNSAID = "the response has no freshness lifetime, such as max-age or Expires"
 EACH_ITS_OWN = "Vary lists a header that differs for each client"
+ACCEL_EXPIRED = "X-Accel-Expires is zero, invalid or in the past"
 OVER = "the response has a freshness lifetime of zero"
 
 
@@ -54,6 +55,13 @@ def kept(
         # The backend's clock is an hour slow, which does not affect the response's age.
         (["Expires: Thu, 24 Dec 2026 08:01:00 GMT", "Date: Thu, 24 Dec 2026 08:00:00 GMT"], 60),
         (["CDN-Cache-Control: max-age=60", "Cache-Control: no-store"], 60),
+        (["X-Accel-Expires: 60"], 60),
+        (["x-accel-expires: 60", "Cache-Control: max-age=0, must-revalidate"], 60),
+        (["X-Accel-Expires: 60", "Cache-Control: s-maxage=600", "Expires: 0", "Pragma: no-cache"], 60),
+        (["X-Accel-Expires: 600", "X-Accel-Expires: 60"], 60),
+        ([f"X-Accel-Expires: @{NOW + 60:.0f}"], 60),
+        ([f"X-Accel-Expires: @{NOW + 60:.0f}", "Age: 100"], 160),
+        (["X-Accel-Expires: 600", "CDN-Cache-Control: max-age=60"], 60),
         # The malformed header is ignored.
         (["CDN-Cache-Control: max-age=60;x=1, foo=(", "Cache-Control: max-age=5"], 5),
     ],
@@ -71,6 +79,16 @@ def test_freshness_lifetime_comes_from_response_headers(fields: list[str], secon
         ([], UNSAID),
         (["Last-Modified: Thu, 24 Dec 2020 09:00:00 GMT"], UNSAID),
         (["Cache-Control: public"], UNSAID),
+        *(
+            ([f"X-Accel-Expires: {value}", f"{name}: max-age=60"], ACCEL_EXPIRED)
+            for value in ("0", "", "off", "-1", "1.5", "@", "@0", f"@{NOW:.0f}", f"@{NOW * 1000:.0f}")
+            for name in ("Cache-Control", "CDN-Cache-Control")
+        ),
+        (["X-Accel-Expires: 60", "Set-Cookie: a=b"], "Set-Cookie"),
+        (["X-Accel-Expires: 60", "Cache-Control: private"], "Cache-Control: private"),
+        (["X-Accel-Expires: 60", "Cache-Control: no-store"], "Cache-Control: no-store"),
+        (["X-Accel-Expires: 60", "Cache-Control: no-cache"], "Cache-Control: no-cache"),
+        (["X-Accel-Expires: 60", "Cache-Control: private", "CDN-Cache-Control: public"], UNSAID),
         (["Cache-Control: max-age=60, no-store"], "Cache-Control: no-store"),
         (["Cache-Control: max-age=60", "Cache-Control: PRIVATE"], "Cache-Control: private"),
         (['Cache-Control: private="x-user", max-age=60'], "Cache-Control: private"),

@@ -8,13 +8,13 @@ from email.utils import formatdate
 import pytest
 
 from lb.http.conditional import (
+    ConditionalHeaders,
     StatusAndRange,
     parse_http_date,
     partial_or_conditional_head,
-    request_conditions,
 )
 from lb.http.conditional import evaluate_conditions as select
-from lb.http.message import RequestFields, build_response_head
+from lb.http.message import build_response_head
 
 CHANGED = b"Thu, 24 Dec 2026 10:00:00 GMT"
 BEFORE = "Thu, 24 Dec 2026 09:59:59 GMT"
@@ -25,7 +25,7 @@ def evaluate_conditions(
     *fields: str, method: bytes = b"GET", etag: bytes = b'"v1"', size: int = 10
 ) -> StatusAndRange:
     block = "".join(f"\r\n{field}" for field in ("Host: a", *fields)).encode() + b"\r\n"
-    return select(method, request_conditions(RequestFields(block)), etag=etag, modified=CHANGED, size=size)
+    return select(method, ConditionalHeaders(block), etag=etag, modified=CHANGED, size=size)
 
 
 def told(chosen: StatusAndRange) -> tuple[int, int, int, bytes]:
@@ -71,7 +71,7 @@ def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
     def status_for_stored(said: bytes, placed: str) -> int:
         block, at = b"\r\nIf-Modified-Since: " + said + b"\r\n", parse_http_date(placed.encode())
         assert at is not None
-        asked = request_conditions(RequestFields(block))
+        asked = ConditionalHeaders(block)
         return select(b"GET", asked, etag=b"", modified=CHANGED, size=1, deployed_at=at).status
 
     assert status_for_stored(AFTER.encode(), AFTER) == 200
@@ -81,7 +81,7 @@ def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
 
 def test_response_without_validators_is_never_304() -> None:
     block = f'\r\nIf-None-Match: ""\r\nIf-Modified-Since: {AFTER}\r\n'.encode()
-    asked = request_conditions(RequestFields(block))
+    asked = ConditionalHeaders(block)
 
     assert select(b"GET", asked, etag=b"", modified=b"", size=1).status == 200
 

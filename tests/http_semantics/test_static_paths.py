@@ -9,8 +9,7 @@ from time import process_time
 import pytest
 
 from lb.http.cache_policy import parse_request_cache_traits
-from lb.http.conditional import evaluate_conditions, request_conditions
-from lb.http.message import RequestFields
+from lb.http.conditional import ConditionalHeaders, evaluate_conditions
 from lb.http.static_paths import accepted_precompressed_encodings, is_hidden, wants_fallback_page
 from lb.model import Files
 from lb.proxy.cache.cache import REQUEST_BYTES_MAX
@@ -49,9 +48,7 @@ def test_long_request_values_are_parsed_quickly() -> None:
     began = process_time()
     for more in range(10):
         accepted_precompressed_encodings([b"a," * (14_000 + more)])
-        evaluate_conditions(
-            b"GET", request_conditions(RequestFields(etags)), etag=b'"b"', modified=b"", size=10
-        )
+        evaluate_conditions(b"GET", ConditionalHeaders(etags), etag=b'"b"', modified=b"", size=10)
         parse_request_cache_traits(name, name)
         directory._get_cached_missing("b/" * 4000, 0.0)
     loop.close()

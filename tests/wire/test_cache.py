@@ -235,6 +235,29 @@ def test_response_too_large_to_cache_uses_backpressure() -> None:
         until(lambda: proxy.call(lambda: proxy.server.config.cache.store.bytes) == 0, "no octet")
 
 
+def test_x_accel_expires_of_zero_overrides_the_default_ttl() -> None:
+    route = replace(ROUTE, cache=RouteCache(default_ttl=60.0))
+    with caching(counting_script(b"X-Accel-Expires: 0"), route) as (proxy, _):
+        responses = [ask(proxy), ask(proxy)]
+    assert [body(each) for each in responses] == [b"1", b"2"]
+    assert b"\r\nX-Accel-Expires" not in responses[0]
+
+
+def test_x_accel_expires_survives_a_revalidation_and_reaches_no_client() -> None:
+    def script(connection: Connection, _: int) -> None:
+        while (request := connection.request()) is not None:
+            full = response(b"ok", b"X-Accel-Expires: 60", b"Cache-Control: max-age=0", b'ETag: "1"')
+            connection.send(b"HTTP/1.1 304 Not Modified\r\n\r\n" if b"If-None-Match" in request else full)
+
+    with caching(script) as (proxy, origin):
+        responses = [ask(proxy), ask(proxy)]
+        age_cache(proxy)
+        responses += [ask(proxy), ask(proxy)]
+        assert len(origin.requests) == 2
+        assert b"; hit;" not in ask(proxy, "/", "Cookie: session=1")  # The header does not imply `public`.
+    assert [(body(each), b"X-Accel" in each) for each in responses] == [(b"ok", False)] * 4
+
+
 # Privacy and invalidation.
 
 

@@ -68,6 +68,7 @@ class CacheEntry(LocalOrigin):
         "lines",
         "modified",
         "progressed_at",
+        "proxy_lines",
         "purges_checked_at",
         "readers",
         "record",
@@ -75,7 +76,6 @@ class CacheEntry(LocalOrigin):
         "slot",
         "status",
         "stored_at",
-        "tag_lines",
         "tags",
         "text",
         "used",
@@ -115,7 +115,7 @@ class CacheEntry(LocalOrigin):
         self.variant: tuple[bytes, ...] = ()  # their values in the request that fetched it
         self.identity: IdentityKey = b""
         self.tags = ""  # one per line, because a set would have to be rebuilt for each copy
-        self.tag_lines = b""  # the tag headers, which only trusted proxies receive
+        self.proxy_lines = b""  # the headers that only trusted proxies receive
         # A revalidation was denied, so the entry is served stale only if the backend fails.
         self.disputed = False
         self.last_invalidation = -1.0  # `Invalidations.last` at the last validity check
@@ -141,7 +141,7 @@ class CacheEntry(LocalOrigin):
     @property
     def size_without_body(self) -> int:
         """The approximate number of bytes that the entry occupies, apart from its body."""
-        metadata = len(self.lines) + len(self.tag_lines) + len(self.tags) + len(self.identity or b"")
+        metadata = len(self.lines) + len(self.proxy_lines) + len(self.tags) + len(self.identity or b"")
         for value in self.variant:
             metadata += len(value)
         return 2 * metadata + self.slot.size + OBJECTS_BYTES  # `record` holds the metadata again.
@@ -151,7 +151,7 @@ class CacheEntry(LocalOrigin):
         response = (self.status, self.text, self.lines), tuple(self.freshness), (self.etag, self.modified)
         times = self.fetched_at, self.stored_at, self.purges_checked_at
         return marshal.dumps(
-            (*response, *times, self.vary, self.variant, self.identity, self.tags, self.tag_lines)
+            (*response, *times, self.vary, self.variant, self.identity, self.tags, self.proxy_lines)
         )
 
     def allows_identity(self, identity: IdentityKey) -> bool:
@@ -195,19 +195,18 @@ class CacheEntry(LocalOrigin):
         self, exchange: BackendExchange, request: RequestHead, now: float
     ) -> ResponseRange:
         """Apply the conditions and the range of `request`, which is the forwarded request."""
-        tags = self.tag_lines if exchange.client_info.trusted else b""
-        full, block = self.build_head(exchange.worker.via, now, tags), request.fields.forwarded
+        tags = self.proxy_lines if exchange.client_info.trusted else b""
+        # The memo's key is exactly what the result is computed from, so it cannot suit another request.
+        full, lines = self.build_head(exchange.worker.via, now, tags), request.fields.conditions
         memo = self._memo
-        if memo is not None and memo[0] is full and memo[1] == request.method and memo[2] == block:
+        if memo is not None and memo[0] is full and memo[1] == request.method and memo[2] == lines:
             return memo[3]
         part = None
         if self.status == OK:
-            unchanged = request is exchange.head and request.fields.plain
-            wanted = request_conditions(request.fields) if unchanged else ConditionalHeaders(block)
-            part = self._apply_conditions(request.method, wanted, full)
+            part = self._apply_conditions(request.method, request_conditions(request.fields), full)
         part = part or (full, 0, self.length)
-        if len(block) <= MEMO_BYTES_MAX:
-            self._memo = full, request.method, block, part
+        if len(lines) <= MEMO_BYTES_MAX:
+            self._memo = full, request.method, lines, part
         return part
 
     def _apply_conditions(
@@ -250,7 +249,7 @@ def decode_entry(slot: CacheSlot, record: Record) -> CacheEntry:
     entry.stored_at, checked_at = fields[4], fields[5]
     entry.purges_checked_at = max(checked_at, record.note)
     entry.vary, entry.variant, entry.identity = fields[6], fields[7], fields[8]
-    entry.tags, entry.tag_lines = fields[9], fields[10]
+    entry.tags, entry.proxy_lines = fields[9], fields[10]
     entry.record, entry.length = record, record.length
     entry.disputed = record.ring.is_flagged(record)
     return entry

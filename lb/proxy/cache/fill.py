@@ -12,7 +12,6 @@ from lb.http.cache_policy import (
     CACHEABLE_STATUSES,
     Freshness,
     IdentityKey,
-    cache_tag_lines,
     content_range_total,
     effective_vary,
     freshness_or_no_store_reason,
@@ -22,8 +21,9 @@ from lb.http.cache_policy import (
     is_304_without_cache_headers,
     merge_304_headers,
     parse_cache_tags,
-    strip_cache_tags,
+    proxy_only_lines,
     strip_conditionals,
+    strip_proxy_only_headers,
     variant_key,
     varies_by_conditional_headers,
 )
@@ -439,16 +439,16 @@ class CacheFill(ResponseFilter):
             store.remove(previous)
 
     def _with_cache_status(self, head: ResponseHead) -> ResponseHead:
-        """Return the client's headers, with Cache-Status (RFC 9211). Only a trusted proxy gets tags."""
+        """Return the client's headers, with Cache-Status (RFC 9211)."""
         cache_status = self._exchange.worker.via + (b"; fwd=stale" if self._stale else b"; fwd=miss")
         if self._entry is not None:
             cache_status += b"; stored"
         elif head.status not in PARTIAL_STATUSES:
             cache_status += b'; detail="%b"' % self._slot.reason.encode()
-        fields = head.fields.copy()
+        lines = head.fields.forwarded
         if not self._exchange.client_info.trusted:
-            fields.forwarded = strip_cache_tags(fields.forwarded)
-        fields.forwarded += b"\r\nCache-Status: " + cache_status
+            lines = strip_proxy_only_headers(lines)
+        fields = head.fields.with_forwarded(lines + b"\r\nCache-Status: " + cache_status, same_flags=True)
         return ResponseHead(head.raw, head.minor, head.status, head.text, fields)
 
     def _start_recording_if_cacheable(self, head: ResponseHead, now: float, *, until_close: bool) -> None:
@@ -474,7 +474,7 @@ class CacheFill(ResponseFilter):
         entry = self._entry = CacheEntry(slot, stored_head, freshness, self._fetched_at)
         self._set_variant(entry)
         slot.vary = entry.vary
-        entry.tags, entry.tag_lines = "\n".join(parse_cache_tags(lines)), cache_tag_lines(lines)
+        entry.tags, entry.proxy_lines = "\n".join(parse_cache_tags(lines)), proxy_only_lines(lines)
         self._mark_cacheable(freshness)
         if self._fetch is not None:
             self._fetch.wake_mismatched(entry.matches_request)
@@ -567,7 +567,7 @@ class CacheFill(ResponseFilter):
         Return `stale` updated with the headers of a 304 (RFC 9111 4.3.4). Store it if allowed.
         """
         cache = self._cache
-        lines = merge_304_headers(stale.lines + stale.tag_lines, head.fields.forwarded)
+        lines = merge_304_headers(stale.lines + stale.proxy_lines, head.fields.forwarded)
         freshness = self._freshness_from_headers(stale.status, lines, now)
         stored_head = stale.status, stale.text, headers_to_store(lines)
         new = CacheEntry(self._slot, stored_head, stale.freshness, self._fetched_at)
@@ -575,7 +575,7 @@ class CacheFill(ResponseFilter):
         self._set_variant(new)  # The 304 may have changed Vary.
         # Many 304 responses omit the tags.
         new.tags = "\n".join(parse_cache_tags(lines).union(stale.tags.split("\n")))
-        new.tag_lines = cache_tag_lines(lines)
+        new.proxy_lines = proxy_only_lines(lines)
         new.set_body(stale.body)
         if isinstance(freshness, str):
             self._remove_or_dispute_stale(stale.status)

@@ -11,9 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError, InternalError
 from lb.http.local_reply import Reply
-from lb.http.message import RequestFields, RequestHead, ResponseHead, header_values
+from lb.http.message import (
+    RequestFields,
+    RequestHead,
+    ResponseHead,
+    connection_bound_auth_scheme,
+    header_values,
+)
 from lb.http1.framing import BodyReader, BytesLike
-from lb.http1.parser import connection_bound_auth_scheme
 from lb.http2 import grpc
 from lb.http2.codes import ErrorCode
 from lb.http2.fields import Headers, as_pairs

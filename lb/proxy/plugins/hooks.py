@@ -586,11 +586,12 @@ def _apply_request_changes(head: RequestHead, req: RequestState) -> RequestHead:
 
 
 def _apply_response_changes(head: ResponseHead, res: ResponseState, *, has_body: bool) -> ResponseHead:
-    fields = head.fields.copy()
-    if res._headers is not None:
-        fields.forwarded = res._headers.forwarded
-        if "date" in res._headers.claimed:
-            fields.has_date = "date" in res._headers
+    headers = res._headers
+    if headers is None:
+        fields = head.fields.copy()
+    else:
+        same_flags = "date" not in headers.claimed and "x-accel-redirect" not in headers.claimed
+        fields = head.fields.with_forwarded(headers.forwarded, same_flags=same_flags)
     if res.resized:
         fields.length = -1
         fields.chunked = has_body
