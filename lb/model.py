@@ -139,14 +139,14 @@ class ListenerTls:
 
     Attributes:
         certificates: The first one is the default if no SNI name matches.
-        minimum: The minimum TLS version, `1.2` or `1.3`.
+        tls_min: The minimum TLS version, `1.2` or `1.3`.
         client_auth: `none`, `request` or `require`.
         client_ca: The digest of the CA bundle for client certificates, or "".
         pass_client_cert: Send a verified client certificate to backends in Client-Cert.
     """
 
     certificates: tuple[CertificateRef, ...]
-    minimum: str = "1.2"
+    tls_min: str = "1.2"
     client_auth: str = "none"
     client_ca: str = ""
     pass_client_cert: bool = True
@@ -163,15 +163,15 @@ class UpstreamTls:
     TLS settings for `https://` backends.
 
     Attributes:
-        name: Overrides the name for SNI and verification. `SNI_FROM_HOST` uses the request's Host.
+        server_name: Overrides the name for SNI and verification. `SNI_FROM_HOST` uses the request's Host.
         ca: The digest of the CA bundle, or "" for the system's CAs.
-        certificate: The digest of the client certificate, or "" for none.
+        cert: The digest of the client certificate, or "" for none.
     """
 
     verify: bool = True
-    name: str = ""
+    server_name: str = ""
     ca: str = ""
-    certificate: str = ""
+    cert: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,12 +208,12 @@ class PluginUse:
     """
     One use of a plugin.
 
-    `place` is its location in the config. `settings` holds the values for its `Config` as JSON,
+    `config_path` is its location in the config. `settings` holds the values for its `Config` as JSON,
     including secrets.
     """
 
     plugin: str
-    place: str
+    config_path: str
     on_error: str
     settings: str = field(repr=False)
 
@@ -254,25 +254,25 @@ class Files:
     A route's static file settings.
 
     Attributes:
-        folder: The directory to serve.
-        missing: The fallback file for names that do not exist, or "".
+        directory: The directory to serve.
+        fallback: The fallback file for names that do not exist, or "".
         types: MIME types by file extension, in addition to the built-in ones.
-        links: Symlinks may lead outside the directory.
-        public: Serve only world-readable files.
-        resolved: The real path of `folder` when the config was loaded, which shows whether two
+        external_symlinks: Symlinks may lead outside the directory.
+        public_files: Serve only world-readable files.
+        resolved: The real path of `directory` when the config was loaded, which shows whether two
             routes serve the same files.
-        dotfiles: Glob patterns for the names with a leading dot that may be served.
+        allow_dotfiles: Glob patterns for the names with a leading dot that may be served.
         internal_directories: The directories of internal routes, which this route must not serve.
     """
 
-    folder: str
-    missing: str = ""
+    directory: str
+    fallback: str = ""
     cache_control: str = ""
     types: tuple[tuple[str, str], ...] = ()
-    links: bool = False
-    public: bool = False
+    external_symlinks: bool = False
+    public_files: bool = False
     resolved: str = ""
-    dotfiles: tuple[str, ...] = ()
+    allow_dotfiles: tuple[str, ...] = ()
     internal_directories: tuple[str, ...] = ()
 
 
@@ -517,4 +517,3 @@ class WorkerConfig:
     private: tuple[str, ...] = ()  # Paths that no route may serve files from.
     public_only: tuple[str, ...] = ()  # Files that plugins serve under a rollout.
     cache_memory: int = 0  # Cache size in bytes, for all workers together.
-    generation: int = 0  # Only for older versions, after a downgrade.

@@ -34,6 +34,7 @@ from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
+from lb.ipc.worker_messages import ClientsQuery, RequestsQuery, WorkerQuery
 from lb.model import Health
 from lb.registry import (
     Actor,
@@ -311,10 +312,11 @@ class FakeInstance:
         self.purged_here += scopes
         return True
 
-    async def query_workers(self, question: str, **fields: Any) -> list[dict[str, Any]]:
-        if question == "clients":
+    async def query_workers(self, query: WorkerQuery[Any]) -> list[Any]:
+        if isinstance(query, ClientsQuery):
             return [dict(each) for each in self.clients]
-        return [dict(each) for each in self.remembered if fields["id"] in ("", each["id"])]
+        assert isinstance(query, RequestsQuery)
+        return [dict(each) for each in self.remembered if query.request_id in ("", each["id"])]
 
     def status(self) -> InstanceStatus:
         if self.broken:

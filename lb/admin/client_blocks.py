@@ -21,6 +21,7 @@ from lb.admin.peer_calls import query_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.write_endpoints import WriteHandlers
 from lb.cluster.transport.rpc import Call
+from lb.ipc.worker_messages import ClientsQuery
 from lb.net.ip import unmap_ipv4_network
 from lb.registry import BlockClient, to_full_dict
 from lb.support.wall_clock import wall_time
@@ -89,7 +90,7 @@ class ClientHandlers:
 
     async def local_busiest_clients(self, _: GetBusiestClients) -> BusiestClients:
         """Peer call: return this instance's busiest clients."""
-        rows = await self._instance.query_workers("clients")
+        rows = await self._instance.query_workers(ClientsQuery())
         return BusiestClients(tuple(ClientTraffic(**row) for row in rows))
 
 

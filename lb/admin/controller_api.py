@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from lb.admin import api_types as api
 from lb.balance.outlier import Ejected
@@ -21,9 +21,9 @@ from lb.health.overrides import Forced
 from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.ipc.worker_messages import Row, WorkerQuery
 from lb.registry import Actor, BackendEntry, ProposeRollout, Rollout
 from lb.support.gc_control import gc_young_only
-from lb.support.json_types import JsonDict
 from lb.telemetry.metrics import MetricsSnapshot
 
 T = TypeVar("T")
@@ -126,17 +126,8 @@ class ControllerApi(Protocol):
         """
         ...
 
-    async def query_workers(self, question: str, **fields: Any) -> list[JsonDict]:
-        """
-        Send a query to all workers and return their combined results.
-
-        The queries and their fields are:
-
-        - `exchanges` (`id`): the access log record of a request, or of failed ones if `id` is
-          empty.
-        - `clients`: the busiest clients.
-        - `cache` (see `build_worker_cache_queries` in `explain`): what the cache would do with a request.
-        """
+    async def query_workers(self, query: WorkerQuery[Row]) -> list[Row]:
+        """Send a query to all workers, and return their combined results."""
         ...
 
     async def purge_locally(self, scopes: list[tuple[str, str, str, str]], seconds: float) -> bool:

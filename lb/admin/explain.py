@@ -8,7 +8,7 @@ not predict which backend is picked, because that depends on each worker's balan
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -24,6 +24,8 @@ from lb.http.sni_routing import SniRouter, build_sni_routers
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
+from lb.ipc.worker_messages import CacheQuery, SimulatedRequest
+from lb.ipc.worker_reports import RequestChanges
 from lb.model import TCP, UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
 from lb.plugin import Networks
 from lb.support.wall_clock import wall_time
@@ -61,7 +63,7 @@ class DecodedSnapshot:
 
     config: WorkerConfig
     upstreams: Mapping[str, tuple[Endpoint, ...]]
-    verdicts: Mapping[str, Mapping[str, Health]]
+    health: Mapping[str, Mapping[str, Health]]
     revision: int
     ejections: Ejected = field(default_factory=dict)
     blocked: Networks = field(default_factory=lambda: Networks(()))
@@ -209,7 +211,7 @@ def _explain_http_request(
     if match.kind is MatchKind.FORWARD:
         result["reason"] += _stripped_upgrade_note(match.route, values("upgrade"))
     uses = (*config.plugins, *listener.plugins, *(match.route.plugins if match.route else ()))
-    result["plugins"] = [{"name": use.plugin, "config_path": use.place} for use in uses]
+    result["plugins"] = [{"name": use.plugin, "config_path": use.config_path} for use in uses]
     return _with_upstream(result, match.route, match.upstream, request, decoded)
 
 
@@ -278,10 +280,10 @@ def _stripped_upgrade_note(route: Route | None, upgrades: Sequence[str]) -> str:
 def explain_upstream(name: str, decoded: DecodedSnapshot) -> dict[str, Any]:
     """Describe an upstream's backends: which are eligible, and why the others are not."""
     plan = next(each for each in decoded.config.upstreams if each.name == name)
-    verdicts = decoded.verdicts.get(name, {})
+    statuses = decoded.health.get(name, {})
     default = Health.CHECKING if plan.checked else Health.UNCHECKED
     endpoints = decoded.upstreams.get(name, ())
-    with_health = [(endpoint, verdicts.get(endpoint.id, default)) for endpoint in endpoints]
+    with_health = [(endpoint, statuses.get(endpoint.id, default)) for endpoint in endpoints]
     ejections = decoded.ejections.get(name, {})
     out = [endpoint for endpoint in endpoints if endpoint.id in ejections]
     chosen, panic = eligible_endpoints(with_health, plan.panic_threshold, out)
@@ -346,14 +348,15 @@ def _candidate_dict(endpoint: Endpoint, health: Health, reason: str) -> api.Cand
 
 
 def build_worker_cache_queries(
-    result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig
-) -> list[dict[str, str]]:
-    """Return the workers' `cache` query for each upstream that may get the request, if it has a cache."""
+    result: Mapping[str, Any], request: ExplainRequest, config: WorkerConfig, changes: RequestChanges | None
+) -> list[CacheQuery]:
+    """Return the workers' query for each upstream that may get the request, if it has a cache."""
     routes = [each for each in config.routes if each.name == result["route"] and each.cache]
     if not routes or result["action"] != "forward":
         return []
     upstreams = [result["upstream"]] if result["upstream"] else result["split"] or ()
-    return [to_plugin_request(request, result) | {"upstream": name} for name in upstreams]
+    simulated = to_plugin_request(request, result)
+    return [CacheQuery(replace(simulated, upstream=name), changes) for name in upstreams]
 
 
 # Plugin results
@@ -362,11 +365,11 @@ def build_worker_cache_queries(
 def plugin_uses_in_explanation(result: Mapping[str, Any], config: WorkerConfig) -> list[PluginUse]:
     """Return the plugin uses that an explanation lists, in the same order."""
     sections: tuple[Any, ...] = (config, *config.listeners, *config.routes)
-    known = {(use.plugin, use.place): use for each in sections for use in each.plugins}
+    known = {(use.plugin, use.config_path): use for each in sections for use in each.plugins}
     return [known[each["name"], each["config_path"]] for each in result["plugins"]]
 
 
-def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> dict[str, str]:
+def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> SimulatedRequest:
     """Convert an explained request to the input format of `plugin_dry_run`."""
     url = urlsplit(request.url if "://" in request.url or request.url[:1] == "/" else f"//{request.url}")
     query = f"?{url.query}" if url.query else ""
@@ -376,14 +379,14 @@ def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> dic
     authority = url.netloc.rpartition("@")[2].removesuffix(":443" if url.scheme == "https" else ":80")
     host = next((value for name, value in request.headers if name.lower() == "host"), authority)
     lines = [f"{request.method} {target}", f"Host: {host or 'localhost'}", *headers]
-    return {
-        "head": "\n".join(lines).encode(errors="replace").decode("latin-1"),
-        "client": request.client or "127.0.0.1",
-        "scheme": url.scheme or "http",
-        "listener": result["listener"],
-        "route": result["route"] or "",
-        "upstream": result["upstream"] or "",
-    }
+    return SimulatedRequest(
+        head="\n".join(lines).encode(errors="replace").decode("latin-1"),
+        client=request.client or "127.0.0.1",
+        scheme=url.scheme or "http",
+        listener=result["listener"],
+        route=result["route"] or "",
+        upstream=result["upstream"] or "",
+    )
 
 
 def add_plugin_results(result: dict[str, Any], outcomes: list[dict[str, Any]]) -> dict[str, Any]:

@@ -64,11 +64,17 @@ def _find_file(
     reason = ""
     for full in (name + INDEX,) if is_directory else (name, f"{name}/{INDEX}", name + HTML_SUFFIX):
         try:
-            found = open_beneath(files.folder, full, links=files.links, public=files.public, private=private)
+            found = open_beneath(
+                files.directory,
+                full,
+                links=files.external_symlinks,
+                public=files.public_files,
+                private=private,
+            )
         except OSError as error:
             reason = reason or describe_read_error(error)
         else:
-            real = relative_fd_path(files.folder, found)
+            real = relative_fd_path(files.directory, found)
             os.close(found)
             return "", full, real
     return reason, "", ""
@@ -85,18 +91,18 @@ def _explain_file_result(
         return {
             "action": "refuse",
             "status": 405,
-            "reason": f"files in {files.folder} are served only for GET and HEAD",
+            "reason": f"files in {files.directory} are served only for GET and HEAD",
         }
-    reason = f"{result['reason']}, and {files.folder} contains {name or INDEX}"
+    reason = f"{result['reason']}, and {files.directory} contains {name or INDEX}"
     if not missing:
         return _NO_UPSTREAM | {"action": "respond", "status": 200, "reason": reason}
-    reason = f"{result['reason']}; in {files.folder}, {name or INDEX}: {missing}"
+    reason = f"{result['reason']}; in {files.directory}, {name or INDEX}: {missing}"
     if route.upstream or route.split:
         return {"reason": reason}
-    if files.missing and is_page:
-        status = 404 if files.missing.endswith(NOT_FOUND) else 200
-        reason += f"; the request gets the fallback page {files.missing}"
+    if files.fallback and is_page:
+        status = 404 if files.fallback.endswith(NOT_FOUND) else 200
+        reason += f"; the request gets the fallback page {files.fallback}"
         return _NO_UPSTREAM | {"action": "respond", "status": status, "reason": reason}
-    if files.missing:
-        reason += f"; requests for an HTML page get {files.missing}"
+    if files.fallback:
+        reason += f"; requests for an HTML page get {files.fallback}"
     return _NO_UPSTREAM | {"action": "refuse", "status": 404, "reason": reason}

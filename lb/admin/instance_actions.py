@@ -96,8 +96,8 @@ class ActionHandlers:
                 self._waiting -= 1
             changes = pop_request_changes(tried)
             result = add_plugin_results(result, tried)
-        for fields in build_worker_cache_queries(result, query, decoded.config):
-            entries = await self._instance.query_workers("cache", **fields, changes=changes)
+        for cache_query in build_worker_cache_queries(result, query, decoded.config, changes):
+            entries = await self._instance.query_workers(cache_query)
             result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))
         return respond(cast("api.Explanation", result))
 

@@ -18,34 +18,46 @@ from typing import Any, Final
 from lb.errors import AccordError
 from lb.http.client_info import direct_client
 from lb.http.local_reply import Reply
+from lb.ipc.message import Message, encode_message
+from lb.ipc.worker_messages import SimulatedRequest
+from lb.ipc.worker_reports import RequestChanges
 from lb.model import PluginUse
 from lb.plugin.api import Request, is_async_hook
 from lb.plugin.loader import PLUGIN_FAILURES, build_config, format_error, load_plugin_class
 from lb.support.json_types import JsonDict
+from lb.support.typed_json import from_json
 from lb.testing import FakeContext, FakeRequestSource, request_head
 
 TIMEOUT_S: Final = 10.0
 PASSES: Final = "allows the request"
 
 
+class DryRunJob(Message):
+    """The input of the subprocess. `code` locates each plugin's code, by plugin name."""
+
+    uses: list[tuple[str, str, str]]  # The plugin, config path and settings of each `PluginUse`.
+    code: dict[str, dict[str, str]]
+    request: SimulatedRequest
+
+
 async def dry_run_plugins(
-    uses: Sequence[PluginUse], code: Mapping[str, Mapping[str, str]], request: Mapping[str, str]
+    uses: Sequence[PluginUse], code: Mapping[str, Mapping[str, str]], request: SimulatedRequest
 ) -> list[dict[str, Any]]:
     """Run the plugins in a subprocess. Return their results, up to the first that responds."""
-    job = {
-        "uses": [(use.plugin, use.place, use.settings) for use in uses],
-        "code": {use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
-        "request": dict(request),
-    }
+    job = DryRunJob(
+        uses=[(use.plugin, use.config_path, use.settings) for use in uses],
+        code={use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
+        request=request,
+    )
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "lb.admin.plugin_dry_run"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
     )
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            output, _ = await process.communicate(json.dumps(job).encode())
+            output, _ = await process.communicate(encode_message(job))
         found: list[dict[str, Any]] = json.loads(output)
     except (TimeoutError, ValueError):
-        return [_result_dict(use.plugin, use.place, "could not be evaluated") for use in uses]
+        return [_result_dict(use.plugin, use.config_path, "could not be evaluated") for use in uses]
     finally:
         if process.returncode is None:
             process.kill()
@@ -53,20 +65,20 @@ async def dry_run_plugins(
     return found
 
 
-def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+def run_request_hooks(job: DryRunJob) -> Iterator[dict[str, Any]]:
     """Call each plugin's `on_request` in order, as a worker does, and yield the results."""
-    request = job["request"]
+    request = job.request
     origin = FakeRequestSource(
-        request_head(request["head"]),
-        direct_client(request["client"], request["scheme"].encode()),
-        (request["listener"], request["route"], request["upstream"]),
+        request_head(request.head),
+        direct_client(request.client, request.scheme.encode()),
+        (request.listener, request.route, request.upstream),
         b"explained",
         (),
     )
     req = Request(origin)
-    for name, location, settings in job["uses"]:
+    for name, location, settings in job.uses:
         try:
-            cls: Any = load_plugin_class(job["code"][name], name)
+            cls: Any = load_plugin_class(job.code[name], name)
             plugin = cls(build_config(cls, json.loads(settings)), FakeContext(config_path=location))
             plugin.start()
             if not hasattr(cls, "on_request"):
@@ -85,8 +97,8 @@ def run_request_hooks(job: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         yield _result_dict(name, location, PASSES) | {"changes": _request_changes(req)}
 
 
-def _request_changes(req: Request) -> JsonDict:
-    """Describe how the plugins so far have changed a request. See `apply_dry_run_changes`."""
+def _request_changes(req: Request) -> RequestChanges:
+    """Describe how the plugins so far have changed a request."""
     return {
         "headers": {name: req.headers.all(name) for name in req.headers.claimed},
         "target": (req.new_target or b"").decode("latin-1"),
@@ -94,7 +106,7 @@ def _request_changes(req: Request) -> JsonDict:
     }
 
 
-def pop_request_changes(results: list[JsonDict]) -> JsonDict | None:
+def pop_request_changes(results: list[JsonDict]) -> RequestChanges | None:
     """Remove the request changes, which may contain secrets, from results. Return the final ones."""
     changes = [each.pop("changes") for each in results if "changes" in each]
     return changes[-1] if changes else None
@@ -105,5 +117,5 @@ def _result_dict(name: str, location: str, summary: str, status: int | None = No
 
 
 if __name__ == "__main__":
-    answers, sys.stdout = sys.stdout, sys.stderr  # Keep plugin output out of the JSON result.
-    json.dump(list(run_request_hooks(json.load(sys.stdin))), answers)
+    results, sys.stdout = sys.stdout, sys.stderr  # Keep plugin output out of the JSON result.
+    json.dump(list(run_request_hooks(from_json(DryRunJob, json.load(sys.stdin)))), results)

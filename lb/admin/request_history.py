@@ -25,6 +25,8 @@ from lb.admin.problem_details import ApiProblem
 from lb.cluster.transport.rpc import Call
 from lb.errors import AccordError
 from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.ipc.worker_messages import RequestsQuery
+from lb.ipc.worker_reports import AccessRecord
 from lb.support.gc_control import gc_young_only
 from lb.support.json_types import JsonDict
 
@@ -54,8 +56,8 @@ class RecentRequestHandlers:
     @Operation("GET", "/v1/requests", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Requests]:
         """List this instance's recent failed requests, newest first."""
-        found = await self._instance.query_workers("exchanges", id="")
-        found.sort(key=lambda each: str(each["ts"]), reverse=True)
+        found = await self._instance.query_workers(RequestsQuery())
+        found.sort(key=lambda each: each["ts"], reverse=True)
         return respond({"requests": cast("list[api.Request]", found[:ROWS_MAX])})
 
     @Operation("GET", "/v1/requests/{id}", Permission.READ)
@@ -78,17 +80,17 @@ class RecentRequestHandlers:
 
     async def find_local_request_record(self, request: FindRequest) -> RequestRecord:
         """Peer call: return this instance's record of a request."""
-        found = await self._instance.query_workers("exchanges", id=request.id)
+        found = await self._instance.query_workers(RequestsQuery(request.id))
         if not found:
             return RequestRecord(None)
-        record = max(found, key=lambda each: str(each["ts"]))
+        record = max(found, key=lambda each: each["ts"])
         start = datetime.fromisoformat(record["ts"]).timestamp() - record["duration_ms"] / 1000
         # Decoding a snapshot is slow with thousands of upstreams.
         explained = await asyncio.to_thread(_add_explanation, record, self._instance.snapshot_at(start))
         return RequestRecord(cast("api.Request", explained))
 
 
-def _add_explanation(record: JsonDict, snapshot: ConfigSnapshot) -> JsonDict:
+def _add_explanation(record: AccessRecord, snapshot: ConfigSnapshot) -> JsonDict:
     """Add the routing reasons and each backend's eligibility to a request record."""
     with gc_young_only():
         decoded = decode_snapshot(snapshot)

@@ -102,7 +102,7 @@ class HealthState:
             "checked_at": self.checked_at,
             "changed_at": self.changed_at,
             "down_s": self.down_s,
-            "proven": self.was_healthy,
+            "was_healthy": self.was_healthy,
         }
 
     @classmethod
@@ -114,8 +114,8 @@ class HealthState:
         health.reason = data["reason"]
         health.checked_at = data["checked_at"]
         health.changed_at = data["changed_at"]
-        health.down_s = data.get("down_s", 0.0)  # Older controllers did not record it.
-        health.was_healthy = data.get("proven", health.is_status_known)
+        health.down_s = data["down_s"]
+        health.was_healthy = data["was_healthy"]
         return health
 
 

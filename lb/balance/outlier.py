@@ -73,10 +73,6 @@ class Ejection:
         delay = 0.0 if slot == self.slot else TRIAL_DELAY_S
         return now >= self.until + delay
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the ejection as a JSON-compatible dict."""
-        return asdict(self)
-
 
 Ejected = Mapping[str, Mapping[str, Ejection]]  # By upstream, then by `Endpoint.id`.
 
@@ -160,22 +156,18 @@ class Ejections:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the state as a JSON-compatible dict."""
-        return {"standing": ejections_to_dict(self.active), "ended": dict(self._ended)}
+        active = {address: asdict(each) for address, each in self.active.items()}
+        return {"active": active, "ended": dict(self._ended)}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Ejections:
         """Restore the result of `to_dict`."""
         ejections = cls()
-        ejections.active = ejections_from_dict(data["standing"])
+        ejections.active = ejections_from_dict(data["active"])
         ejections._ended = {address: (times, at) for address, (times, at) in data["ended"].items()}
         return ejections
 
 
-def ejections_to_dict(ejections: Mapping[str, Ejection]) -> dict[str, Any]:
-    """Convert ejections, keyed by address, to a JSON-compatible dict."""
-    return {address: each.to_dict() for address, each in ejections.items()}
-
-
 def ejections_from_dict(data: Mapping[str, Any]) -> dict[str, Ejection]:
-    """Restore the result of `ejections_to_dict`."""
+    """Convert the JSON data of ejections, keyed by address."""
     return {address: Ejection(**each) for address, each in data.items()}

@@ -10,6 +10,7 @@ from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, print_result, print_table
 from lb.cli.param_types import HEADER
 from lb.errors import UsageError
+from lb.ipc.worker_reports import WorkerCacheState
 
 
 @click.command()
@@ -135,7 +136,7 @@ def _format_outcome(data: api.Request) -> str:
     return "error from the backend" if data["backend"] else "error response"
 
 
-def _format_cache_result(worker: api.WorkerCacheState) -> str:
+def _format_cache_result(worker: WorkerCacheState) -> str:
     """Describe what a worker's cache would do with the request, and why."""
     text = f"{worker['result']}: {worker['detail']}"
     if entry := worker["entry"]:

@@ -73,16 +73,12 @@ class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all
         return first + (f" (and {more} more: see lb check)" if more else "")
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the JSON form used by the parser process and `POST /v1/config/reload`."""
+        """Return the JSON form used by `POST /v1/config/reload`."""
         return {
             "errors": [asdict(problem) for problem in self.problems],
             "count": self.count,
             "text": self.message,
         }
-
-    @classmethod
-    def from_dict(cls, data: dict[str, Any]) -> ConfigErrors:
-        return cls((Problem(**problem) for problem in data["errors"]), data["count"])
 
 
 def format_problems(problems: Iterable[Problem], count: int) -> str:

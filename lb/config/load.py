@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain
-from operator import eq
 from typing import Any
 
 from lb.config.certificates import CheckedPairs, check_certificates
@@ -129,15 +128,6 @@ def load(
     return LoadedConfig(served, names, digest, all_warnings, rollout, checked, tuple(files.patterns))
 
 
-def digests_match(digest: str, other: str) -> bool:
-    """
-    Whether two digests describe the same files.
-
-    A digest from before an upgrade may lack the part for secrets, which 1.0.0rc1 did not have.
-    """
-    return all(map(eq, digest.split("."), other.split(".")))
-
-
 def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
     """Warn about log files whose directory does not exist."""
     for key, output in (("log", config.log.output), ("access_log", config.access_log.output)):
@@ -168,13 +158,10 @@ def read_shared_sections_digest(path: str, environ: Mapping[str, str]) -> str:
 
 
 def _digest_with_sources_and_secrets(files: ConfigFiles, sources: list[bytes], secrets: list[str]) -> str:
-    """Return the config's digest. If there are secrets, a second part after a dot covers them too."""
-    for source in sources:
+    """Return the config's digest, which also covers plugin sources, error pages and secrets."""
+    for source in (*sources, *map(str.encode, secrets)):
         files.add_to_digest(source)
-    public = files.digest
-    for text in secrets:
-        files.add_to_digest(text.encode())
-    return f"{public}.{files.digest}" if secrets else public
+    return files.digest
 
 
 def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedRollout | None:

@@ -66,15 +66,15 @@ class AppliedRollout:
     """
     The rollout that a config was loaded with, and how the local config file relates to it.
 
-    `instead_of` is the current `shared_sections_digest` of the local file. `differs` means that its shared
-    sections differ from the rollout. `strays` means that they differ and were also edited after the
-    rollout.
+    `local_digest` is the current `shared_sections_digest` of the local file. `differs` means that its
+    shared sections differ from the rollout. `edited_since` means that they differ and were also edited
+    after the rollout.
     """
 
     id: int
     name: str
-    instead_of: str
-    strays: bool = False
+    local_digest: str
+    edited_since: bool = False
     differs: bool = False
 
 

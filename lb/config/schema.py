@@ -18,7 +18,6 @@ from pydantic import (
     SerializationInfo,
     SerializerFunctionWrapHandler,
     Tag,
-    field_serializer,
     field_validator,
     model_serializer,
     model_validator,
@@ -483,11 +482,6 @@ class Route(Section):
                     at=("upstream",),
                 )
         return self
-
-    @field_serializer("path")
-    def _serialize_path(self, paths: list[str]) -> Any:
-        """Write a single path as a string: an older release, after a downgrade, expects that."""
-        return paths[0] if len(paths) == 1 else paths
 
     def paths(self) -> Sequence[str | None]:
         """Return the path patterns. A single None matches all paths."""

@@ -21,7 +21,7 @@ def main() -> int:
     """Run the controller."""
     args = child_runtime.parse_args(fd=int, config=str)
     parser = parser_process.fork_parser()
-    parser_process.send_parse_request(parser.stdin, args.config, at_start=True)
+    parser_process.send_parse_request(parser.stdin, parser_process.ParseRequest(args.config, at_start=True))
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
     # Imported after the fork, so that the parser starts sooner and stays small.
     from lb.control.lifecycle import run_controller_with_restarts  # noqa: PLC0415

@@ -70,9 +70,9 @@ class ActiveConfig:
         data = {
             "loaded": loaded_config_to_dict(self.loaded, self.config_json),
             "generation": self.generation,
-            "source": self.path,
+            "path": self.path,
             "since": self.since,
-            "undone": self.undone,
+            "rolled_back_digest": self.undone,
         }
         return orjson.dumps(data)
 
@@ -100,9 +100,9 @@ class ActiveConfig:
         return cls(
             loaded=loaded_config_from_dict(data["loaded"]),
             generation=data["generation"],
-            path=data["source"],
+            path=data["path"],
             since=data["since"],
-            undone=data["undone"],
+            undone=data["rolled_back_digest"],
         )
 
 

@@ -133,7 +133,7 @@ class CertificateStore:
                 pem = data["pem"].encode("latin-1")
             if pem is not None and len(files) == 2:
                 names = tuple(data["names"])
-                pair = CertKeyPair(data["digest"], names, data["starts"], data["ends"], pem)
+                pair = CertKeyPair(data["digest"], names, data["not_before"], data["not_after"], pem)
                 self._entries[tuple(files)] = _CertEntry(pair)
             elif pem is not None:
                 self._entries[tuple(files)] = _CertEntry(CaBundle(data["digest"], pem))
@@ -399,7 +399,7 @@ class CertificateStore:
                 continue
             info: dict[str, Any] = {"digest": value.digest}
             if isinstance(value, CertKeyPair):
-                info |= {"names": value.names, "starts": value.not_before, "ends": value.not_after}
+                info |= {"names": value.names, "not_before": value.not_before, "not_after": value.not_after}
             if self._is_controller_only(key):
                 info["pem"] = value.pem.decode("latin-1")
             data.append((key, info))

@@ -49,7 +49,7 @@ from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
 from lb.control.readiness import IsolationDetector
 from lb.control.reloader import Reloader, ReloaderDeps, Wait, listener_addresses
 from lb.control.rollouts import RolloutManager, WaitForRollout
-from lb.control.supervisor_client import SupervisorClient
+from lb.control.supervisor_client import SupervisorClient, log_settings
 from lb.control.ticket_secrets import TicketSecretRotator
 from lb.control.worker_links import WorkerConnections
 from lb.discovery.address_cache import AddressCache
@@ -63,8 +63,8 @@ from lb.health.overrides import BackendOverrides, Forced
 from lb.health.probe import ProbeClient
 from lb.health.prober import Prober, ProbeTargetCollector
 from lb.ipc import channel
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
-from lb.ipc.channel import Message
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import PURGES, ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory, Scope
@@ -79,8 +79,8 @@ from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)
 
-CHECKS_PART = "control/checks"
-NAMES_PART = "control/names"
+CHECKS_PART = "control/health-checks"
+DNS_PART = "control/dns"
 OUTLIERS_PART = "control/outliers"
 FORCED_PART = "control/forced"
 FIRST_LOOKUPS_S = 2.0  # Slower DNS lookups are left out of the first config snapshot.
@@ -107,7 +107,7 @@ class Controller:
         self._reloads = {"ok": 0, "failed": 0}
         self._error: str | None = None
         # Links and reloads queued during startup.
-        self._early_messages: list[tuple[Message, list[int]]] = []
+        self._early_messages: list[tuple[msg.Link | msg.Reload, list[int]]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._restarting = RestartingTasks()
         self._tickets = TicketSecretRotator(self._on_backends_change)
@@ -118,9 +118,9 @@ class Controller:
         """Run until the supervisor requests a stop or exits. Return whether to start again."""
         self._loop = asyncio.get_running_loop()
         self._finished: asyncio.Future[bool] = self._loop.create_future()
-        self._welcome: asyncio.Future[tuple[Message, list[int]]] = self._loop.create_future()
+        self._init: asyncio.Future[tuple[msg.InitController, list[int]]] = self._loop.create_future()
         self._channel = SupervisorLink(
-            fd, self._on_message, self._request_exit, self._read_and_clear_probed_flag
+            fd, msg.ToController, self._on_message, self._request_exit, self._read_and_clear_probed_flag
         )
         self._supervisor = SupervisorClient(self._channel, lambda: (self.config, self._cluster.registry))
         working = self._loop.create_task(self._run())
@@ -139,9 +139,9 @@ class Controller:
     async def _run(self) -> None:
         # A single write allocates the default threshold of 700 objects, most of them short-lived.
         gc.set_threshold(GC_AFTER_OBJECTS)
-        welcome = await self._welcome
+        init = await self._init
         with gc_paused():
-            await self._start(*welcome)
+            await self._start(*init)
         begin = self._restarting.start
         begin(self._certificates.run)
         begin(self._tickets.run)
@@ -155,21 +155,21 @@ class Controller:
 
     # Startup and shutdown
 
-    async def _start(self, welcome: Message, fds: list[int]) -> None:
-        self._pid, self._stopping = welcome["pid"], welcome["stopping"]
-        self._start_time = self._loop.time() - welcome["age"]
-        self._supervisor.on_welcome(welcome)
-        if welcome["ended"]:
-            log.warning("controller restarted: the previous controller %s", welcome["ended"])
+    async def _start(self, init: msg.InitController, fds: list[int]) -> None:
+        self._pid, self._stopping = init.supervisor_pid, init.stopping
+        self._start_time = self._loop.time() - init.uptime_s
+        self._supervisor.on_init(init)
+        if init.last_exit:
+            log.warning("controller restarted: the previous controller %s", init.last_exit)
         saved = read_saved_snapshot(fds)
         active = await self._initial_config(saved)
-        self._active = active.with_worker_count(welcome["slots"])
+        self._active = active.with_worker_count(init.workers)
         await asyncio.to_thread(self._active.precompute_part_and_hash)
         config = self._active.loaded.config
         # A controller that is taking over in an upgrade may fail, since the old version keeps
         # serving.
-        serving = saved is not None and not welcome["taking"]
-        await self._lock_and_load_data_dir(config, welcome["disk_failed"], serving=serving)
+        serving = saved is not None and not init.taking_over
+        await self._lock_and_load_data_dir(config, init.disk_failed, serving=serving)
         self._certificates = CertificateStore(wall_time, self._on_backends_change)
         self._targets = ProbeTargetCollector(self._certificates.health_check_tls_context)
         self._acme = renewal.AcmeManager(
@@ -198,8 +198,7 @@ class Controller:
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
         listen = [config.cluster.listen] if config.cluster else []
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
-        held = {address for address, own in welcome["held"].items() if not own}
-        self._supervisor.unbind(held - set(addresses))
+        self._supervisor.unbind(set(init.listeners) - set(addresses))
         self._publisher.publish()
         self._started = True
         for message, descriptors in self._early_messages:
@@ -216,7 +215,7 @@ class Controller:
         self._restarting.start(self._isolation.run)
         self._restarting.start(lambda: self._address_cache.persist_loop(self._resolver))
         self._restarting.start(lambda: self._changes.run(self))
-        self._supervisor.notify_ready(in_doubt=self._cluster.halted is not None)
+        self._supervisor.notify_ready(log_halted=self._cluster.halted is not None)
 
     async def _start_serving_peers(
         self, sock: socket.socket | None, admin: AdminServer, *, serving: bool
@@ -255,7 +254,7 @@ class Controller:
             active = ActiveConfig(loaded, 1, self._path, wall_time())
             for warning in loaded.warnings:
                 log.warning("%s", warning)
-        daemon_log.apply_settings(active.loaded.config.log.model_dump())
+        daemon_log.apply_settings(log_settings(active.loaded.config))
         return active
 
     async def _lock_and_load_data_dir(self, config: Config, disk_failed: bool, *, serving: bool) -> None:
@@ -296,7 +295,7 @@ class Controller:
             self._ejections.restore(orjson.loads(saved.parts[OUTLIERS_PART]))
             self._overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
             self._prober.restore(orjson.loads(saved.parts[CHECKS_PART]))
-            self._resolver.restore(orjson.loads(saved.parts[NAMES_PART]))
+            self._resolver.restore(orjson.loads(saved.parts[DNS_PART]))
         self._purges = PurgeHistory(b"[]" if saved is None else saved.parts.get(PURGES, b"[]"))
         self._publisher = SnapshotPublisher(
             SnapshotBuilder(self.name, via_pseudonym(self._cluster.registry.id, self.name), self._purges),
@@ -366,12 +365,7 @@ class Controller:
         """Make a config the active one in all components."""
         self._active = active
         config = active.loaded.config
-        self._supervisor.send_settings(
-            config.node.worker_count(),
-            config.node.shutdown_delay,
-            config.node.drain_timeout,
-            config.log.model_dump(),
-        )
+        self._supervisor.send_settings(config)
         self._cluster.apply_config()
         self._dns.set_servers(config.node.resolver)
         self._kubernetes.configure(config.kubernetes)
@@ -400,50 +394,33 @@ class Controller:
 
     # Messages from the supervisor
 
-    def _on_message(self, message: Message, fds: list[int]) -> None:
-        {
-            "welcome": self._on_welcome,
-            "bound": self._supervisor.on_bind_response,
-            "workers": self._on_worker_list,
-            "metrics": self._supervisor.on_counter_fds,
-            "link": self._on_worker_link,
-            "reload": self._on_reload,
-            "upgraded": self._supervisor.on_upgrade_result,
-            "yours": self._supervisor.on_upgrade_handover,
-            "unready": self._on_shutdown_announced,
-            "reopen": lambda _, __: daemon_log.reopen(),
-            "stop": lambda _, __: self._request_exit(),
-            "rest": self._on_pause_for_upgrade,
-        }[message["kind"]](message, fds)
+    def _on_message(self, message: msg.ToController, fds: list[int]) -> None:  # noqa: C901
+        match message:
+            case msg.InitController() if self._init.done():  # The controller was stopped before it started.
+                channel.close_fds(fds)
+            case msg.InitController():
+                self._init.set_result((message, fds))
+            case msg.Link() | msg.Reload() if not self._started:
+                self._early_messages.append((message, fds))
+            case msg.Link(slot):
+                self._start_background_task(self._links.open(slot, socket.socket(fileno=fds[0])))
+            case msg.Reload():
+                self._start_background_task(self._reload_for_signal())
+            case msg.FailReadiness():
+                self._stopping = True
+                self._channel.send_heartbeat()
+            case msg.ReopenLogs():
+                daemon_log.reopen()
+            case msg.StopNow():
+                self._request_exit()
+            case msg.Standby():
+                self._pause_for_upgrade()
+            case _:
+                self._supervisor.on_message(message, fds)
+                if isinstance(message, msg.WorkerList) and self._started:
+                    self._publisher.on_running_workers_change()
 
-    def _on_welcome(self, message: Message, fds: list[int]) -> None:
-        if self._welcome.done():  # The controller was stopped before it started.
-            channel.close_fds(fds)
-        else:
-            self._welcome.set_result((message, fds))
-
-    def _on_worker_list(self, message: Message, _: list[int]) -> None:
-        self._supervisor.on_worker_list(message)
-        if self._started:
-            self._publisher.on_running_workers_change()
-
-    def _on_worker_link(self, message: Message, fds: list[int]) -> None:
-        if self._started:
-            self._start_background_task(self._links.open(message["slot"], socket.socket(fileno=fds[0])))
-        else:
-            self._early_messages.append((message, fds))
-
-    def _on_reload(self, message: Message, fds: list[int]) -> None:
-        if self._started:
-            self._start_background_task(self._reload_for_signal())
-        else:
-            self._early_messages.append((message, fds))
-
-    def _on_shutdown_announced(self, _: Message, __: list[int]) -> None:
-        self._stopping = True
-        self._channel.send_heartbeat()
-
-    def _on_pause_for_upgrade(self, _: Message, __: list[int]) -> None:
+    def _pause_for_upgrade(self) -> None:
         finish = functools.partial(self._request_exit, again=True)
         if self._started:
             self._start_background_task(self._reloader.call_after_pending_reloads(finish))
@@ -487,7 +464,7 @@ class Controller:
         return SnapshotInputs(
             config=self._active.loaded.config,
             registry=self._cluster.registry,
-            health=self._prober.verdicts,
+            health=self._prober.statuses,
             resolved=self._resolver.resolved,
             weights=self._resolver.weights,
             certificates=self._certificates.current,
@@ -502,7 +479,7 @@ class Controller:
         return {
             PART: self._active.part,
             CHECKS_PART: orjson.dumps(self._prober.to_dict()),
-            NAMES_PART: orjson.dumps(self._resolver.to_dict()),
+            DNS_PART: orjson.dumps(self._resolver.to_dict()),
             OUTLIERS_PART: orjson.dumps(self._ejections.to_dict()),
             FORCED_PART: orjson.dumps(self._overrides.to_dict()),
             renewal.PART: self._acme.serialize(),

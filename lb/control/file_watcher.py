@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from lb.config.diagnostics import ConfigErrors
-from lb.config.load import LoadedConfig, digests_match
+from lb.config.load import LoadedConfig
 from lb.config.rollout import AppliedRollout
 from lb.config.secret_files import secret_file_paths
 from lb.config.sources import FILES_MAX
@@ -155,7 +155,7 @@ class FileWatcher:
             _log_difference(found)
         if found == SAME or found.startswith("unknown"):
             return
-        if disk_digest is not None and digests_match(disk_digest, self._undone):
+        if disk_digest == self._undone:
             return
         try:
             await self._on_change()
@@ -178,7 +178,7 @@ class FileWatcher:
         except AccordError as error:
             return f"unknown: {error.summary}"[:ERROR_LENGTH_MAX], None, None
         self.rollout = loaded.rollout
-        state = SAME if digests_match(loaded.digest, digest) else CHANGED
+        state = SAME if loaded.digest == digest else CHANGED
         return state, loaded.digest, {*loaded.files, *secret_file_paths(loaded.config)}
 
 

@@ -14,19 +14,25 @@ import os
 import subprocess
 import sys
 from contextlib import suppress
-from typing import Any
 
 from lb.config.load import ConfigErrors, LoadedConfig
 from lb.config.schema import Config
 from lb.control.parser_process import (
     PARSE_TIMEOUT_S,
     STDERR_BYTES_MAX,
+    ConfigInvalid,
+    ConfigValid,
     ForkedParser,
+    LoadedConfigJson,
+    ParserCrashed,
+    ParseRequest,
+    ParseResult,
     loaded_config_from_dict,
     send_parse_request,
 )
 from lb.errors import InternalError, OperatorError
 from lb.ipc.build_id import BUILD_ID
+from lb.ipc.message import decode_message
 from lb.support.gc_control import gc_paused
 
 # Niceness increment of the parser: a reload may be slower if the workers need the CPU. Measured in
@@ -54,7 +60,7 @@ class ParserClient:
         self._process = first
         self._reader: asyncio.StreamReader | None = None
         self._pipe: asyncio.BaseTransport | None = None
-        self._last_digest = ""  # The `content` of the last parsed config.
+        self._last_digest = ""  # The `config_digest` of the last parsed config.
         self._config: Config | None = None  # Cached, because the next parse usually matches it.
         self._idle_timer: asyncio.TimerHandle | None = None
         self._unread = 0 if first is None else 1  # Responses that have not been read yet.
@@ -62,12 +68,12 @@ class ParserClient:
             _lower_priority(first.pid)
             self._set_idle_timer(IDLE_S)  # A restarted controller does not need the first response.
 
-    async def parse(self, offered: str = "", *, at_start: bool = False) -> LoadedConfig:
+    async def parse(self, proposed: str = "", *, at_start: bool = False) -> LoadedConfig:
         """
         Load the config. Raises the same errors as `config.load.load`.
 
         Args:
-            offered: The file of a rollout that is not active yet.
+            proposed: The file of a rollout that is not active yet.
             at_start: Accept the result of the parse that was requested when this process started.
         """
         async with self._lock:
@@ -75,7 +81,7 @@ class ParserClient:
             complete = False
             try:
                 async with asyncio.timeout(PARSE_TIMEOUT_S):
-                    loaded = await self._request_parse(offered, at_start=at_start)
+                    loaded = await self._request_parse(proposed, at_start=at_start)
                 complete = True
             except ConfigErrors:
                 complete = True
@@ -99,7 +105,7 @@ class ParserClient:
             None if seconds is None else asyncio.get_running_loop().call_later(seconds, self.close)
         )
 
-    async def _request_parse(self, offered: str, *, at_start: bool) -> LoadedConfig:
+    async def _request_parse(self, proposed: str, *, at_start: bool) -> LoadedConfig:
         process = self._process
         if process is None or process.poll() is not None:
             self.close()
@@ -110,7 +116,7 @@ class ParserClient:
             if not (at_start and self._unread):
                 assert process.stdin is not None, "internal error: the config parser has no pipe"
                 send_parse_request(
-                    process.stdin, self._path, offered=offered, at_start=at_start, known=self._last_digest
+                    process.stdin, ParseRequest(self._path, proposed, at_start, self._last_digest)
                 )
                 self._unread += 1
             response = b""
@@ -121,19 +127,24 @@ class ParserClient:
             data = await asyncio.to_thread(json.loads, response)
         except (OSError, ValueError, asyncio.IncompleteReadError):
             raise _parser_died_error(_kill_and_read_stderr(process)) from None
-        if data["build"] != BUILD_ID:
+        if data["build"] != BUILD_ID:  # Check this first, because the other fields may differ too.
             raise OperatorError(
                 "the installed version of Accord differs from the running version",
                 "run `lb upgrade` to switch to the installed version",
             )
-        if "died" in data:
-            raise _parser_died_error(data["died"])
-        if "errors" in data:
-            raise ConfigErrors.from_dict(data)
-        known = self._config if data["config"] is None else None
-        loaded = await asyncio.to_thread(_decode_loaded_config, data, known)
-        self._last_digest, self._config = data["content"], loaded.config
-        return loaded
+        return await self._load_result(decode_message(data, ParseResult))
+
+    async def _load_result(self, result: ParseResult) -> LoadedConfig:
+        match result:
+            case ParserCrashed():
+                raise _parser_died_error(result.output)
+            case ConfigInvalid():
+                raise ConfigErrors(result.problems, result.count)
+            case ConfigValid():
+                known = self._config if result.loaded["config"] is None else None
+                loaded = await asyncio.to_thread(_decode_loaded_config, result.loaded, known)
+                self._last_digest, self._config = result.config_digest, loaded.config
+                return loaded
 
     async def _connect_reader(self, process: ParserProcess) -> None:
         loop = asyncio.get_running_loop()
@@ -169,7 +180,7 @@ class ParserClient:
             pipe.close()  # This also closes stdout.
 
 
-def _decode_loaded_config(data: dict[str, Any], known: Config | None) -> LoadedConfig:
+def _decode_loaded_config(data: LoadedConfigJson, known: Config | None) -> LoadedConfig:
     with gc_paused():
         return loaded_config_from_dict(data, known)
 

@@ -1,8 +1,8 @@
 """
 The config parser process.
 
-Each request is one line of JSON. Each response is a line with a byte count, followed by that many
-bytes of JSON. A megabyte of TOML is slow to parse and plugin code can do anything, so each file is
+Each request is a `ParseRequest` on one line. Each response is a line with a byte count, followed by a
+`ParseResponse`. A megabyte of TOML is slow to parse and plugin code can do anything, so each file is
 parsed in a short-lived fork. Imports are most of the work, and are done once before forking. For
 the same reason, a controller's first parser is forked from the controller early in its startup (see
 `fork_parser`). Later parsers run as `python -m lb.control.parser_process`.
@@ -23,15 +23,19 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
-from typing import IO, Any, NoReturn
+from typing import IO, Any, NoReturn, TypedDict
 
 from lb.config import rollout
+from lb.config.certificates import CheckedPairs
+from lb.config.diagnostics import Problem
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 from lb.ipc.build_id import build_id_on_disk
 from lb.ipc.forked_process import ForkedProcess
+from lb.ipc.message import Message, encode_message
 from lb.support.linux import close_fds_except, create_memfd
+from lb.support.typed_json import from_json
 
 PARSE_TIMEOUT_S = 120.0  # The largest config needs about 10 s of CPU time, at a low priority.
 CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
@@ -39,6 +43,64 @@ OUTPUT_BYTES_MAX = 128 * 1024 * 1024  # 4 MiB of plain addresses expand to about
 STDERR_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
 PR_SET_PDEATHSIG = 1  # <sys/prctl.h>
+
+
+class ParseRequest(Message):
+    """
+    Parse this instance's config file, with the stored rollout on top of it.
+
+    Attributes:
+        proposed_rollout: The file of a proposed rollout, to apply instead of the stored one.
+        at_start: Passed to `load`. Also allows falling back to the config file alone if the stored
+            rollout is unusable.
+        known_digest: The `config_digest` of a config that need not be sent again.
+    """
+
+    path: str
+    proposed_rollout: str = ""
+    at_start: bool = False
+    known_digest: str = ""
+
+
+class LoadedConfigJson(TypedDict):
+    """A `LoadedConfig` as JSON data."""
+
+    config: object  # This is None if the receiver has it already.
+    files: list[str]
+    digest: str
+    warnings: list[str]
+    rollout: object
+    checked_pairs: CheckedPairs
+    include_patterns: list[str]
+
+
+class ParseResponse(Message):
+    """The field that every response has, even if the parser is another `build` than the controller."""
+
+    build: str
+
+
+class ConfigValid(ParseResponse):
+    """The loaded config, and a digest of its `config` field."""
+
+    loaded: LoadedConfigJson
+    config_digest: str
+
+
+class ConfigInvalid(ParseResponse):
+    """The first of the config's `count` errors."""
+
+    problems: tuple[Problem, ...]
+    count: int
+
+
+class ParserCrashed(ParseResponse):
+    """The last output of a fork that died."""
+
+    output: str
+
+
+ParseResult = ConfigValid | ConfigInvalid | ParserCrashed
 
 
 class ForkedParser(ForkedProcess):
@@ -77,22 +139,9 @@ def fork_parser() -> ForkedParser:
     return ForkedParser(pid, open(request_write, "wb", buffering=0), open(responses, "rb", buffering=0))
 
 
-def send_parse_request(
-    stdin: IO[bytes], path: str, *, offered: str = "", at_start: bool = False, known: str = ""
-) -> None:
-    """
-    Send a parse request. This does not block, since even the longest paths fit in the pipe.
-
-    Args:
-        stdin: The parser's standard input.
-        path: This instance's config file. A stored rollout is applied on top of it.
-        offered: The file of a proposed rollout, to apply instead of the stored one.
-        at_start: Passed to `load`. Also allows falling back to the config file alone if the stored
-            rollout is unusable.
-        known: The `content` digest of a config that need not be sent again.
-    """
-    request = {"path": path, "offered": offered, "at_start": at_start, "known": known}
-    stdin.write(json.dumps(request).encode() + b"\n")
+def send_parse_request(stdin: IO[bytes], request: ParseRequest) -> None:
+    """Send a parse request. This does not block, since even the longest paths fit in the pipe."""
+    stdin.write(encode_message(request) + b"\n")
     stdin.flush()
 
 
@@ -114,14 +163,14 @@ def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     import_module("cryptography.x509")  # Otherwise every fork that checks a certificate would import it.
     gc.freeze()  # Forks share these pages only until a collection writes to them.
     while line := requests.readline():
-        response = parse_in_fork(json.loads(line))
+        response = parse_in_fork(from_json(ParseRequest, json.loads(line)))
         responses.write(b"%d\n%s" % (len(response), response))
         responses.flush()
 
 
-def parse_in_fork(request: dict[str, Any]) -> bytes:
+def parse_in_fork(request: ParseRequest) -> bytes:
     """Parse a file in a fork. Return its JSON response, or its last output if it died."""
-    with open(create_memfd("answer"), "w+b") as response, open(create_memfd("said"), "w+b") as output:
+    with open(create_memfd("response"), "w+b") as response, open(create_memfd("output"), "w+b") as output:
         parser, child = os.getpid(), os.fork()
         if child == 0:
             _die_with_parent(parser)
@@ -132,7 +181,7 @@ def parse_in_fork(request: dict[str, Any]) -> bytes:
             return response.read(OUTPUT_BYTES_MAX)
         output.seek(max(0, output.seek(0, os.SEEK_END) - STDERR_BYTES_MAX))
         text = output.read(STDERR_BYTES_MAX).decode(errors="replace").strip()
-    return json.dumps({"build": build_id_on_disk(), "died": text or describe_exit(status)}).encode()
+    return encode_message(ParserCrashed(build_id_on_disk(), text or describe_exit(status)))
 
 
 def describe_exit(status: int) -> str:
@@ -141,26 +190,25 @@ def describe_exit(status: int) -> str:
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
 
-def parse_to_dict(path: str, offered: str = "", *, at_start: bool = False, known: str = "") -> dict[str, Any]:
-    """
-    Return a `LoadedConfig`, or the config errors, as JSON data.
-
-    `build` identifies the installed version of the program. `content` is a digest of the config. If
-    it equals `known`, `config` is None.
-    """
-    build = {"build": build_id_on_disk()}
+def parse(request: ParseRequest) -> ConfigValid | ConfigInvalid:
+    """Load the config in this process."""
+    build = build_id_on_disk()
     try:
-        loaded = _load_config_with_rollout(path, offered, at_start=at_start)
+        loaded = _load_config_with_rollout(request.path, request.proposed_rollout, at_start=request.at_start)
     except ConfigErrors as errors:
-        return build | errors.to_dict()
-    data = build | loaded_config_to_dict(loaded) | {"checked_pairs": loaded.checked_pairs if at_start else {}}
-    content = hashlib.sha256(json.dumps(data["config"]).encode()).hexdigest()
-    return data | {"content": content} | ({"config": None} if content == known else {})
+        return ConfigInvalid(build, errors.problems, errors.count)
+    data = loaded_config_to_dict(loaded)
+    if request.at_start:
+        data["checked_pairs"] = loaded.checked_pairs
+    digest = hashlib.sha256(json.dumps(data["config"]).encode()).hexdigest()
+    if digest == request.known_digest:
+        data["config"] = None
+    return ConfigValid(build, data, digest)
 
 
-def _load_config_with_rollout(path: str, offered: str, *, at_start: bool) -> LoadedConfig:
-    if offered:
-        rolled = rollout.read_rollout_file(Path(offered))
+def _load_config_with_rollout(path: str, proposed: str, *, at_start: bool) -> LoadedConfig:
+    if proposed:
+        rolled = rollout.read_rollout_file(Path(proposed))
         return load(path, os.environ, CERT_GRACE_S, lambda _: rolled)
     try:
         return load(path, os.environ, CERT_GRACE_S, rollout.read_stored_rollout, at_start=at_start)
@@ -184,7 +232,7 @@ def config_to_dict(config: Config) -> dict[str, Any]:
     return config.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
 
 
-def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> dict[str, Any]:
+def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> LoadedConfigJson:
     """Convert a `LoadedConfig` to JSON data. `config_json` is its config, if already converted."""
     return {
         "config": config_json or config_to_dict(loaded.config),
@@ -192,20 +240,21 @@ def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> d
         "digest": loaded.digest,
         "warnings": list(loaded.warnings),
         "rollout": loaded.rollout and asdict(loaded.rollout),
+        "checked_pairs": {},
         "include_patterns": list(loaded.include_patterns),
     }
 
 
-def loaded_config_from_dict(data: dict[str, Any], known: Config | None = None) -> LoadedConfig:
+def loaded_config_from_dict(data: LoadedConfigJson, known: Config | None = None) -> LoadedConfig:
     """Invert `loaded_config_to_dict`. `known` is the config, if the parser did not resend it."""
     return LoadedConfig(
         config=known or Config.model_validate(data["config"]),
         files=tuple(data["files"]),
         digest=data["digest"],
         warnings=tuple(data["warnings"]),
-        rollout=rollout.AppliedRollout(**stored) if (stored := data.get("rollout")) else None,
-        checked_pairs=data.get("checked_pairs", {}),
-        include_patterns=tuple(data.get("include_patterns", ())),  # Earlier versions do not send it.
+        rollout=from_json(rollout.AppliedRollout, data["rollout"]) if data["rollout"] else None,
+        checked_pairs=data["checked_pairs"],
+        include_patterns=tuple(data["include_patterns"]),
     )
 
 
@@ -216,7 +265,7 @@ def _die_with_parent(parser: int) -> None:
         os._exit(1)  # The parser exited before prctl, so no signal will arrive.
 
 
-def _parse_and_exit(request: dict[str, Any], response: int, output: int) -> NoReturn:
+def _parse_and_exit(request: ParseRequest, response: int, output: int) -> NoReturn:
     """Parse in the fork and exit. The response goes to fd `response`, other output to `output`."""
     status = 1
     try:
@@ -230,7 +279,7 @@ def _parse_and_exit(request: dict[str, Any], response: int, output: int) -> NoRe
         os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
         os.dup2(output, STDOUT)
         os.dup2(output, STDERR)
-        data = json.dumps(parse_to_dict(**request)).encode()
+        data = encode_message(parse(request))
         with open(response, "wb", closefd=False) as file:
             file.write(data)
         status = 0

@@ -25,6 +25,8 @@ from lb.ipc.config_snapshot import (
     digest,
     pack,
 )
+from lb.ipc.message import Message
+from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.registry import TABLES, Registry
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.wall_clock import wall_time
@@ -43,12 +45,14 @@ STABLE_POLLS: Final = 2  # Polls for which a value must be stable, because a pee
 # change to them must still reach the supervisor.
 PERSISTENT_PARTS = ("control/config", "control/forced")
 
+SendFrame = Callable[[Message, bytes], None]  # `FrameStream.send`: preserves order and never blocks.
+
 
 @dataclass(slots=True)
 class _WorkerState:
     """An attached worker: the config snapshots sent to it and acknowledged by it."""
 
-    send: Callable[..., None]  # `channel.FrameStream.send`: preserves order and never blocks.
+    send: SendFrame
     sent: dict[str, bytes]  # The parts that the worker holds once it has read everything sent.
     sent_number: int = 0
     acked_number: int = 0
@@ -210,7 +214,7 @@ class SnapshotPublisher:
         self._composer.build(self._sources(), self._number + 1)
 
     def attach(
-        self, slot: int, send: Callable[..., None], held: Mapping[str, str] | None = None, number: int = 0
+        self, slot: int, send: SendFrame, held: Mapping[str, str] | None = None, number: int = 0
     ) -> None:
         """
         Attach a worker, and send it the parts that it lacks.
@@ -288,12 +292,12 @@ class SnapshotPublisher:
             return
         parts = snapshot.worker_parts()
         for name in worker.sent.keys() - parts.keys():
-            worker.send("gone", name=name)
+            worker.send(RemovePart(name), b"")
         for name, body in parts.items():
             # Usually the same object, so the comparison is cheap.
             if worker.sent.get(name) != body:
-                worker.send("part", body, name=name)
-        worker.send("commit", number=snapshot.number)
+                worker.send(PutPart(name), body)
+        worker.send(CommitSnapshot(snapshot.number), b"")
         worker.sent = parts
         worker.sent_number = snapshot.number
         worker.unacked.append((snapshot.number, snapshot.revision))

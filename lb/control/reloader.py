@@ -24,7 +24,7 @@ from lb.admin import api_types as api
 from lb.cluster.registry_store import RefusedError, RegistryStore
 from lb.config.diff import ConfigDiff, cluster_auth_keys_needing_restart, diff
 from lb.config.drift import find_backend_drift
-from lb.config.load import LoadedConfig, digests_match
+from lb.config.load import LoadedConfig
 from lb.config.schema import Cluster, Config
 from lb.config.section import Section, needs_restart
 from lb.config.store import STORE_KEYS
@@ -139,7 +139,7 @@ class Reloader:
                 await after()
             loaded = await (self._load_previous_config() if undo else self._deps.parse())
             await self._deps.prepare(loaded.config)
-            if loaded.rollout is not None and loaded.rollout.strays:
+            if loaded.rollout is not None and loaded.rollout.edited_since:
                 raise RefusedError(
                     "rollout-active",
                     f"{self._active.path} changes settings that the active rollout "
@@ -302,7 +302,7 @@ class Reloader:
         deps.supervisor.unbind(address for address in old if address not in new)
         if undone:
             self._previous = b""  # A repeated undo must not bring the undone config back.
-        elif not digests_match(loaded.digest, before.loaded.digest):
+        elif loaded.digest != before.loaded.digest:
             # A reload of unchanged files must not overwrite the undo target. A rollout is never an
             # undo target, because it must be restored on all instances or on none.
             self._previous = b"" if before.loaded.rollout else before.part

@@ -228,15 +228,15 @@ class RolloutManager:
             loaded = (await self._get_or_start_prepare_task(rollout.name, rollout.config)).loaded
             assert loaded.rollout is not None, "internal error: the rollout's config was not parsed"
             in_place = replace(loaded.rollout, id=rollout.id)
-            await self._save_rollout(replace(rolled, replaced_digest=in_place.instead_of))
+            await self._save_rollout(replace(rolled, replaced_digest=in_place.local_digest))
             reply = await self._reloader.apply_rollout(replace(loaded, rollout=in_place))
             self._record_change(rollout, reply["changed"])
             log.info("rollout %d (%s) is active", rollout.id, rollout.name)
         except AccordError as error:
             self._record_problem(rollout.id, error)
             path = self._reloader.active.path
-            instead_of = await asyncio.to_thread(read_shared_sections_digest, path, os.environ)
-            await self._save_rollout(replace(rolled, replaced_digest=instead_of))
+            local_digest = await asyncio.to_thread(read_shared_sections_digest, path, os.environ)
+            await self._save_rollout(replace(rolled, replaced_digest=local_digest))
             log.error(
                 "cannot apply rollout %d (%s) on this instance; keeping the last good config: %s",
                 *(rollout.id, rollout.name, error.summary),

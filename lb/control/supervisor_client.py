@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Sequence
+from itertools import count
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import WorkerStatus
 from lb.errors import OperatorError, StartError
 from lb.ipc import channel
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.backend_endpoints import backend_rows
-from lb.ipc.channel import Message
+from lb.telemetry.daemon_log import LogSettings
 from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 
 if TYPE_CHECKING:
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 BIND_TIMEOUT_S = 10.0  # The supervisor retries for 2 s; the rest allows for its other work.
 UPGRADE_TIMEOUT_S = 100.0  # The supervisor's own timeout is shorter.
 
+Result = TypeVar("Result")
+
 
 class SupervisorClient:
     """Sends requests to the supervisor, and caches the state that it last reported."""
@@ -32,9 +36,9 @@ class SupervisorClient:
         """`get_state` returns the state that determines metric labels. Threads also call it."""
         self._channel = channel
         self._get_state = get_state
-        self._last_id = 0
-        self._pending: dict[int, asyncio.Future[tuple[Message, list[int]]]] = {}
-        self._workers: list[Message] = []
+        self._request_ids = count(1)
+        self._pending: dict[int, asyncio.Future[tuple[Any, list[int]]]] = {}
+        self._workers: list[msg.SlotStatus] = []
         self.metrics: dict[int, int] = {}  # Counter memory fds by slot (negative slot: retired).
         self._reading: MetricsSnapshot | None = None
         self._reading_slots: tuple[int, ...] = ()  # The slots that `_reading` covers.
@@ -42,60 +46,52 @@ class SupervisorClient:
 
     # Messages from the supervisor
 
-    def on_bind_response(self, message: Message, fds: list[int]) -> None:
-        """Handle the response to a `bind`, whose caller may have stopped waiting."""
-        future = self._pending.pop(message["id"], None)
-        if future is None or future.done():
+    def on_init(self, message: msg.InitController) -> None:
+        """Record the state of the last upgrade, which may still be in progress."""
+        if message.taking_over:
+            self.upgrading = {"state": "in-progress", "error": None, "at": None}
+        elif failed := message.failed_upgrade:
+            self.upgrading = {"state": "failed", "error": failed.error, "at": failed.at}
+
+    def on_message(self, message: msg.ToSupervisorClient, fds: list[int]) -> None:
+        """Handle a response or a change of state."""
+        match message:
+            case msg.BindResult():
+                self._on_response(message, fds)
+            case msg.UpgradeResult():
+                if message.error:
+                    self.upgrading = {"state": "failed", "error": message.error, "at": message.at}
+                self._on_response(message, fds)
+            case msg.HandoverComplete():
+                self.upgrading = None
+            case msg.WorkerList(slots):
+                self._workers = slots
+            case msg.MetricsMemory(slots):
+                self._store_counter_fds(slots, fds)
+
+    def _on_response(self, message: msg.BindResult | msg.UpgradeResult, fds: list[int]) -> None:
+        future = self._pending.pop(message.id, None)
+        if future is None or future.done():  # The caller has stopped waiting, or there was none.
             channel.close_fds(fds)
         else:
             future.set_result((message, fds))
 
-    def on_welcome(self, message: Message) -> None:
-        """Record the state of the last upgrade, which may still be in progress."""
-        failed = message["upgrade"]
-        self.upgrading = {"state": "failed", "error": failed["error"], "at": failed["at"]} if failed else None
-        if message["taking"]:
-            self.upgrading = {"state": "in-progress", "error": None, "at": None}
-
-    def on_upgrade_handover(self, _: Message, __: list[int]) -> None:
-        """Handle the notice that the previous version has handed the instance over."""
-        self.upgrading = None
-
-    def on_upgrade_result(self, message: Message, _: list[int]) -> None:
-        """Handle the result of an upgrade, which this controller may not have requested."""
-        if message["error"]:
-            error, at = message["error"], message["at"]
-            self.upgrading = {"state": "failed", "error": error, "at": at}
-        future = self._pending.pop(message["id"], None)
-        if future is not None and not future.done():
-            future.set_result((message, []))
-
-    def on_worker_list(self, message: Message) -> None:
-        """Record the current worker of each slot."""
-        self._workers = message["workers"]
-
-    def running_slots(self) -> list[int]:
-        """Return the slots that have a worker process, even if it has not reported that it is serving."""
-        return [each["slot"] for each in self._workers if each["pid"]]
-
-    def on_counter_fds(self, message: Message, fds: list[int]) -> None:
+    def _store_counter_fds(self, slots: list[int], fds: list[int]) -> None:
         """Store the file descriptors of counter memory. A slot's memory never changes."""
-        for slot, fd in zip(message["slots"], fds, strict=True):
+        for slot, fd in zip(slots, fds, strict=True):
             if slot in self.metrics:
                 os.close(fd)
             else:
                 self.metrics[slot] = fd
 
+    def running_slots(self) -> list[int]:
+        """Return the slots that have a worker process, even if it has not reported that it is serving."""
+        return [each.slot for each in self._workers if each.pid]
+
     def worker_statuses(self, snapshot_of: Callable[[int], int]) -> list[WorkerStatus]:
         """Return the status of each worker, including the config snapshot that it uses."""
         return [
-            WorkerStatus(
-                slot=each["slot"],
-                pid=each["pid"],
-                up=each["up"],
-                snapshot=snapshot_of(each["slot"]),
-                restarts=each["restarts"],
-            )
+            WorkerStatus(each.slot, each.pid, each.serving, snapshot_of(each.slot), each.restarts)
             for each in self._workers
         ]
 
@@ -128,26 +124,26 @@ class SupervisorClient:
 
     def unbind(self, addresses: Iterable[str]) -> None:
         """Release listener addresses. Queued connections are accepted first."""
-        gone = list(addresses)
-        if gone:
-            self._channel.send("forget", addresses=gone)
+        if removed := list(addresses):
+            self._channel.send(msg.Unbind(removed))
 
-    def send_settings(self, workers: int, grace: float, drain: float, log: Mapping[str, str]) -> None:
+    def send_settings(self, config: Config) -> None:
         """Send the config settings that the supervisor uses."""
-        self._channel.send("settings", workers=workers, grace=grace, drain=drain, log=dict(log))
+        node, log = config.node, log_settings(config)
+        self._channel.send(msg.Settings(node.worker_count(), node.shutdown_delay, node.drain_timeout, log))
 
     def save_snapshot(self, snapshot_number: int, packed: bytes) -> None:
         """Send the latest config snapshot, for processes that start later."""
-        fd = channel.write_sealed_memfd(f"lb-edition-{snapshot_number}", packed)
-        self._channel.send_latest("edition", [fd], number=snapshot_number)
+        fd = channel.write_sealed_memfd(f"lb-snapshot-{snapshot_number}", packed)
+        self._channel.send_latest(msg.Snapshot(), [fd])
         os.close(fd)
 
     def replace_worker(self, slot: int) -> None:
-        self._channel.send("restart", slot=slot)
+        self._channel.send(msg.ReplaceWorker(slot))
 
     def stop(self, drain: float | None) -> None:
         """Request a graceful shutdown of the whole instance."""
-        self._channel.send("stop", drain=drain)
+        self._channel.send(msg.StopRequest(drain))
 
     def close(self) -> None:
         """Close the counter memory received from the supervisor."""
@@ -157,43 +153,50 @@ class SupervisorClient:
         self.metrics.clear()
 
     def notify_reloading(self) -> None:
-        self._channel.send("reloading")
+        self._channel.send(msg.ReloadStarted())
 
     def notify_reloaded(self, error: str) -> None:
         """Report that a reload has finished. `error` is empty on success."""
-        self._channel.send("reloaded", error=error)
+        self._channel.send(msg.ReloadFinished(error))
 
-    def notify_ready(self, *, in_doubt: bool) -> None:
-        """Report that startup is complete. `in_doubt` means that the cluster log is unusable."""
-        self._channel.send("up", in_doubt=in_doubt)
+    def notify_ready(self, *, log_halted: bool) -> None:
+        """Report that startup is complete. `log_halted` means that the cluster log is unusable."""
+        self._channel.send(msg.ControllerReady(log_halted))
 
     async def upgrade(self) -> int:
         """Upgrade to the installed version. Return the new pid once it is serving."""
-        message, _ = await self._request("upgrade", UPGRADE_TIMEOUT_S)
-        if message["error"]:
-            raise OperatorError(message["error"], "the instance keeps running unchanged; see its log")
-        return int(message["pid"])
+        request = msg.Upgrade(next(self._request_ids))
+        result, _ = await self._request(request, msg.UpgradeResult, UPGRADE_TIMEOUT_S)
+        if result.error:
+            raise OperatorError(result.error, "the instance keeps running unchanged; see its log")
+        return result.new_pid
 
-    async def _request(self, kind: str, seconds: float, **fields: Any) -> tuple[Message, list[int]]:
-        self._last_id += 1
-        request_id = self._last_id
-        future: asyncio.Future[tuple[Message, list[int]]]
-        future = asyncio.get_running_loop().create_future()
-        self._pending[request_id] = future
-        self._channel.send(kind, id=request_id, **fields)
+    async def _request(
+        self, request: msg.Bind | msg.Upgrade, expected: type[Result], seconds: float
+    ) -> tuple[Result, list[int]]:
+        future = self._pending[request.id] = asyncio.get_running_loop().create_future()
+        self._channel.send(request)
         try:
             async with asyncio.timeout(seconds):
-                return await future
+                result, fds = await future
         except TimeoutError:
             raise OperatorError("the supervisor process is not responding", "restart this instance") from None
         finally:
-            self._pending.pop(request_id, None)
+            self._pending.pop(request.id, None)
+        assert isinstance(result, expected), "internal error: the supervisor sent the wrong response"
+        return result, fds
 
     async def _bind(self, addresses: list[str], own: list[str]) -> list[int]:
-        message, fds = await self._request("bind", BIND_TIMEOUT_S, addresses=addresses, own=own)
-        if message["error"]:
-            raise StartError(message["error"], message["hint"])
+        request = msg.Bind(next(self._request_ids), addresses, own)
+        result, fds = await self._request(request, msg.BindResult, BIND_TIMEOUT_S)
+        if result.error:
+            raise StartError(result.error, result.hint)
         return fds
+
+
+def log_settings(config: Config) -> LogSettings:
+    """Return the config's `[log]` section."""
+    return {"level": config.log.level, "output": config.log.output, "format": config.log.format}
 
 
 def metric_owners(config: Config, registry: Registry) -> set[OwnerKey]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -13,8 +15,8 @@ import orjson
 from lb.control.publisher import SnapshotPublisher
 from lb.health.ejections import OutlierEjector
 from lb.ipc import channel
-from lb.ipc.channel import Frame, FrameStream
-from lb.support.json_types import JsonDict
+from lb.ipc import worker_messages as link
+from lb.ipc.channel import FrameStream
 
 REPLACE_DELAY_S: Final = 1.0  # Delay from a link closing to replacing a worker that still runs.
 QUERY_TIMEOUT_S: Final = 1.0  # A slower worker is busy, and is left out of the result.
@@ -36,27 +38,13 @@ class WorkerConnections:
         self._replace = replace
         self._streams: dict[int, FrameStream] = {}
         self._query_ids = count(1)
-        self._pending: dict[int, tuple[set[int], list[JsonDict], asyncio.Future[None]]] = {}
+        self._pending: dict[int, tuple[set[int], list[Any], asyncio.Future[None]]] = {}
 
     def __contains__(self, slot: int) -> bool:
         return slot in self._streams
 
     async def open(self, slot: int, sock: socket.socket) -> None:
         """Open a stream to a worker that has just started, or that outlived a controller."""
-
-        def on_frame(stream: FrameStream, frame: Frame) -> None:
-            if frame.kind == "hello":
-                self._streams[slot] = stream
-                held, number = frame.fields["parts"], frame.fields["number"]
-                self._publisher.attach(slot, stream.send, held, number)
-            elif frame.kind == "live" and self._streams.get(slot) is stream:
-                self._publisher.on_ack(slot, frame.fields["number"])
-            elif frame.kind == "outlier":
-                self._ejections.on_outlier(slot, **frame.fields)
-            elif frame.kind == "returned":
-                self._ejections.on_recovered(**frame.fields)
-            elif frame.kind == "told":
-                self._on_response(slot, frame.fields["number"], orjson.loads(frame.body))
 
         def on_close(stream: FrameStream) -> None:
             if self._streams.get(slot) is stream:
@@ -66,7 +54,22 @@ class WorkerConnections:
                     self._on_response(slot, number, [])
                 asyncio.get_running_loop().call_later(REPLACE_DELAY_S, self._replace, slot)
 
-        await channel.open_frame_stream(sock, on_frame, on_close)
+        await channel.open_frame_stream(sock, link.FromWorker, partial(self._on_frame, slot), on_close)
+
+    def _on_frame(self, slot: int, stream: FrameStream, message: link.FromWorker, body: bytes) -> None:
+        match message:
+            case link.WorkerHello(snapshot, digests):
+                self._streams[slot] = stream
+                self._publisher.attach(slot, stream.send, digests, snapshot)
+            case link.SnapshotApplied(number):
+                if self._streams.get(slot) is stream:
+                    self._publisher.on_ack(slot, number)
+            case link.OutlierDetected(upstream, address, cause):
+                self._ejections.on_outlier(slot, upstream, address, cause)
+            case link.EndpointRecovered(upstream, address):
+                self._ejections.on_recovered(upstream, address)
+            case link.QueryResult(number):
+                self._on_response(slot, number, orjson.loads(body))
 
     def close(self) -> None:
         """Close all streams without triggering `replace`, since shutdown may take some time."""
@@ -77,18 +80,18 @@ class WorkerConnections:
     def abort_requests(self, upstream: str, key: str) -> None:
         """Tell the workers to abort in-flight requests to a removed backend."""
         for stream in self._streams.values():
-            stream.send("cut", upstream=upstream, key=key)
+            stream.send(link.AbortRequests(upstream, key))
 
-    async def query_all(self, question: str, **fields: Any) -> list[JsonDict]:
+    async def query_all(self, query: link.WorkerQuery[link.Row]) -> list[link.Row]:
         """Query all workers, and return the concatenation of the lists that arrive in time."""
         if not self._streams or len(self._pending) >= QUERIES_MAX:
             return []
         number = next(self._query_ids)
-        results: list[JsonDict] = []
+        results: list[link.Row] = []
         done = asyncio.get_running_loop().create_future()
         self._pending[number] = (set(self._streams), results, done)
         for stream in self._streams.values():
-            stream.send(question, b"", number=number, **fields)
+            stream.send(replace(query, id=number))
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
                 await done
@@ -98,7 +101,7 @@ class WorkerConnections:
             del self._pending[number]
         return results
 
-    def _on_response(self, slot: int, number: int, results: list[JsonDict]) -> None:
+    def _on_response(self, slot: int, number: int, results: list[Any]) -> None:
         if number not in self._pending:
             return  # The query has already timed out.
         awaited, known, done = self._pending[number]

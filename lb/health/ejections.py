@@ -166,8 +166,8 @@ class OutlierEjector:
         """
         Return `ejection_pool`, cached: in a total outage, thousands of reports arrive per second.
         """
-        entry, verdicts = sources.registry.upstreams.get(upstream), sources.health.get(upstream)
-        cache_key = sources.config.upstream[upstream], entry, sources.resolved, verdicts
+        entry, statuses = sources.registry.upstreams.get(upstream), sources.health.get(upstream)
+        cache_key = sources.config.upstream[upstream], entry, sources.resolved, statuses
         known = self._pools.get(upstream)
         if known is None or any(map(is_not, known[0], cache_key)):
             known = self._pools[upstream] = cache_key, ejection_pool(upstream, sources)

@@ -56,7 +56,7 @@ class BackendOverrides:
         """Return the inputs of a config snapshot with the overrides applied."""
         if not self.forced:
             return sources
-        verdicts = dict(sources.health)
+        statuses = dict(sources.health)
         ejections = dict(sources.ejections)
         for name, keys in self.forced.items():
             upstream = sources.config.upstream.get(name)
@@ -68,12 +68,12 @@ class BackendOverrides:
                 if keys.get(row.key) == UP
                 for endpoint in endpoint_ids_of(row.address, sources.resolved, row.discovered_tls)
             }
-            if name in verdicts:
-                verdicts[name] = {**verdicts[name], **dict.fromkeys(up, Health.HEALTHY)}
+            if name in statuses:
+                statuses[name] = {**statuses[name], **dict.fromkeys(up, Health.HEALTHY)}
             if name in ejections:
                 left = {each: ejection for each, ejection in ejections[name].items() if each not in up}
                 ejections[name] = left
-        return replace(sources, health=verdicts, ejections=ejections, forced=self.forced)
+        return replace(sources, health=statuses, ejections=ejections, forced=self.forced)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the state for the next controller, as JSON data."""

@@ -3,7 +3,7 @@ Schedules active health checks: one prober per instance, regardless of the numbe
 
 Each checked endpoint has a task that probes it, records the result and sleeps. Probes of the same
 address run one at a time as long as it responds promptly, and at most `PROBES_MAX` probes run in
-total. Workers receive only the health status (`verdicts`); the last result and its reason are for
+total. Workers receive only the health status (`statuses`); the last result and its reason are for
 operators. Both survive a reload if the check is unchanged, and survive a controller restart through
 the config snapshot.
 """
@@ -100,8 +100,8 @@ class _ProbeState:
     def to_dict(self) -> dict[str, Any]:
         if self.cached is None:  # Needed for thousands of endpoints in every config snapshot.
             self.cached = {
-                "checkup": self.health.to_dict(),
-                "last": self.last,
+                "health": self.health.to_dict(),
+                "last_check": self.last,
                 "target": self.target.fingerprint,
             }
         return self.cached
@@ -198,7 +198,7 @@ class Prober:
 
     Args:
         probe: Runs one probe.
-        on_change: Called when `verdicts` has changed.
+        on_change: Called when `statuses` has changed.
         wall: Returns Unix time, for timestamps shown to operators.
     """
 
@@ -220,8 +220,8 @@ class Prober:
         self._states: dict[Key, _ProbeState] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
         self._restored: dict[Key, dict[str, Any]] = {}
-        self._verdicts: dict[str, dict[str, Health]] = {}
-        self._updates: dict[str, dict[str, Health]] = {}  # Updates not yet merged into `_verdicts`.
+        self._statuses: dict[str, dict[str, Health]] = {}
+        self._updates: dict[str, dict[str, Health]] = {}  # Updates not yet merged into `_statuses`.
         self._ready_by = self._loop.time() + FIRST_RESULTS_S
         self._recovered = 0  # Recoveries in the current `LOG_WINDOW_S` window.
         self._exhaustion_throttle = LogThrottle(EXHAUSTION_WARN_S)
@@ -229,17 +229,17 @@ class Prober:
     # Queries
 
     @property
-    def verdicts(self) -> HealthStatuses:
+    def statuses(self) -> HealthStatuses:
         """The health status of every checked endpoint. A new object after each change."""
         if self._updates:
             # Merge pending updates in one pass: thousands arrive when an instance starts.
             changed = {
-                upstream: {**self._verdicts.get(upstream, {}), **newer}
+                upstream: {**self._statuses.get(upstream, {}), **newer}
                 for upstream, newer in self._updates.items()
             }
-            self._verdicts = {**self._verdicts, **changed}
+            self._statuses = {**self._statuses, **changed}
             self._updates = {}
-        return self._verdicts
+        return self._statuses
 
     def check_status(self, upstream: str, endpoint: str) -> CheckStatus | None:
         """Return the state of an endpoint, given its ID, or None if it is not checked."""
@@ -303,11 +303,11 @@ class Prober:
         check = target.check
         before = self._restored.pop(key, None)
         if before is not None and before["target"] == target.fingerprint:
-            health = HealthState.from_dict(before["checkup"], check.rise, check.fall)
-            watch = _ProbeState(target, health, self._address_lock(target), before["last"])
+            health = HealthState.from_dict(before["health"], check.rise, check.fall)
+            watch = _ProbeState(target, health, self._address_lock(target), before["last_check"])
         else:
             watch = _ProbeState(target, HealthState(check.rise, check.fall), self._address_lock(target))
-            watch.health.was_healthy = before is not None and before["checkup"].get("proven", False)
+            watch.health.was_healthy = before is not None and before["health"]["was_healthy"]
         self._start_probing(key, watch)
 
     def _update_target(self, key: Key, watch: _ProbeState, target: ProbeTarget) -> None:
@@ -444,9 +444,9 @@ class Prober:
         self._on_change()
 
     def _publish_all_health_statuses(self) -> None:
-        verdicts: dict[str, dict[str, Health]] = {}
+        statuses: dict[str, dict[str, Health]] = {}
         for (upstream, address), watch in self._states.items():
-            verdicts.setdefault(upstream, {})[address] = watch.health.effective_state
-        if verdicts != self.verdicts:
-            self._verdicts = verdicts
+            statuses.setdefault(upstream, {})[address] = watch.health.effective_state
+        if statuses != self.statuses:
+            self._statuses = statuses
             self._on_change()

@@ -122,7 +122,7 @@ class FileAccessChecker:
         self._mounts = [  # Keep the mounts that may serve the same files.
             (each, prefix, root)
             for each, prefix, root in mounts
-            if files.links or any(own.startswith(root) or root.startswith(own) for own in roots)
+            if files.external_symlinks or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
         uses = [json.loads(use.settings) for use in plugins if use.plugin == "rewrite"]
         self._rewrites = [
@@ -266,7 +266,7 @@ def _directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[_Directo
 
 def _root_paths(files: Files) -> list[str]:
     """Return the paths of a directory, as configured and as resolved, with a trailing slash."""
-    paths = (files.folder, files.resolved or files.folder)
+    paths = (files.directory, files.resolved or files.directory)
     return list(dict.fromkeys(each.rstrip("/") + "/" for each in paths))
 
 

@@ -60,10 +60,10 @@ class Mount:
     def __init__(self, path: str | None, files: Files, plugins: Sequence[PluginUse] = ()) -> None:
         """`path` is the route's path pattern, and `plugins` are all that run for the route."""
         self.prefix = mount_prefix(path)
-        self._dotfiles = files.dotfiles
+        self._dotfiles = files.allow_dotfiles
         if path is not None and path[0] == "=" and (exact := decode_file_name(path[1:].encode(), "")):
             # A route that names exactly one file may serve it, whatever its name.
-            self._dotfiles = (*files.dotfiles, "/" + _GLOB_CHARS.sub(r"[\g<0>]", exact))
+            self._dotfiles = (*files.allow_dotfiles, "/" + _GLOB_CHARS.sub(r"[\g<0>]", exact))
         self._rules = [_PathRewriteRule(use) for use in plugins if use.plugin == "rewrite"]
         self.directories: dict[str, str] = {}
         for url in [self.prefix, *[rule.start for rule in self._rules]] if self._rules else []:

@@ -1,74 +1,19 @@
 """
-The messages between the processes of one instance, and their transports.
+The transports for the messages between the processes of one instance.
 
 The supervisor and each child share a `Channel`: a SEQPACKET socket pair that carries JSON and file
 descriptors. It uses raw sockets, because uvloop's transports silently drop SCM_RIGHTS. The
 controller and each worker share a `FrameStream`: a Unix stream socket pair, created by the
 supervisor, that carries config snapshots part by part.
 
-A child sends `hello` first. It is controlled only by its channel's messages and closure.
-
-The messages and their fields ("fd" is an attached file descriptor):
-
-supervisor -> child
-    unready    Fail readiness checks, but serve for `grace`. The child replies with a beat.
-    reopen     Reopen log files.
-    stop       Exit immediately.
-    link       One end of a FrameStream. The controller also gets the slot.
-supervisor -> worker
-    welcome    slot, workers, drain, log, stopping, supervisor (its pid); fds: counters, config
-               snapshot, tables, cache, invalidations.
-    sockets    open: [[address, slot], ...], with one fd each.
-    return     slot: the accept queues of this slot have their own worker again.
-    forget     addresses: empty their accept queues, then close them. given: those whose
-               socket another process also holds. slots: null means all.
-    settings   drain, log.
-    edition    The config snapshot to use while no controller is running; one fd.
-    drain      seconds: stop accepting, finish in-flight requests, and exit.
-supervisor -> controller
-    welcome    stopping, held {address: own}, ended, upgrade, taking, slots, disk_failed,
-               pid, age; fd: config snapshot.
-    rest       Release all resources, send hello again, and wait.
-    yours      An upgrade has finished, and this controller now owns the instance.
-    metrics    slots, with one fd each.
-    workers    The worker in each slot, sent on every change.
-    bound      id, error, hint; one fd for each address in `own`.
-    reload     SIGHUP was received.
-    upgraded   id (0 if not requested), error, at, pid of the new supervisor.
-child -> supervisor
-    hello      build.
-    beat       Sent every second. asked: a readiness probe arrived since the last beat.
-worker -> supervisor
-    serving    A config snapshot is loaded, and its listeners are open.
-controller -> supervisor
-    settings   workers, grace, drain, log.
-    bind       id, addresses, own: bind and hold a socket for each address.
-    forget     addresses.
-    edition    number; one sealed fd.
-    restart    slot: replace this unresponsive worker.
-    stop       drain (null means the configured value).
-    reloading  A reload has started.
-    reloaded   error: the reload has finished.
-    upgrade    id: switch to the installed version.
-    up         Startup has finished. in_doubt: its log must not be used any further.
-worker -> controller
-    hello      number, and the parts {name: digest} that the worker has.
-    live       number.
-    outlier    upstream, address, cause: the endpoint fails too often.
-    returned   upstream, address: an ejected endpoint responds again.
-    exchanges  number; the body lists the queried requests.
-controller -> worker
-    part       name; the body is the part.
-    gone       name: the part was removed.
-    commit     number: switch to the parts that were sent.
-    cut        upstream, key: abort in-flight requests to a removed backend.
-    exchanges  number, id: report this request, or the failed requests if there is no id.
+`supervisor_messages` and `worker_messages` declare the messages.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import socket
 import struct
@@ -76,22 +21,23 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from types import UnionType
 from typing import Any, cast
 
 from lb.errors import InternalError
+from lb.ipc.message import Message, UnknownMessageError, decode_message, encode_message
 from lb.support import linux
 
-Message = dict[str, Any]
+log = logging.getLogger(__name__)
 
 MESSAGE_BYTES_MAX = 128 * 1024  # A SEQPACKET message must fit into the socket's buffer.
 MESSAGE_FDS_MAX = 64  # The kernel's limit is 253.
 CHANNEL_QUEUE_MAX = 1024  # Messages queued for a peer that is not reading.
 SPARE_FDS = 8  # Reserved so that a child with no free descriptors can still receive a new link.
 FRAME_BYTES_MAX = 64 * 1024 * 1024
-HEARTBEAT_INTERVAL_S = 2.0  # Seconds between two `beat`s.
+HEARTBEAT_INTERVAL_S = 2.0
 
-_FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its fields.
+_FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its message.
 
 
 def make_channel_sockets() -> tuple[socket.socket, socket.socket]:
@@ -133,6 +79,7 @@ class Channel:
 
     `send` never blocks. The caller still owns the descriptors that it sends, and `on_message` must
     close those that it receives. `on_end` is called once, when the peer exits or stops reading.
+    `accepted` is the union of the messages that `on_message` handles; others are logged and dropped.
     `spare` descriptors are reserved, so that this many can be received even at the process's limit.
     """
 
@@ -140,13 +87,15 @@ class Channel:
         self,
         sock: socket.socket,
         loop: asyncio.AbstractEventLoop,
-        on_message: Callable[[Message, list[int]], None],
+        accepted: UnionType,
+        on_message: Callable[[Any, list[int]], None],
         on_end: Callable[[], None],
         spare: int = 0,
     ) -> None:
         sock.setblocking(False)
         self._sock = sock
         self._loop = loop
+        self._accepted = accepted
         self._on_message = on_message
         self._on_end = on_end
         self._send_queue: deque[tuple[bytes, list[int]]] = deque()
@@ -156,15 +105,15 @@ class Channel:
         self._spare = _reserve_fds(spare)
         loop.add_reader(sock.fileno(), self._on_readable)
 
-    def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
+    def send(self, message: Message, fds: Sequence[int] = ()) -> None:
         """Send or queue a message. This does nothing after the channel has ended."""
         if not self._open:
             return
-        data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
+        data = encode_message(message)
         if len(data) > MESSAGE_BYTES_MAX or len(fds) > MESSAGE_FDS_MAX:
             raise InternalError(
-                f"internal error: the {kind!r} message between Accord's processes is too large: "
-                f"{len(data)} bytes and {len(fds)} file descriptors"
+                f"internal error: the {message.kind!r} message between Accord's processes "
+                f"is too large: {len(data)} bytes and {len(fds)} file descriptors"
             )
         try:
             if not self._send_queue and self._try_send(data, fds):
@@ -178,21 +127,21 @@ class Channel:
         if not self._send_queue:
             self._loop.add_writer(self._sock.fileno(), self._on_writable)
         self._send_queue.append((data, [os.dup(fd) for fd in fds]))
-        self._last_queued_kind = kind
+        self._last_queued_kind = message.kind
 
-    def send_latest(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
+    def send_latest(self, message: Message, fds: Sequence[int] = ()) -> None:
         """
         Send a message that makes earlier ones of its kind obsolete, such as a config snapshot.
 
         If the last queued message has the same kind, it is dropped. A stream of such messages therefore
         cannot fill the queue of a slow peer.
         """
-        if self._send_queue and self._last_queued_kind == kind:
+        if self._send_queue and self._last_queued_kind == message.kind:
             close_fds(self._send_queue.pop()[1])
             self._last_queued_kind = ""
             if not self._send_queue:
                 self._loop.remove_writer(self._sock.fileno())
-        self.send(kind, fds, **fields)
+        self.send(message, fds)
 
     def fileno(self) -> int:
         """Return this end's file descriptor, for handing it to a successor process."""
@@ -250,7 +199,13 @@ class Channel:
             assert not flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC), (
                 "internal error: a message between processes is too large"
             )
-            self._on_message(json.loads(data), fds)
+            try:
+                message = decode_message(json.loads(data), self._accepted)
+            except UnknownMessageError as error:  # In an upgrade, the peer may be another version.
+                log.warning("%s, which is ignored", error)
+                close_fds(fds)
+            else:
+                self._on_message(message, fds)
 
     def _close_and_notify(self) -> None:
         if self._open:
@@ -290,33 +245,27 @@ def close_fds(fds: Sequence[int]) -> None:
         os.close(fd)
 
 
-@dataclass(frozen=True, slots=True)
-class Frame:
-    """One message on a stream: a `kind`, small JSON `fields` and an opaque `body`."""
-
-    kind: str
-    fields: Message = field(default_factory=dict)
-    body: bytes = b""
-
-    def pack(self) -> bytes:
-        head = json.dumps({"kind": self.kind, **self.fields}, separators=(",", ":")).encode()
-        length = _FRAME.size - 4 + len(head) + len(self.body)
-        if length > FRAME_BYTES_MAX:
-            raise InternalError(
-                f"internal error: the {self.kind!r} message is too large ({length} bytes) to pass "
-                "between Accord's processes"
-            )
-        return b"".join((_FRAME.pack(length, len(head)), head, self.body))
+def pack_frame(message: Message, body: bytes = b"") -> bytes:
+    """Serialise a frame, which is a small message followed by an opaque body."""
+    head = encode_message(message)
+    length = _FRAME.size - 4 + len(head) + len(body)
+    if length > FRAME_BYTES_MAX:
+        raise InternalError(
+            f"internal error: the {message.kind!r} message is too large ({length} bytes) to pass "
+            "between Accord's processes"
+        )
+    return b"".join((_FRAME.pack(length, len(head)), head, body))
 
 
 class FrameParser:
-    """An incremental parser that splits a byte stream into frames."""
+    """An incremental parser that splits a byte stream into frames with the messages in `accepted`."""
 
-    def __init__(self) -> None:
+    def __init__(self, accepted: UnionType) -> None:
+        self._accepted = accepted
         self._buffer = bytearray()
 
-    def feed(self, data: bytes) -> Iterator[Frame]:
-        """Buffer `data`, and yield each complete frame."""
+    def feed(self, data: bytes) -> Iterator[tuple[Any, bytes]]:
+        """Buffer `data`, and yield the message and the body of each complete frame."""
         buffer = self._buffer
         buffer += data
         start = 0
@@ -331,9 +280,9 @@ class FrameParser:
             if len(buffer) < end:
                 break
             head_start = start + _FRAME.size
-            head = json.loads(bytes(buffer[head_start : head_start + head_length]))
+            head = json.loads(buffer[head_start : head_start + head_length].decode())
             body = bytes(buffer[head_start + head_length : end])
-            yield Frame(head.pop("kind"), head, body)
+            yield decode_message(head, self._accepted), body
             start = end
         del buffer[:start]
 
@@ -348,18 +297,19 @@ class FrameStream(asyncio.Protocol):
 
     def __init__(
         self,
-        on_frame: Callable[[FrameStream, Frame], None],
+        accepted: UnionType,
+        on_frame: Callable[[FrameStream, Any, bytes], None],
         on_end: Callable[[FrameStream], None] | None = None,
     ) -> None:
         self._on_frame = on_frame
         self._on_end = on_end
-        self._framer = FrameParser()
+        self._framer = FrameParser(accepted)
         self._transport: asyncio.WriteTransport | None = None
 
-    def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
+    def send(self, message: Message, body: bytes = b"") -> None:
         """Send a frame. This does nothing after the connection is lost."""
         if self._transport is not None:
-            self._transport.write(Frame(kind, fields, body).pack())
+            self._transport.write(pack_frame(message, body))
 
     @property
     def buffered_bytes(self) -> int:
@@ -378,8 +328,8 @@ class FrameStream(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Dispatch each complete frame (asyncio callback)."""
-        for frame in self._framer.feed(data):
-            self._on_frame(self, frame)
+        for message, body in self._framer.feed(data):
+            self._on_frame(self, message, body)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Drop the transport and call `on_end` (asyncio callback)."""
@@ -390,7 +340,8 @@ class FrameStream(asyncio.Protocol):
 
 async def open_frame_stream(
     sock: socket.socket,
-    on_frame: Callable[[FrameStream, Frame], None],
+    accepted: UnionType,
+    on_frame: Callable[[FrameStream, Any, bytes], None],
     on_end: Callable[[FrameStream], None] | None = None,
 ) -> FrameStream:
     """
@@ -400,5 +351,5 @@ async def open_frame_stream(
     """
     sock.setblocking(False)
     loop = asyncio.get_running_loop()
-    _, stream = await loop.create_unix_connection(lambda: FrameStream(on_frame, on_end), sock=sock)
+    _, stream = await loop.create_unix_connection(lambda: FrameStream(accepted, on_frame, on_end), sock=sock)
     return stream

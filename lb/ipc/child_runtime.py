@@ -15,13 +15,15 @@ import socket
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from types import SimpleNamespace
+from types import SimpleNamespace, UnionType
 from typing import Any
 
 from lb.errors import OperatorError, UsageError, format_cli_error
 from lb.ipc.build_id import BUILD_ID
-from lb.ipc.channel import HEARTBEAT_INTERVAL_S, SPARE_FDS, Channel, Message
+from lb.ipc.channel import HEARTBEAT_INTERVAL_S, SPARE_FDS, Channel
 from lb.ipc.event_loop import EventLoop
+from lb.ipc.message import Message
+from lb.ipc.supervisor_messages import Heartbeat, Hello
 from lb.support.aligned_timers import aligned_delay
 
 SUPERVISOR_SIGNALS = (
@@ -39,7 +41,7 @@ EXIT_DISK_FAILED = 74  # The controller could not make its log durable. EX_IOERR
 
 class SupervisorLink:
     """
-    A child's end of the supervisor channel. It sends `hello`, and then periodic heartbeats.
+    A child's end of the supervisor channel. It sends `Hello`, and then periodic heartbeats.
 
     `take_probed` returns whether a readiness probe has arrived since its previous call.
     `on_heartbeat` is called at each heartbeat with its delay in seconds.
@@ -48,7 +50,8 @@ class SupervisorLink:
     def __init__(
         self,
         fd: int,
-        on_message: Callable[[Message, list[int]], None],
+        accepted: UnionType,
+        on_message: Callable[[Any, list[int]], None],
         on_end: Callable[[], None],
         take_probed: Callable[[], bool],
         on_heartbeat: Callable[[float], None] = lambda late: None,
@@ -57,16 +60,16 @@ class SupervisorLink:
         self._on_heartbeat = on_heartbeat
         self._loop = asyncio.get_running_loop()
         sock = socket.socket(fileno=fd)
-        self._channel = Channel(sock, self._loop, on_message, on_end, SPARE_FDS)
-        self._channel.send("hello", build=BUILD_ID)
+        self._channel = Channel(sock, self._loop, accepted, on_message, on_end, SPARE_FDS)
+        self._channel.send(Hello(BUILD_ID))
         self._schedule_heartbeat()
 
-    def send_latest(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
+    def send_latest(self, message: Message, fds: Sequence[int] = ()) -> None:
         """Send a message that makes earlier ones of its kind obsolete. See `Channel.send_latest`."""
-        self._channel.send_latest(kind, fds, **fields)
+        self._channel.send_latest(message, fds)
 
-    def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
-        self._channel.send(kind, fds, **fields)
+    def send(self, message: Message, fds: Sequence[int] = ()) -> None:
+        self._channel.send(message, fds)
 
     def close(self) -> None:
         self._timer.cancel()
@@ -74,7 +77,7 @@ class SupervisorLink:
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat now. It reports readiness probes, which matter during shutdown."""
-        self._channel.send("beat", asked=self._take_probed())
+        self._channel.send(Heartbeat(probed=self._take_probed()))
 
     def _on_heartbeat_timer(self) -> None:
         self._on_heartbeat(self._loop.time() - self._due)

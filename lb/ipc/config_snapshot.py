@@ -6,7 +6,7 @@ parts, so that only changes are sent and each part is quick to decode:
 
 - `config`: a `model.WorkerConfig`. Its long lists are decoded in batches; see `_batched_list`.
 - `upstream/<name>/<k>`: up to 500 backends each.
-- `verdicts`: the results of active health checks.
+- `health`: the results of active health checks.
 - `ejections`, `blocks` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
 - `tickets`: the secrets for TLS session tickets.
@@ -24,17 +24,15 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass, replace
-from functools import cache
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from operator import is_not
 from time import monotonic
-from types import UnionType
-from typing import TYPE_CHECKING, Any, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import orjson
 
-from lb.balance.outlier import Ejected, Ejection, ejections_from_dict, ejections_to_dict
+from lb.balance.outlier import Ejected, Ejection, ejections_from_dict
 from lb.errors import InternalError
 from lb.ipc.backend_endpoints import (
     BackendSettingsRow,
@@ -64,19 +62,18 @@ from lb.model import (
     Upstream,
     WorkerConfig,
 )
+from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:
     from lb.config import schema
     from lb.registry import Block, Registry
 
-FORMAT = 1
-READABLE_FORMATS = frozenset({FORMAT})  # When FORMAT is increased, add the previous format.
+FORMAT = 2  # An upgrade passes a snapshot on, so increment `handover.PROTOCOL` together with this.
 MAGIC = b"ACCE"
 PREFACE = struct.Struct(">4sHI")  # Magic, format, and length of the table that follows.
 
 CONFIG = "config"
-HEALTH = "verdicts"
-STARTING = "/starting"  # Appended to an upstream's name within `verdicts`.
+HEALTH = "health"
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
 PURGES = "purges"
@@ -122,6 +119,18 @@ class UpstreamPart:
     endpoints: tuple[Endpoint, ...]
 
 
+class _UpstreamPartJson(TypedDict):
+    upstream: str
+    index: int
+    endpoints: list[tuple[Any, ...]]  # The fields of each `Endpoint`, in order, which is fast to decode.
+
+
+class _PartTable(TypedDict):
+    number: int
+    revision: int
+    parts: list[tuple[str, int]]  # The name and length of each part.
+
+
 @dataclass(frozen=True, slots=True)
 class SnapshotInputs:
     """The inputs of a snapshot. Their values are replaced, but never mutated."""
@@ -162,7 +171,7 @@ class SnapshotBuilder:
     Builds snapshots, and caches the parts of the previous one.
 
     A part is re-encoded only if one of its inputs was replaced. For example, a health change of one
-    backend among a thousand re-encodes only `verdicts`.
+    backend among a thousand re-encodes only `health`.
     """
 
     def __init__(self, node: str, via: str, purges: PurgeHistory | None = None) -> None:
@@ -230,15 +239,14 @@ class SnapshotBuilder:
     def _health_part(self, statuses: HealthStatuses) -> bytes:
         last, body = self._health
         if last is not statuses:
-            body = _encode_health(statuses)
+            body = orjson.dumps(statuses)
             self._health = (statuses, body)
         return body
 
     def _ejections_part(self, ejections: Ejected) -> bytes:
         last, body = self._ejections
         if last is not ejections:
-            data = {name: ejections_to_dict(each) for name, each in ejections.items()}
-            body = orjson.dumps(data)
+            body = orjson.dumps(ejections)
             self._ejections = (ejections, body)
         return body
 
@@ -285,8 +293,7 @@ def _batched_list(items: Sequence[object]) -> orjson.Fragment:
     """
     Encode a JSON array with newlines around its content, and tabs between batches of its items.
 
-    orjson writes no whitespace itself, so a worker can find the batches without parsing them. For
-    other versions of Accord, which read this part after a downgrade, it is an ordinary array.
+    orjson writes no whitespace itself, so a worker can find the batches without parsing them.
     """
     starts = range(0, len(items), BATCH_ITEMS_MAX)
     batches = [orjson.dumps(items[start : start + BATCH_ITEMS_MAX])[1:-1] for start in starts]
@@ -338,7 +345,7 @@ def _encode_upstream(
         if last is not None and part in last.bodies and last.rows[start:end] == rows[start:end]:
             parts[part] = last.bodies[part]
             continue
-        endpoints: list[tuple[object, ...]] = []
+        endpoints: list[tuple[Any, ...]] = []
         for row, each in zip(rows[start:end], addresses[start:end], strict=True):
             if each == (row.address,) and scale == 1:  # The common case: a literal address.
                 endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
@@ -350,9 +357,7 @@ def _encode_upstream(
             for address in each or ("",):
                 weight = endpoint_weight(row.weight, total / shares.get(address, 1.0), scale)
                 endpoints.append((row.key, address, weight, row.state, row.backup, *host))
-        # Older versions need `revision`, and they read this part after a downgrade.
-        data = {"upstream": name, "index": index, "revision": 0, "endpoints": endpoints}
-        parts[part] = orjson.dumps(data)
+        parts[part] = orjson.dumps(_UpstreamPartJson(upstream=name, index=index, endpoints=endpoints))
     return parts
 
 
@@ -374,13 +379,8 @@ def endpoint_weight(weight: int, count: float, scale: int) -> int:
 
 def pack(snapshot: ConfigSnapshot) -> bytes:
     """Serialise a snapshot as a preface, a table of its parts, and the parts."""
-    table = orjson.dumps(
-        {
-            "number": snapshot.number,
-            "revision": snapshot.revision,
-            "parts": [(name, len(body)) for name, body in snapshot.parts.items()],
-        }
-    )
+    lengths = [(name, len(body)) for name, body in snapshot.parts.items()]
+    table = orjson.dumps(_PartTable(number=snapshot.number, revision=snapshot.revision, parts=lengths))
     return b"".join((PREFACE.pack(MAGIC, FORMAT, len(table)), table, *snapshot.parts.values()))
 
 
@@ -393,13 +393,13 @@ def unpack(data: bytes) -> ConfigSnapshot:
     magic, number, table_bytes = PREFACE.unpack_from(data)
     if magic != MAGIC:
         raise SnapshotFormatError("internal error: the data sent to a worker process is not a config")
-    if number not in READABLE_FORMATS:
+    if number != FORMAT:
         raise SnapshotFormatError(
             f"the config sent to a worker process has format {number}, but this version reads format {FORMAT}"
         )
     start = PREFACE.size + table_bytes
     try:
-        table = orjson.loads(data[PREFACE.size : start])
+        table: _PartTable = orjson.loads(data[PREFACE.size : start])
     except orjson.JSONDecodeError as error:
         raise SnapshotFormatError(
             "internal error: the config sent to a worker process has a corrupt section table"
@@ -423,53 +423,14 @@ def digest(body: bytes) -> str:
 # Reading snapshots, in the worker
 
 
-def decode_config(body: bytes) -> WorkerConfig:
-    """Read the `config` part."""
-    config: WorkerConfig = _make_json_to_model_converter(WorkerConfig)(orjson.loads(body))
-    return config
-
-
 def decode_ticket_secrets(body: bytes) -> TicketSecrets:
     """Read the `tickets` part."""
-    secrets: TicketSecrets = _make_json_to_model_converter(TicketSecrets)(orjson.loads(body))
-    return secrets
-
-
-@cache
-def _make_json_to_model_converter(kind: Any) -> Callable[[Any], Any]:
-    """Return a function that converts parsed JSON to `kind`, a type used in `lb.model`."""
-    kinds = get_args(kind)
-    if isinstance(kind, UnionType):  # Always `X | None`.
-        read = _make_json_to_model_converter(kinds[0])
-        return _identity if read is _identity else lambda data: data and read(data)
-    if get_origin(kind) is tuple:
-        read = _make_json_to_model_converter(kinds[0])
-        if read is _identity:
-            return tuple
-        return lambda data: data if isinstance(data, tuple) else tuple(map(read, data))  # A tuple is done.
-    if not (isinstance(kind, type) and is_dataclass(kind)):
-        return _identity
-    readers = {name: _make_json_to_model_converter(each) for name, each in get_type_hints(kind).items()}
-    converters = [(name, read) for name, read in readers.items() if read is not _identity]
-
-    def make(data: dict[str, Any]) -> Any:
-        for name in data.keys() - readers.keys():  # Another version may write extra fields.
-            del data[name]
-        for name, read in converters:
-            if name in data:  # It may also omit some.
-                data[name] = read(data[name])
-        return kind(**data)
-
-    return make
-
-
-def _identity(data: Any) -> Any:
-    return data
+    return from_json(TicketSecrets, orjson.loads(body))
 
 
 def decode_upstream(body: bytes) -> UpstreamPart:
     """Read one `upstream/<name>/<k>` part."""
-    data = orjson.loads(body)
+    data: _UpstreamPartJson = orjson.loads(body)
     endpoints = tuple(
         Endpoint(key, address, weight, _STATES[state], backup, *host)
         for key, address, weight, state, backup, *host in data["endpoints"]
@@ -477,30 +438,12 @@ def decode_upstream(body: bytes) -> UpstreamPart:
     return UpstreamPart(data["upstream"], data["index"], endpoints)
 
 
-def _encode_health(statuses: HealthStatuses) -> bytes:
-    """
-    Write the `verdicts` part.
-
-    After a downgrade, older workers start from this part, and they do not know the status
-    `starting`. Such endpoints are therefore written as unhealthy and listed a second time.
-    """
-    data: dict[str, dict[str, Health]] = {}
-    for name, each in statuses.items():
-        starting = {at: Health.UNHEALTHY for at, one in each.items() if one is Health.STARTING}
-        data[name] = {**each, **starting}
-        if starting:
-            data[name + STARTING] = starting
-    return orjson.dumps(data)
-
-
 def decode_health(body: bytes) -> dict[str, dict[str, Health]]:
-    """Decode the `verdicts` part: each checked endpoint's health, by upstream and endpoint ID."""
+    """Decode the `health` part: each checked endpoint's health, by upstream and endpoint ID."""
     data: dict[str, dict[str, str]] = orjson.loads(body)
     return {
         upstream: {address: _HEALTHS[value] for address, value in statuses.items()}
-        | dict.fromkeys(data.get(upstream + STARTING, ()), Health.STARTING)
         for upstream, statuses in data.items()
-        if not upstream.endswith(STARTING)
     }
 
 
@@ -607,10 +550,10 @@ class SnapshotAssembler:
                 yield
                 items: list[object] = []
                 for batch in () if found in self._lists else content.split(b",\t"):
-                    items += map(_make_json_to_model_converter(kind), orjson.loads(b"[%b]" % batch))
+                    items += [from_json(kind, each) for each in orjson.loads(b"[%b]" % batch)]
                     yield
                 parent[key] = lists[found] = self._lists.get(found) or tuple(items)
-        config, found = _make_json_to_model_converter(WorkerConfig)(data), digest(body)
+        config, found = from_json(WorkerConfig, data), digest(body)
         yield
         self._parts[CONFIG], self.digests[CONFIG], self._lists = config, found, lists
         self._changed.add(CONFIG)

@@ -25,12 +25,9 @@ _FORGOTTEN: Final = ("forgotten", ("", "", "", ""))  # purges everything, in pla
 
 
 def decode_purges(body: bytes) -> list[list[Any]]:
-    """
-    Decode the part into rows of a time, an origin and the fields of a `Scope`, oldest first.
-
-    Rows from versions that did not share the cache start with a revision, and are left out.
-    """
-    return [row for row in orjson.loads(body) if isinstance(row[0], float)]
+    """Decode the part into rows of a time, an origin and the fields of a `Scope`, oldest first."""
+    rows: list[list[Any]] = orjson.loads(body)
+    return rows
 
 
 class PurgeHistory:

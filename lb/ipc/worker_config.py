@@ -189,7 +189,7 @@ def _build_listener_tls(
     ]
     return model.ListenerTls(
         certificates=tuple(pairs[pair] for pair in served),
-        minimum=listener.tls_min,
+        tls_min=listener.tls_min,
         client_auth=listener.client_auth,
         client_ca=certificates.ca_digest(listener.client_ca),
         pass_client_cert=listener.pass_client_cert,
@@ -282,9 +282,9 @@ def _build_upstream(name: str, upstream: schema.Upstream, certificates: LoadedCe
         buffer=_to_model(buffer) if buffer.request or buffer.response else None,
         tls=model.UpstreamTls(
             verify=tls.verify,
-            name=tls.server_name,
+            server_name=tls.server_name,
             ca=certificates.ca_digest(tls.ca),
-            certificate="" if pair is None else pair.digest,
+            cert="" if pair is None else pair.digest,
         ),
     )
     return result

@@ -1161,7 +1161,7 @@ class Exchange(FilterExchange):
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
         return upstream_host_header(
-            "keep" if upstream is None else upstream.host_header, self._outgoing_head.fields.host, ""
+            "preserve" if upstream is None else upstream.host_header, self._outgoing_head.fields.host, ""
         )
 
     def forwarded_header_lines(self) -> bytes:

@@ -9,7 +9,7 @@ not scan.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from heapq import nlargest
@@ -18,6 +18,7 @@ from typing import Final
 
 import orjson
 
+from lb.ipc.worker_reports import ClientTraffic
 from lb.net.ip import UNIX, client_network
 from lb.telemetry.access_log_format import JsonFormat
 from lb.telemetry.request_record import Record
@@ -63,9 +64,7 @@ class RecentRequests:
 
     def top_clients_json(self, now: float, connected: Iterable[str] = ()) -> bytes:
         """
-        Return a JSON list of the top clients by request rate and by open connections.
-
-        Each row has `client`, `requests_per_s`, `failures_per_s` and `connections`.
+        Return a JSON list of the `ClientTraffic` of the top clients by request rate and by connections.
 
         Args:
             now: Unix time, in seconds.
@@ -81,19 +80,24 @@ class RecentRequests:
         seconds = RATE_WINDOW_S
         if requests and not start:  # On a busy worker, the history is shorter than the window.
             seconds = max(now - _end_time(self._batches[0][0]), RATE_WINDOW_MIN_S)
-        rows: defaultdict[str, dict[str, float]] = defaultdict(
-            lambda: {"requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0}
-        )
+        rows: dict[str, ClientTraffic] = {}
         for client, count in requests.items():
-            row = rows[_client_network(client)]
+            row = _traffic_row(rows, client)
             row["requests_per_s"] += count / seconds
             row["failures_per_s"] += failed[client] / seconds
         for client, count in Counter(connected).most_common(RECENT_MAX):
-            rows[_client_network(client)]["connections"] += count
-        top: dict[str, dict[str, float]] = {}
-        for metric in ("requests_per_s", "connections"):
-            top |= nlargest(CLIENTS_MAX, rows.items(), key=lambda each: each[1][metric])
-        return orjson.dumps([{"client": name, **row} for name, row in top.items()])
+            _traffic_row(rows, client)["connections"] += count
+        top = nlargest(CLIENTS_MAX, rows.values(), key=lambda each: each["requests_per_s"])
+        top += nlargest(CLIENTS_MAX, rows.values(), key=lambda each: each["connections"])
+        return orjson.dumps(list({each["client"]: each for each in top}.values()))
+
+
+def _traffic_row(rows: dict[str, ClientTraffic], client: str) -> ClientTraffic:
+    """Return the row of a client's network, and add it if it is new."""
+    name = _client_network(client)
+    return rows.setdefault(
+        name, ClientTraffic(client=name, requests_per_s=0.0, failures_per_s=0.0, connections=0)
+    )
 
 
 def _client_and_is_error(entry: bytes | Record) -> tuple[str, bool]:

@@ -22,10 +22,13 @@ from time import monotonic
 import orjson
 
 from lb.ipc import channel, child_runtime
-from lb.ipc.channel import Frame, FrameStream, Message
+from lb.ipc import supervisor_messages as msg
+from lb.ipc import worker_messages as link
+from lb.ipc.channel import FrameStream
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta, unpack
 from lb.ipc.shared_table import SharedTableMemory
+from lb.ipc.worker_reports import WorkerCacheState
 from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
@@ -52,19 +55,20 @@ class Worker:
 
     def __init__(self, slot: int) -> None:
         self._slot = slot
-        self._inbox: asyncio.Queue[tuple[Message, list[int]]] = asyncio.Queue(MESSAGES_MAX)
+        # None only wakes the main loop, so that it runs `_reconcile_accept_queues`.
+        self._inbox: asyncio.Queue[tuple[msg.ToWorker | None, list[int]]] = asyncio.Queue(MESSAGES_MAX)
         self._pending_sockets: dict[AcceptQueue, socket.socket] = {}  # Received, but not yet accepting.
         self._open_queues: set[AcceptQueue] = set()
         self._closing_queues: dict[AcceptQueue, bool] = {}  # Queues to close; True if permanently.
         self._addresses: frozenset[str] = frozenset()  # The addresses in the latest snapshot.
-        self._frames: deque[Frame] = deque()
+        self._frames: deque[tuple[link.FromController, bytes]] = deque()
         self._steps: Iterator[None] | None = None  # The remaining work, while `_frames` is being applied.
         self._assembly = SnapshotAssembler()
         self._upgrade_snapshot: list[int] = []  # The descriptor of the newest one that is not applied yet.
         self._active_snapshot = 0
         self._serving = False
-        self._server: ProxyServer | None = None  # None until the "welcome" message.
-        self._meters: MetricsWriter | None = None  # None until the "welcome" message.
+        self._server: ProxyServer | None = None  # None until the `InitWorker` message.
+        self._meters: MetricsWriter | None = None  # None until the `InitWorker` message.
         self._stream: FrameStream | None = None
         self._default_drain_s = 0.0  # Default drain timeout, in seconds.
         self._shutdown_drain_s: float | None = None  # Drain timeout in seconds; set when shutdown begins.
@@ -76,6 +80,7 @@ class Worker:
         self._stop_now = asyncio.Event()
         self._supervisor = SupervisorLink(
             fd,
+            msg.ToWorker,
             self._on_message,
             self._on_supervisor_exit,
             self._take_readiness_probed_flag,
@@ -83,7 +88,8 @@ class Worker:
         )
         while self._shutdown_drain_s is None:
             message, fds = await self._inbox.get()
-            await self._run_command(message, fds)
+            if message is not None:
+                await self._run_command(message, fds)
             await self._reconcile_accept_queues()
         if self._stream is not None:
             self._stream.close()
@@ -109,10 +115,10 @@ class Worker:
 
     # Commands from the supervisor.
 
-    def _on_message(self, message: Message, fds: list[int]) -> None:
-        if message["kind"] == "stop":
+    def _on_message(self, message: msg.ToWorker, fds: list[int]) -> None:
+        if isinstance(message, msg.StopNow):
             self._stop_now.set()
-        if message["kind"] == "edition":
+        if isinstance(message, msg.Snapshot):
             # Snapshots can arrive faster than they are applied, so only the newest one is queued.
             outdated, self._upgrade_snapshot, fds = self._upgrade_snapshot, fds, []
             if outdated:
@@ -126,30 +132,39 @@ class Worker:
             "accepting connections, finishing in-flight requests"
         )
         # Start draining, because a new supervisor needs to bind the same ports.
-        self._inbox.put_nowait(({"kind": "drain", "seconds": self._default_drain_s, "followed": False}, []))
+        self._inbox.put_nowait((msg.DrainClients(self._default_drain_s, has_successor=False), []))
 
-    async def _run_command(self, message: Message, fds: list[int]) -> None:
-        """Run one command from the supervisor."""
-        await {
-            "welcome": self._initialise,
-            "sockets": self._receive_sockets,
-            "return": self._return_borrowed_sockets,
-            "forget": self._stop_listening_on_addresses,
-            "link": self._connect_controller,
-            "settings": self._apply_settings,
-            "unready": self._fail_readiness,
-            "drain": self._request_drain,
-            "stop": self._request_immediate_stop,
-            "reopen": self._reopen_logs,
-            "edition": self._load_upgrade_snapshot,
-            "tend": self._do_nothing,
-        }[message["kind"]](message, fds)
+    async def _run_command(self, message: msg.ToWorker, fds: list[int]) -> None:  # noqa: C901
+        match message:
+            case msg.InitWorker():
+                self._initialise(message, fds)
+            case msg.Settings():
+                self._apply_settings(message)
+            case msg.Snapshot():
+                self._load_upgrade_snapshot()
+            case msg.Link():
+                await self._connect_controller(fds[0])
+            case msg.OpenQueues():
+                self._receive_sockets(message, fds)
+            case msg.ReturnQueues(slot):
+                borrowed = {queue for queue in self._all_accept_queues() if queue[1] == slot}
+                self._mark_accept_queues_closing(borrowed, permanent=False)
+            case msg.CloseQueues():
+                self._stop_listening_on_addresses(message)
+            case msg.FailReadiness(shutdown_delay_s):
+                self._fail_readiness(shutdown_delay_s)
+            case msg.DrainClients(timeout_s, has_successor):
+                self._shutdown_drain_s, self._has_successor = timeout_s, has_successor
+            case msg.StopNow():
+                self._shutdown_drain_s = 0.0
+            case msg.ReopenLogs():
+                self._reopen_logs()
 
-    async def _apply_settings(self, message: Message, _: list[int]) -> None:
-        self._default_drain_s = message["drain"]
-        daemon_log.apply_settings(message["log"])
+    def _apply_settings(self, settings: msg.Settings) -> None:
+        self._default_drain_s = settings.drain_timeout_s
+        daemon_log.apply_settings(settings.log)
 
-    async def _load_upgrade_snapshot(self, _: Message, __: list[int]) -> None:
+    def _load_upgrade_snapshot(self) -> None:
         """
         Apply a snapshot from the previous version, during an upgrade, until a controller is up.
         """
@@ -159,25 +174,16 @@ class Worker:
         if self._stream is None and snapshot.number > self._assembly.number:
             self._install_snapshot(self._assembly.load(snapshot))
 
-    async def _fail_readiness(self, message: Message, _: list[int]) -> None:
+    def _fail_readiness(self, shutdown_delay_s: float) -> None:
         self._supervisor.send_heartbeat()
         if self._server is not None:
             self._server.ready = False
-            self._listeners.start_closing_clients(message["grace"])
+            self._listeners.start_closing_clients(shutdown_delay_s)
 
-    async def _request_drain(self, message: Message, _: list[int]) -> None:
-        self._shutdown_drain_s, self._has_successor = message["seconds"], message["followed"]
-
-    async def _request_immediate_stop(self, _: Message, __: list[int]) -> None:
-        self._shutdown_drain_s = 0.0
-
-    async def _reopen_logs(self, _: Message, __: list[int]) -> None:
+    def _reopen_logs(self) -> None:
         daemon_log.reopen()
         if self._server is not None:
             self._server.config.reopen_logs()
-
-    async def _do_nothing(self, _: Message, __: list[int]) -> None:
-        """Handle "tend", which only wakes the main loop so that it runs `_reconcile_accept_queues`."""
 
     def _take_readiness_probed_flag(self) -> bool:
         if self._server is None:
@@ -191,25 +197,25 @@ class Worker:
             slot = self._meters.gauge("lb_worker_loop_lag_seconds", worker=str(self._slot))
             self._meters.view[slot] = max(0, int(seconds * 1e6))
 
-    async def _initialise(self, message: Message, fds: list[int]) -> None:
+    def _initialise(self, message: msg.InitWorker, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
         metrics, snapshot, tables, cache, invalidations = fds
-        await self._apply_settings(message, [])
+        self._apply_settings(message.settings)
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
             self._loop,
             self._slot,
-            message["workers"],
+            message.settings.workers,
             meters,
             random.Random(),
             SharedTableMemory(tables).table,
         )
-        server.config.cache.use_shared_memory(cache, invalidations, message["supervisor"])
+        server.config.cache.use_shared_memory(cache, invalidations, message.supervisor_pid)
         server.config.purges.unknown_before = monotonic()
-        server.ready = not message["stopping"]
+        server.ready = not message.stopping
         self._server = server
         self._listeners = Listeners(self._loop, server)
-        if message["stopping"]:
+        if message.stopping:
             self._listeners.start_closing_clients(0.0)
         # Freeze the long-lived objects so that the garbage collector never scans them. There is no
         # garbage to collect before that. Request objects are freed by reference counting, so raise
@@ -226,25 +232,19 @@ class Worker:
     def _all_accept_queues(self) -> set[AcceptQueue]:
         return self._open_queues | self._pending_sockets.keys()
 
-    async def _receive_sockets(self, message: Message, fds: list[int]) -> None:
-        for (address, slot), fd in zip(message["open"], fds, strict=True):
-            assert (address, slot) not in self._pending_sockets, (
-                "internal error: a worker got the same socket twice"
-            )
-            self._pending_sockets[address, slot] = socket.socket(fileno=fd)
+    def _receive_sockets(self, message: msg.OpenQueues, fds: list[int]) -> None:
+        for address, fd in zip(message.addresses, fds, strict=True):
+            queue = address, message.slot
+            assert queue not in self._pending_sockets, "internal error: a worker got the same socket twice"
+            self._pending_sockets[queue] = socket.socket(fileno=fd)
 
-    async def _return_borrowed_sockets(self, message: Message, _: list[int]) -> None:
-        borrowed = {queue for queue in self._all_accept_queues() if queue[1] == message["slot"]}
-        self._mark_accept_queues_closing(borrowed, permanent=False)
-
-    async def _stop_listening_on_addresses(self, message: Message, _: list[int]) -> None:
-        inherited, slots = message["given"], message["slots"]
-        removed = {queue for queue in self._all_accept_queues() if queue[0] in message["addresses"]}
-        if slots is not None:
-            removed = {queue for queue in removed if queue[1] in slots}
+    def _stop_listening_on_addresses(self, message: msg.CloseQueues) -> None:
+        removed = {queue for queue in self._all_accept_queues() if queue[0] in message.addresses}
+        if message.slots is not None:
+            removed = {queue for queue in removed if queue[1] in message.slots}
         # Sockets from the service manager (socket activation) outlive this process and may be used
         # again, so they must not be shut down permanently.
-        activated = {queue for queue in removed if queue[0] in inherited}
+        activated = {queue for queue in removed if queue[0] in message.activated}
         self._mark_accept_queues_closing(removed - activated, permanent=True)
         self._mark_accept_queues_closing(activated, permanent=False)
 
@@ -268,30 +268,29 @@ class Worker:
         self._report_serving_and_snapshot()
 
     def _report_serving_and_snapshot(self) -> None:
-        """Report "serving" and the active snapshot number, once all its addresses are open."""
+        """Report `Serving` and the active snapshot number, once all its addresses are open."""
         if self._server is None or any(
             (address, self._slot) not in self._open_queues for address in self._addresses
         ):
             return
         if not self._serving:
             self._serving = True
-            self._supervisor.send("serving")
+            self._supervisor.send(msg.Serving())
         if self._stream is not None and self._assembly.number > self._active_snapshot:
             self._active_snapshot = self._assembly.number
-            self._stream.send("live", number=self._active_snapshot)
+            self._stream.send(link.SnapshotApplied(self._active_snapshot))
 
     # Messages from the controller.
 
-    async def _connect_controller(self, _: Message, fds: list[int]) -> None:
+    async def _connect_controller(self, fd: int) -> None:
         if self._stream is not None:
             self._stream.close()
         self._frames.clear()  # Drop the old controller's frames; the new one resends the rest.
         self._steps = None
         self._stream = await channel.open_frame_stream(
-            socket.socket(fileno=fds[0]), self._on_frame, self._on_controller_lost
+            socket.socket(fileno=fd), link.FromController, self._on_frame, self._on_controller_lost
         )
-        assembly = self._assembly
-        self._stream.send("hello", number=assembly.number, parts=assembly.digests)
+        self._stream.send(link.WorkerHello(self._assembly.number, self._assembly.digests))
         self._active_snapshot = 0
         self._report_serving_and_snapshot()
         if self._server is not None:
@@ -302,11 +301,11 @@ class Worker:
         if stream is self._stream and self._server is not None:
             self._server.config.ejections.detach()
 
-    def _on_frame(self, stream: FrameStream, frame: Frame) -> None:
+    def _on_frame(self, stream: FrameStream, message: link.FromController, body: bytes) -> None:
         if stream is not self._stream:
             return  # The frame is from a controller that has been replaced.
         assert len(self._frames) < FRAMES_MAX, "internal error: too many config updates are queued"
-        self._frames.append(frame)
+        self._frames.append((message, body))
         if self._steps is None:
             self._steps = self._apply_frames()
             self._loop.call_soon(self._run_steps, self._steps)
@@ -334,44 +333,38 @@ class Worker:
 
     def _apply_frames(self) -> Iterator[None]:
         """Apply the queued frames in order, and yield after each small step."""
+        assert self._server is not None, "internal error: the worker is not initialized"
+        config = self._server.config
         while self._frames:
-            frame = self._frames.popleft()
-            if frame.kind == "part" and frame.fields["name"] == CONFIG:
-                assert self._server is not None, "internal error: the worker is not initialized"
-                yield from self._assembly.put_config(frame.body)
-                yield from self._server.config.prepare(self._assembly.config)
-            else:
-                self._apply_frame(frame)
+            message, body = self._frames.popleft()
+            match message:
+                case link.PutPart(name) if name == CONFIG:
+                    yield from self._assembly.put_config(body)
+                    yield from config.prepare(self._assembly.config)
+                case link.PutPart(name):
+                    self._assembly.put(name, body)
+                case link.RemovePart(name):
+                    self._assembly.remove_part(name)
+                case link.CommitSnapshot(number):
+                    self._install_snapshot(self._assembly.commit(number))
+                    config.purges.unknown_before = 0.0
+                case link.AbortRequests(upstream, backend):
+                    config.schedule_backend_abort(upstream, backend)
+                case _:
+                    assert self._stream is not None, "internal error: the worker has no controller link"
+                    self._stream.send(link.QueryResult(message.id), self._run_query(self._server, message))
             yield
 
-    def _apply_frame(self, frame: Frame) -> None:
-        match frame.kind:
-            case "part":
-                self._assembly.put(frame.fields["name"], frame.body)
-            case "gone":
-                self._assembly.remove_part(frame.fields["name"])
-            case "commit":
-                self._install_snapshot(self._assembly.commit(frame.fields["number"]))
-                assert self._server is not None, "internal error: the worker is not initialized"
-                self._server.config.purges.unknown_before = 0.0
-            case "cut":
-                assert self._server is not None, "internal error: the worker is not initialized"
-                self._server.config.schedule_backend_abort(**frame.fields)
-            case "exchanges" | "clients":
-                assert self._server is not None, "internal error: the worker is not initialized"
-                assert self._stream is not None, "internal error: the worker has no controller link"
-                config, id_ = self._server.config, frame.fields.get("id")
-                body = config.top_clients_json() if id_ is None else config.recent_requests_json(id_)
-                self._stream.send("told", body, number=frame.fields["number"])
-            case "cache":
-                assert self._server is not None, "internal error: the worker is not initialized"
-                assert self._stream is not None, "internal error: the worker has no controller link"
-                number = frame.fields.pop("number")
-                result = explain_cache(self._server.worker, self._server.config, frame.fields)
-                self._stream.send("told", orjson.dumps([{"worker": self._slot, **result}]), number=number)
-            case kind:
-                log.error(
-                    "internal error: the controller process sent an unknown message type %r to a worker", kind
+    def _run_query(self, server: ProxyServer, query: link.Query) -> bytes:
+        match query:
+            case link.RequestsQuery(request_id):
+                return server.config.recent_requests_json(request_id)
+            case link.ClientsQuery():
+                return server.config.top_clients_json()
+            case link.CacheQuery(request):
+                lookup = explain_cache(server.worker, server.config, query)
+                return orjson.dumps(
+                    [WorkerCacheState(worker=self._slot, upstream=request.upstream, **lookup)]
                 )
 
     def _install_snapshot(self, change: SnapshotDelta) -> None:
@@ -396,7 +389,7 @@ class Worker:
         if change.purges is not None:
             self._server.config.purges.replace(change.purges)
         if any(queue[0] in self._addresses for queue in self._pending_sockets):
-            self._inbox.put_nowait(({"kind": "tend"}, []))
+            self._inbox.put_nowait((None, []))
         self._report_serving_and_snapshot()
 
 

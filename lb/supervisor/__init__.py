@@ -22,8 +22,8 @@ from collections.abc import Callable, Sequence
 import uvloop
 
 from lb.errors import OperatorError, StartError, error_reason
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.build_id import BUILD_ID
-from lb.ipc.channel import Message
 from lb.ipc.child_runtime import (
     SUPERVISOR_SIGNALS,
     ensure_std_streams,
@@ -31,6 +31,7 @@ from lb.ipc.child_runtime import (
     raise_fd_limit,
     refuse_if_asserts_disabled,
 )
+from lb.supervisor import handover
 from lb.supervisor.children import RUNNING_PIDS, Child, find_hung_children
 from lb.supervisor.controller import ControllerManager
 from lb.supervisor.fork_server import ForkServer
@@ -114,7 +115,7 @@ class Supervisor:
 
     def _reload(self) -> None:
         if self._upgrader.is_done:
-            self._upgrader.forward_signal("reload")
+            self._upgrader.forward_signal(msg.Reload())
         else:
             self._control.reload()
 
@@ -122,19 +123,19 @@ class Supervisor:
         if self._takeover is not None and self._takeover.is_duplicate_stop(forwarded=False):
             return
         if self._upgrader.is_done:
-            self._upgrader.forward_signal("stop")
+            self._upgrader.forward_signal(handover.Stop())
         else:
             self._shutdown.on_stop_signal()
 
     def _stop_now(self) -> None:
         if self._upgrader.is_done:
-            self._upgrader.forward_signal("quit")
+            self._upgrader.forward_signal(msg.StopNow())
         self._shutdown.stop_now()
 
     def _reopen_logs(self) -> None:
         self._instance.reopen_logs()
         if self._upgrader.is_done:
-            self._upgrader.forward_signal("reopen")
+            self._upgrader.forward_signal(msg.ReopenLogs())
 
     def _upgrade(self) -> None:
         if self._upgrader.is_done:
@@ -209,9 +210,9 @@ class Supervisor:
         if self._takeover is not None:
             self._takeover.fail(reason)
 
-    def forward_to_new_supervisor(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
+    def forward_to_new_supervisor(self, message: handover.StateChange, fds: Sequence[int] = ()) -> None:
         """Forward a state change to the new supervisor during an upgrade."""
-        self._upgrader.forward_to_new_supervisor(kind, fds, **fields)
+        self._upgrader.forward_to_new_supervisor(message, fds)
 
     def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
@@ -220,7 +221,7 @@ class Supervisor:
         else:
             self._shutdown.stop(drain)
 
-    def on_heartbeat(self, child: Child, message: Message) -> None:
+    def on_heartbeat(self, child: Child, message: msg.Heartbeat) -> None:
         """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""
         instance = self._instance
         now = instance.loop.time()
@@ -231,23 +232,23 @@ class Supervisor:
                 log.error("%s (pid %d) is unresponsive: replacing it", other.name, other.pid)
                 other.heartbeat_at = now  # The kernel may take a while to kill it.
                 other.kill()
-        if message["asked"]:
+        if message.probed:
             instance.probed_at = now
 
-    def kill_if_build_differs(self, child: Child, message: Message) -> bool:
+    def kill_if_build_differs(self, child: Child, message: msg.Hello) -> bool:
         """
         Kill a child from a different build, which may be incompatible, and return True if so.
 
         If that leaves no serving worker, upgrade the whole instance to the installed build.
         """
-        if message["build"] == BUILD_ID:
+        if message.build == BUILD_ID:
             return False
         log.error(
             "%s is build %s, but the supervisor is build %s: the process was rejected because the "
             "package was replaced on disk; switch to the new build with `lb upgrade` or kill "
             "-USR2 %d",
             child.name,
-            message["build"],
+            message.build,
             BUILD_ID,
             os.getpid(),
         )

@@ -14,10 +14,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from pathlib import Path
+from types import UnionType
+from typing import Any
 
 from lb.errors import StartError, error_reason
 from lb.ipc import channel
-from lb.ipc.channel import Channel, Message
+from lb.ipc.channel import Channel
 from lb.ipc.child_runtime import SUPERVISOR_SIGNALS
 from lb.ipc.forked_process import ForkedProcess
 from lb.support.linux import open_pidfd
@@ -39,8 +41,8 @@ class ChildStage(Enum):
     """A child's progress through startup."""
 
     STARTED = "started"
-    CONNECTED = "greeted"  # It has sent "hello".
-    INITIALIZED = "welcomed"  # It has been sent its initial state.
+    CONNECTED = "connected"  # It has sent `Hello`.
+    INITIALIZED = "initialized"  # It has been sent its initial state.
     SERVING = "serving"  # It is a worker that accepts connections.
 
 
@@ -70,7 +72,8 @@ class Child:
         self,
         name: str,
         args: list[str],
-        on_message: Callable[[Child, Message, list[int]], None],
+        accepted: UnionType,
+        on_message: Callable[[Child, Any, list[int]], None],
         on_exit: Callable[[Child], None],
         start: Callable[[list[str], int], Process] | None = None,
         adopted: tuple[Process, socket.socket] | None = None,
@@ -78,6 +81,7 @@ class Child:
         """
         Start `python -m` with the arguments `args`, or adopt a running process.
 
+        `accepted` is the union of the messages that `on_message` handles.
         `adopted` is a process that another supervisor started, with our end of its channel.
         """
         self.name = name
@@ -104,7 +108,7 @@ class Child:
             raise
         RUNNING_PIDS.add(self._process.pid)
         self.loop.add_reader(self._pidfd, self._reap)
-        self.channel = Channel(ours, self.loop, self._on_channel_message, self._on_channel_closed)
+        self.channel = Channel(ours, self.loop, accepted, self._on_channel_message, self._on_channel_closed)
 
     @property
     def is_initialized(self) -> bool:
@@ -139,7 +143,7 @@ class Child:
             self._killed = True
             self._process.kill()
 
-    def _on_channel_message(self, message: Message, fds: list[int]) -> None:
+    def _on_channel_message(self, message: object, fds: list[int]) -> None:
         if self.stage is ChildStage.STARTED:
             self.heartbeat_at = self.loop.time()  # Startup may be slow, so heartbeats count from now.
         self._on_message(self, message, fds)

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from lb.errors import StartError
 from lb.ipc import channel
-from lb.ipc.channel import Message
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.ipc.invalidations import Invalidations
 from lb.supervisor.children import (
@@ -22,10 +22,9 @@ from lb.supervisor.children import (
     retry_spawn_later,
     startup_error_from_spawn_failure,
 )
-from lb.supervisor.handover import socket_batches
+from lb.supervisor.handover import StateChange, socket_batches
 from lb.supervisor.state import ChildEvents, InstanceState, Phase, WorkerSlot
 from lb.supervisor.workers import WorkerManager
-from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +53,7 @@ class ControllerEvents(ChildEvents, Protocol):
     def on_stop_request(self, drain: float | None) -> None:
         """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
 
-    def forward_to_new_supervisor(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
+    def forward_to_new_supervisor(self, message: StateChange, fds: Sequence[int] = ()) -> None:
         """Forward a state change to the new supervisor during an upgrade."""
 
 
@@ -86,6 +85,7 @@ class ControllerManager:
             instance.controller = Child(
                 "the controller",
                 ["lb.control", "--config", instance.config_path],
+                msg.FromController,
                 self._on_message,
                 self._on_exit,
                 instance.fork_server.start,
@@ -155,7 +155,7 @@ class ControllerManager:
             return
         self._on_released = on_released
         if controller.is_initialized:
-            controller.channel.send("rest")
+            controller.channel.send(msg.Standby())
             controller.stage = ChildStage.STARTED  # So that messages wait for the next controller.
             instance.loop.call_later(seconds, self._kill_after_timeout, controller)
         else:
@@ -169,7 +169,7 @@ class ControllerManager:
     def stop_standby(self) -> None:
         """Stop a standby controller that is no longer needed."""
         if self._instance.controller is not None:
-            self._instance.controller.channel.send("stop")
+            self._instance.controller.channel.send(msg.StopNow())
 
     def _run_standby_callback(self) -> None:
         if self._on_released is not None:
@@ -192,7 +192,7 @@ class ControllerManager:
     def notify_takeover_complete(self) -> None:
         """Tell the controller that this supervisor now owns the instance."""
         if self._instance.controller is not None:
-            self._instance.controller.channel.send("yours")
+            self._instance.controller.channel.send(msg.HandoverComplete())
 
     # Messages to the controller
 
@@ -200,7 +200,7 @@ class ControllerManager:
         """Reload the config file, now or as soon as a controller is available."""
         controller = self._instance.controller
         if controller is not None and controller.is_initialized:
-            controller.channel.send("reload")
+            controller.channel.send(msg.Reload())
         else:
             self._reload_pending = True
             log.warning(
@@ -213,42 +213,39 @@ class ControllerManager:
         controller = self._instance.controller
         if controller is None or not controller.is_initialized:
             return
-        controller.channel.send(
-            "workers",
-            workers=[
-                {
-                    "slot": slot.number,
-                    "pid": 0 if slot.worker is None else slot.worker.pid,
-                    "up": slot.serving_worker is not None,
-                    "restarts": slot.restarts,
-                }
-                for slot in self._instance.slots
-            ],
-        )
+        slots = [
+            msg.SlotStatus(
+                slot=slot.number,
+                pid=0 if slot.worker is None else slot.worker.pid,
+                serving=slot.serving_worker is not None,
+                restarts=slot.restarts,
+            )
+            for slot in self._instance.slots
+        ]
+        controller.channel.send(msg.WorkerList(slots))
 
     def _send_initial_state(self, child: Child) -> None:
         instance = self._instance
         child.stage = ChildStage.INITIALIZED
-        child.channel.send(
-            "welcome",
-            [] if instance.snapshot_fd is None else [instance.snapshot_fd],
+        state = msg.InitController(
+            supervisor_pid=os.getpid(),
+            uptime_s=instance.loop.time() - instance.started,
+            workers=len(instance.slots),
+            listeners=instance.sockets.listeners(),
+            last_exit=self._last_exit,
+            failed_upgrade=instance.failed_upgrade,
+            taking_over=instance.phase is Phase.TAKING_OVER,
             stopping=instance.phase in (Phase.GRACE, Phase.DRAINING),
-            held={address: held.for_controller for address, held in instance.sockets.bound.items()},
-            ended=self._last_exit,
-            upgrade=instance.upgrade,
-            taking=instance.phase is Phase.TAKING_OVER,
-            slots=len(instance.slots),
             disk_failed=self._disk_failed,
-            pid=os.getpid(),
-            age=instance.loop.time() - instance.started,
         )
+        child.channel.send(state, [] if instance.snapshot_fd is None else [instance.snapshot_fd])
         self._send_metrics_fds()
         self.send_worker_states()
         for slot in instance.slots:
             self._workers.connect_to_controller(slot)
         if self._reload_pending:
             self._reload_pending = False
-            child.channel.send("reload")
+            child.channel.send(msg.Reload())
 
     def _send_metrics_fds(self) -> None:
         controller, slots = self._instance.controller, self._instance.slots
@@ -259,122 +256,100 @@ class ControllerManager:
         memories += [(-1 - number, fd) for number, fd in enumerate(self._instance.retired_metrics)]
         for start in range(0, len(memories), channel.MESSAGE_FDS_MAX):
             batch = memories[start : start + channel.MESSAGE_FDS_MAX]
-            controller.channel.send("metrics", [fd for _, fd in batch], slots=[number for number, _ in batch])
+            controller.channel.send(msg.MetricsMemory([slot for slot, _ in batch]), [fd for _, fd in batch])
 
     # Messages from the controller
 
-    def _on_message(self, child: Child, message: Message, fds: list[int]) -> None:
-        {
-            "hello": self._on_hello,
-            "beat": self._on_heartbeat,
-            "settings": self._on_settings,
-            "bind": self._on_bind,
-            "forget": self._on_close_listeners,
-            "edition": self._on_config_snapshot,
-            "restart": self._on_restart_worker,
-            "stop": self._on_stop,
-            "upgrade": self._on_upgrade,
-            "up": self._on_ready,
-            "reloading": self._on_reload_start,
-            "reloaded": self._on_reload_end,
-        }[message["kind"]](child, message, fds)
+    def _on_message(self, child: Child, message: msg.FromController, fds: list[int]) -> None:  # noqa: C901
+        match message:
+            case msg.Hello():
+                self._on_hello(child, message)
+            case msg.Heartbeat():
+                self._supervisor.on_heartbeat(child, message)
+            case msg.Settings():
+                self._on_settings(message)
+            case msg.Snapshot():
+                self._on_config_snapshot(fds)
+            case msg.Bind():
+                self._on_bind(child, message)
+            case msg.Unbind(addresses):
+                close_listeners(self._instance, self._workers, addresses)
+                self._supervisor.forward_to_new_supervisor(message)
+            case msg.ReplaceWorker(slot):
+                self._workers.kill_hung_worker(self._instance.slots[slot])
+            case msg.StopRequest(drain_timeout_s):
+                self._supervisor.on_stop_request(drain_timeout_s)
+            case msg.Upgrade(request_id):
+                self._supervisor.on_upgrade_request(request_id)
+            case msg.ControllerReady(log_halted):
+                self._disk_failed &= log_halted  # Otherwise the failed log has been removed.
+                self._supervisor.on_controller_ready()
+            case msg.ReloadStarted():
+                self._reload_running = True
+                self._supervisor.on_reload_start()
+            case msg.ReloadFinished(error):
+                self._end_reload(error)
 
-    def _on_hello(self, child: Child, message: Message, _: list[int]) -> None:
+    def _on_hello(self, child: Child, message: msg.Hello) -> None:
         if self._supervisor.kill_if_build_differs(child, message):
             return
         child.stage = ChildStage.CONNECTED
-        self._run_standby_callback()  # A controller sends "hello" again when it enters standby.
+        self._run_standby_callback()  # A controller sends `Hello` again when it enters standby.
         if not self._instance.controller_standby and child.stage is ChildStage.CONNECTED:
             self._send_initial_state(child)
         self._supervisor.report_workers()
 
-    def _on_heartbeat(self, child: Child, message: Message, _: list[int]) -> None:
-        self._supervisor.on_heartbeat(child, message)
-
-    def _on_stop(self, _: Child, message: Message, __: list[int]) -> None:
-        self._supervisor.on_stop_request(message["drain"])
-
-    def _on_upgrade(self, _: Child, message: Message, __: list[int]) -> None:
-        self._supervisor.on_upgrade_request(message["id"])
-
-    def _on_ready(self, _: Child, message: Message, __: list[int]) -> None:
-        self._disk_failed &= message["in_doubt"]  # Otherwise the failed log has been removed.
-        self._supervisor.on_controller_ready()
-
-    def _on_settings(self, _: Child, message: Message, __: list[int]) -> None:
+    def _on_settings(self, settings: msg.Settings) -> None:
         instance = self._instance
-        instance.grace, instance.drain = message["grace"], message["drain"]
-        instance.log = message["log"]
-        daemon_log.apply_settings(message["log"])
-        self._supervisor.forward_to_new_supervisor(
-            "settings", grace=instance.grace, drain=instance.drain, log=instance.log
-        )
+        instance.apply_settings(settings)
+        self._supervisor.forward_to_new_supervisor(settings)
         if not instance.slots:
             # The worker count changes only in an upgrade, because each slot has its own sockets.
-            instance.sockets.slots = message["workers"]
-            instance.slots = [WorkerSlot(number) for number in range(message["workers"])]
+            instance.sockets.slots = settings.workers
+            instance.slots = [WorkerSlot(number) for number in range(settings.workers)]
             self._send_metrics_fds()
         self._workers.send_settings()
 
-    def _on_bind(self, child: Child, message: Message, _: list[int]) -> None:
+    def _on_bind(self, child: Child, message: msg.Bind) -> None:
         assert len(self._tasks) < TASKS_MAX, "internal error: too many controller requests are pending"
         task = self._instance.loop.create_task(self._bind_and_distribute_sockets(child, message))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _bind_and_distribute_sockets(self, child: Child, message: Message) -> None:
+    async def _bind_and_distribute_sockets(self, child: Child, message: msg.Bind) -> None:
         """Bind the requested addresses, pass the listeners to the workers, and reply."""
-        own, sockets = message["own"], self._instance.sockets
+        own, sockets = message.for_controller, self._instance.sockets
         async with self._bind_lock:
             new: list[str] = []
             try:
-                new = await sockets.ensure_bound(message["addresses"])
+                new = await sockets.ensure_bound(message.listeners)
                 await sockets.ensure_bound(own, own=True)
             except StartError as error:
                 sockets.close_addresses(new)
-                child.channel.send("bound", id=message["id"], error=error.message, hint=error.hint)
+                child.channel.send(msg.BindResult(message.id, error.message, error.hint))
                 return
         self._workers.distribute_sockets(new)
-        for entries, fds in socket_batches(sockets, new):
-            self._supervisor.forward_to_new_supervisor("sockets", fds, entries=entries)
-        child.channel.send(
-            "bound",
-            [sockets.bound[address].for_slot(0).fileno() for address in own],
-            id=message["id"],
-            error="",
-            hint="",
-        )
+        for batch, fds in socket_batches(sockets, new):
+            self._supervisor.forward_to_new_supervisor(batch, fds)
+        own_fds = [sockets.bound[address].for_slot(0).fileno() for address in own]
+        child.channel.send(msg.BindResult(message.id), own_fds)
         if self._instance.phase is Phase.STARTING:
             self._workers.start_missing()
-
-    def _on_close_listeners(self, _: Child, message: Message, __: list[int]) -> None:
-        close_listeners(self._instance, self._workers, message["addresses"])
-        self._supervisor.forward_to_new_supervisor("forget", addresses=message["addresses"])
-
-    def _on_reload_start(self, _: Child, __: Message, ___: list[int]) -> None:
-        self._reload_running = True
-        self._supervisor.on_reload_start()
-
-    def _on_reload_end(self, _: Child, message: Message, __: list[int]) -> None:
-        self._end_reload(message["error"])
 
     def _end_reload(self, error: str) -> None:
         self._reload_running = False
         if self._instance.phase is Phase.SERVING:  # Do not report readiness during shutdown.
             self._supervisor.on_reload_end(error)
 
-    def _on_config_snapshot(self, _: Child, __: Message, fds: list[int]) -> None:
+    def _on_config_snapshot(self, fds: list[int]) -> None:
         instance = self._instance
         if instance.snapshot_fd is not None:
             os.close(instance.snapshot_fd)
         instance.snapshot_fd = fds[0]
-        self._supervisor.forward_to_new_supervisor("edition", fds)
+        self._supervisor.forward_to_new_supervisor(msg.Snapshot(), fds)
         if instance.phase is Phase.STARTING:
             instance.phase = Phase.SERVING
             self._workers.send_pending_initial_states()
-
-    def _on_restart_worker(self, _: Child, message: Message, __: list[int]) -> None:
-        self._workers.kill_hung_worker(self._instance.slots[message["slot"]])
 
 
 def close_listeners(instance: InstanceState, workers: WorkerManager, addresses: list[str]) -> None:

@@ -26,9 +26,11 @@ from pathlib import Path
 from typing import NoReturn
 
 from lb.ipc.forked_process import ForkedProcess
+from lb.ipc.message import Message, encode_message
 from lb.supervisor import bytecode
 from lb.supervisor.children import RUNNING_PIDS, Process, block_signals, child_environment, spawn_module
 from lb.support.linux import close_fds_except, limit_malloc_arenas, set_process_title, set_subreaper
+from lb.support.typed_json import from_json
 
 WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
 PRELOAD_MODULES = (
@@ -38,6 +40,13 @@ PRELOAD_MODULES = (
 FORK_TIMEOUT_S = 30.0  # seconds for one fork, including a preceding import
 REQUEST_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
+
+
+class ForkRequest(Message):
+    """Run `python -m` with `args`, and the attached descriptor as `target_fd`. The response is the PID."""
+
+    args: list[str]
+    target_fd: int
 
 
 class ForkServer:
@@ -61,7 +70,7 @@ class ForkServer:
         """Start a child that inherits `fd`: by fork if possible, otherwise by exec."""
         if self._pid:
             with suppress(OSError, ValueError):  # An empty reply raises ValueError.
-                socket.send_fds(self._sock, [json.dumps([args, fd]).encode()], [fd])
+                socket.send_fds(self._sock, [encode_message(ForkRequest(args, fd))], [fd])
                 return ForkedProcess(int(self._sock.recv(REQUEST_BYTES_MAX)))
             self.close()
         return spawn_module(args, fd)
@@ -107,14 +116,14 @@ def _serve_fork_requests(sock: socket.socket) -> int:
     for name in PRELOAD_MODULES:
         import_module(name)
     while data := (received := socket.recv_fds(sock, REQUEST_BYTES_MAX, 1))[0]:
-        args, target_fd = json.loads(data)
-        if args[0] == WORKER:
+        request = from_json(ForkRequest, json.loads(data))
+        if request.args[0] == WORKER:
             import_module(WORKER)
         (fd,) = received[1]
-        sock.send(_double_fork(partial(_run_module, args, fd, target_fd)))
+        sock.send(_double_fork(partial(_run_module, request.args, fd, request.target_fd)))
         os.close(fd)
         import_module(WORKER)  # Import it while idle, because a worker will be requested soon.
-        if args[0] != WORKER:
+        if request.args[0] != WORKER:
             bytecode.write_missing_pyc()
     return 0
 

@@ -1,66 +1,144 @@
 """
 The protocol between the old and the new supervisor during an in-place upgrade.
 
-The old supervisor starts the new one as a child with a channel, so they use the ordinary message
-format (`lb.ipc.channel`). The two may be different versions. Fields may be added but must never
-change meaning; any other change must increment `PROTOCOL`.
+The old supervisor starts the new one as a child with a channel. The two may be different versions, so
+a message or a field with a default may be added, but any other change must increment `PROTOCOL`. This
+includes renaming a class, and applies to the messages from `lb.ipc.supervisor_messages` too.
 
-    new -> old   hello     protocol
-    old -> new   begin     build, grace, drain, log, workers, stays; the config snapshot, the invalidations
-                 sockets   entries: [address, index, count, own, shared, file, given], one
-                           descriptor each; no address means a socket from socket activation
-                 metrics   slots, state (current | retired), one descriptor each
-                 go        the state is complete: start workers alongside the old ones
-                 edition, settings, sockets, forget    later changes to the state
-    new -> old   serving   all new workers are serving, and the new controller is on standby
-    old -> new   control   disk_failed; the old controller has released the data_dir
-    new -> old   up        the new controller is ready
-    old -> new   yours     the new supervisor owns the instance; the old workers are draining
-                 drained   the old workers have exited
-                 reload, reopen, stop, quit    signals that the old supervisor still received
-    new -> old   stopping  drain; the new controller has accepted a stop request, which the old
-                           supervisor carries out if the upgrade fails
-                 failed    reason
-    old -> new   abort     finish in-flight requests and exit
-    new -> old   released  the new controller has released the data_dir
+    new -> old   Hello
+    old -> new   Begin, Sockets, Counters, StartChildren; then each `StateChange`
+    new -> old   Serving            all new workers are serving, and the new controller is on standby
+    old -> new   TakeControl
+    new -> old   ControllerReady
+    old -> new   HandoverComplete, Drained; and each `Signal` that the old supervisor still receives
 
-If the first supervisor has to stay alive, its successor exits after the next upgrade, and passes
-its own successor to the first:
+A failed upgrade ends with `Failed`, `Abort` and `Released`. The new supervisor passes on a `StopRequest`
+from its controller, which the old one carries out if the upgrade fails.
 
-    new -> old   leaving   the sender has been upgraded in turn; its workers are draining
-                 heir      pid of the sender's successor, and the channel to it
-    old -> new   end       exit: the first supervisor now monitors and signals that process
+If the first supervisor has to stay alive, its successor exits after the next upgrade, and passes its own
+successor to the first with `Superseded`, `Successor` and `Exit`.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from lb.ipc import channel
-from lb.ipc.channel import Message
+from lb.ipc import supervisor_messages as msg
+from lb.ipc.message import Message
 from lb.supervisor.sockets import AddressSockets, ListenSockets
 
-PROTOCOL = 1
+PROTOCOL = 2
+
+
+class Hello(Message):
+    """The first message. Like `Abort`, it must never change, so that any version can refuse another."""
+
+    protocol: int
+
+
+class Begin(Message):
+    """The start of the old supervisor's state, with descriptors for the snapshot and the invalidations."""
+
+    build: str
+    settings: msg.Settings  # With the new worker count.
+    stay_alive: bool
+
+
+class SocketInfo(Message):
+    """One of the `count` sockets of an address, which is "" if it comes from socket activation."""
+
+    address: str
+    count: int = 1
+    file: tuple[str, int, int] | None = None
+    for_controller: bool = False
+    shared: bool = False
+    activated: bool = False
+
+
+class Sockets(Message):
+    """Listening sockets, with one descriptor each."""
+
+    sockets: list[SocketInfo]
+
+
+class Counters(Message):
+    """Metrics memory, as descriptors. No worker writes to `retired` memory any more."""
+
+    retired: bool
+
+
+class StartChildren(Message):
+    """The state is complete: start workers alongside the old ones."""
+
+
+class TakeControl(Message):
+    """The old controller has released the data_dir."""
+
+    disk_failed: bool
+
+
+class Drained(Message):
+    """The old workers have exited."""
+
+
+class Stop(Message):
+    """The old supervisor has received SIGTERM or SIGINT."""
+
+
+class Failed(Message):
+    """The new supervisor cannot take over."""
+
+    reason: str
+
+
+class Abort(Message):
+    """The upgrade has failed: finish the in-flight requests and exit."""
+
+
+class Released(Message):
+    """The new controller has released the data_dir."""
+
+
+class Superseded(Message):
+    """The sender has been upgraded in turn, and its workers are draining."""
+
+
+class Successor(Message):
+    """The sender's successor. The descriptor is the channel to it."""
+
+    pid: int
+
+
+class Exit(Message):
+    """Exit, because the first supervisor now monitors and signals the `Successor`."""
+
+
+StateChange = msg.Settings | msg.Snapshot | Sockets | msg.Unbind
+Signal = msg.Reload | msg.ReopenLogs | Stop | msg.StopNow
+Step = Begin | Counters | StartChildren | TakeControl | msg.HandoverComplete | Drained | Abort | Exit
+FromOld = Step | StateChange | Signal
+FromNew = (
+    Hello | msg.Serving | msg.ControllerReady | msg.StopRequest | Failed | Released | Superseded | Successor
+)
 
 
 def socket_batches(
     sockets: ListenSockets, addresses: Iterable[str], *, with_activated: bool = False
-) -> Iterator[tuple[list[Any], list[int]]]:
-    """Yield (entries, descriptors) for the `sockets` messages that transfer `addresses`."""
-    rows: list[tuple[list[Any], int]] = []
+) -> Iterator[tuple[Sockets, list[int]]]:
+    """Yield the messages that transfer `addresses`, each with its descriptors."""
+    rows: list[tuple[SocketInfo, int]] = []
     for address in addresses:
         bound = sockets.bound[address]
-        for index, sock in enumerate(bound.sockets):
-            count, given = len(bound.sockets), bound.activated
-            entry = [address, index, count, bound.for_controller, bound.shared, bound.file, given]
-            rows.append((entry, sock.fileno()))
+        count = len(bound.sockets)
+        info = SocketInfo(address, count, bound.file, bound.for_controller, bound.shared, bound.activated)
+        rows += [(info, sock.fileno()) for sock in bound.sockets]
     if with_activated:
-        rows += [(["", 0, 1, False, True, None, True], sock.fileno()) for sock in sockets.activated]
+        rows += [(SocketInfo(""), sock.fileno()) for sock in sockets.activated]
     for start in range(0, len(rows), channel.MESSAGE_FDS_MAX):
         batch = rows[start : start + channel.MESSAGE_FDS_MAX]
-        yield [entry for entry, _ in batch], [fd for _, fd in batch]
+        yield Sockets([info for info, _ in batch]), [fd for _, fd in batch]
 
 
 class SocketReceiver:
@@ -70,26 +148,25 @@ class SocketReceiver:
         self._sockets = sockets
         self._partial: dict[str, list[socket.socket]] = {}
 
-    def receive(self, message: Message, fds: list[int]) -> list[str]:
+    def receive(self, message: Sockets, fds: list[int]) -> list[str]:
         """
-        Handle one `sockets` message, and return the listener addresses that it completes.
+        Handle one message, and return the listener addresses that it completes.
 
         Raises:
             StartError: An additional socket could not be bound.
         """
         complete = []
-        for entry, fd in zip(message["entries"], fds, strict=True):
-            address, _, count, own, shared, file, given = entry
-            if not address:
+        for info, fd in zip(message.sockets, fds, strict=True):
+            if not info.address:
                 self._sockets.activated.append(socket.socket(fileno=fd))
                 continue
-            received = self._partial.setdefault(address, [])
+            received = self._partial.setdefault(info.address, [])
             received.append(socket.socket(fileno=fd))
-            if len(received) < count:
+            if len(received) < info.count:
                 continue
-            del self._partial[address]
-            file_id = tuple(file) if file is not None else None
-            self._sockets.adopt(address, AddressSockets(received, file_id, own, shared, given))
-            if not own:
-                complete.append(address)
+            del self._partial[info.address]
+            bound = AddressSockets(received, info.file, info.for_controller, info.shared, info.activated)
+            self._sockets.adopt(info.address, bound)
+            if not info.for_controller:
+                complete.append(info.address)
         return complete

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
+from lb.ipc import supervisor_messages as msg
+from lb.supervisor import handover
 from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.workers import WorkerManager
 
@@ -14,7 +16,7 @@ RECENT_PROBE_S = 30.0  # seconds; with no readiness probe this recent, skip the 
 PROBE_REPORT_WAIT_S = 0.1  # seconds for the children to report a very recent readiness probe
 DRAIN_MARGIN = 2.0  # seconds for workers to exit after aborting requests at the `drain` timeout
 POLL_INTERVAL_S = 0.1  # seconds between checks for the old supervisor's exit
-KILL_TIMEOUT_S = 2.0  # seconds between the `stop` message and SIGKILL
+KILL_TIMEOUT_S = 2.0  # seconds between the `StopNow` message and SIGKILL
 SHUTDOWN_MARGIN_S = 10.0  # allowance for shutdown in addition to `grace` and `drain`
 
 
@@ -65,7 +67,7 @@ class Shutdown:
         self._supervisor.on_shutdown_start(seconds + SHUTDOWN_MARGIN_S)
         instance.phase = Phase.GRACE
         for child in instance.children():
-            child.channel.send("unready", grace=instance.grace)
+            child.channel.send(msg.FailReadiness(instance.grace))
         instance.loop.call_later(PROBE_REPORT_WAIT_S, self._start_grace_period)
 
     def stop_now(self) -> None:
@@ -80,9 +82,9 @@ class Shutdown:
         instance.phase = Phase.EXITING
         instance.sockets.close_addresses(instance.sockets.listeners())
         for child in instance.children():
-            child.channel.send("stop")
+            child.channel.send(msg.StopNow())
         if instance.new_supervisor is not None:
-            instance.new_supervisor.channel.send("stop")
+            instance.new_supervisor.channel.send(handover.Stop())
         instance.loop.call_later(KILL_TIMEOUT_S, self._kill_all)
         self.advance()
 

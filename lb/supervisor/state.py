@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
-from lb.ipc.channel import Message
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.invalidations import create_invalidation_memory
 from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
@@ -30,7 +30,7 @@ class Phase(Enum):
     SERVING = "serving"
     GRACE = "grace"  # Readiness fails, but connections are still accepted.
     DRAINING = "draining"
-    EXITING = "ending"
+    EXITING = "exiting"
 
 
 class ChildEvents(Protocol):
@@ -39,10 +39,10 @@ class ChildEvents(Protocol):
     def report_workers(self) -> None:
         """Send the worker list to the controller, and report progress to the old supervisor."""
 
-    def on_heartbeat(self, child: Child, message: Message) -> None:
+    def on_heartbeat(self, child: Child, message: msg.Heartbeat) -> None:
         """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""
 
-    def kill_if_build_differs(self, child: Child, message: Message) -> bool:
+    def kill_if_build_differs(self, child: Child, message: msg.Hello) -> bool:
         """Kill a child from a different build, which may be incompatible, and return True if so."""
 
     def on_takeover_failure(self, reason: str) -> None:
@@ -85,11 +85,11 @@ class InstanceState:
     invalidations: int = field(default_factory=lambda: create_invalidation_memory(os.getpid()))
     grace: float = DEFAULT_GRACE_S
     drain: float = DEFAULT_DRAIN_S
-    log: dict[str, str] | None = None  # the `[log]` settings, for children started later
+    log: daemon_log.LogSettings | None = None  # for children started later
     probed_at: float = float("-inf")  # event loop time of the last readiness probe
     retired_metrics: list[int] = field(default_factory=list)  # metrics memory from before an upgrade
     new_supervisor: Child | None = None  # the new supervisor, until its upgrade succeeds or fails
-    upgrade: dict[str, object] | None = None  # error and time of the last failed upgrade
+    failed_upgrade: msg.UpgradeResult | None = None  # the last upgrade that failed
     stay_alive: bool = False  # The first process must stay alive until its last successor exits.
     managed: bool = False  # A service manager kills all processes when we exit, even a predecessor.
     predecessor_until: float | None = None  # the old supervisor's drain deadline, while it drains
@@ -103,11 +103,21 @@ class InstanceState:
         workers = self.workers()
         return workers if self.controller is None else [*workers, self.controller]
 
+    def settings(self) -> msg.Settings:
+        """Return the current settings, for a worker or a new supervisor."""
+        assert self.log is not None, "internal error: no config is loaded"
+        return msg.Settings(len(self.slots), self.grace, self.drain, self.log)
+
+    def apply_settings(self, settings: msg.Settings) -> None:
+        """Apply all settings except the worker count, which changes only in an upgrade."""
+        self.grace, self.drain, self.log = settings.shutdown_delay_s, settings.drain_timeout_s, settings.log
+        daemon_log.apply_settings(settings.log)
+
     def reopen_logs(self) -> None:
         """Reopen the log files in all processes."""
         daemon_log.reopen()
         for child in self.children():
-            child.channel.send("reopen")
+            child.channel.send(msg.ReopenLogs())
 
     def set_exit_status(self, status: int) -> None:
         """Make the supervisor exit with `status`."""

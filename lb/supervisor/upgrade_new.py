@@ -15,15 +15,15 @@ from collections.abc import Callable
 from enum import Enum
 
 from lb.errors import StartError
-from lb.ipc.channel import Channel, Message
+from lb.ipc import supervisor_messages as msg
+from lb.ipc.channel import Channel
+from lb.supervisor import handover
 from lb.supervisor.children import ChildStage
 from lb.supervisor.controller import ControllerManager, close_listeners
-from lb.supervisor.handover import PROTOCOL, SocketReceiver
 from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase, WorkerSlot
 from lb.supervisor.upgrade_old import Upgrader
 from lb.supervisor.workers import WorkerManager
-from lb.telemetry import daemon_log
 from lb.telemetry.metrics import MetricsWriter
 
 log = logging.getLogger(__name__)
@@ -32,14 +32,12 @@ ROLLBACK_TIMEOUT_S = 2.0  # Seconds for our controller to release the data_dir w
 # A terminal signals both supervisors, so a direct and a forwarded stop within this many seconds
 # count as one.
 DUPLICATE_STOP_S = 1.0
-# Forwarded signals that must reach the newest supervisor.
-FORWARDED_SIGNALS = frozenset({"reload", "stop", "quit", "reopen"})
 
 
 class TakeoverStage(Enum):
     """The progress of the takeover."""
 
-    RECEIVING = "asking"  # The old supervisor is sending its state.
+    RECEIVING = "receiving"  # The old supervisor is sending its state.
     STARTING = "starting"  # Our workers are starting.
     WAITING = "waiting"  # Our workers are serving; the old controller is still active.
 
@@ -61,7 +59,7 @@ class Takeover:
         self._control = control
         self._shutdown = shutdown
         self._upgrader = upgrader
-        self._receiver = SocketReceiver(instance.sockets)
+        self._receiver = handover.SocketReceiver(instance.sockets)
         self._current: list[int] = []
         self._free: list[int] = []  # metrics memory that no worker writes to any more
         self._stage = TakeoverStage.RECEIVING
@@ -72,56 +70,75 @@ class Takeover:
         instance.sockets.foreign_owned = True
         instance.controller_standby = True
         self._channel = Channel(
-            socket.socket(fileno=fd), instance.loop, self._on_message, self._on_channel_closed
+            socket.socket(fileno=fd),
+            instance.loop,
+            handover.FromOld,
+            self._on_message,
+            self._on_channel_closed,
         )
-        self._channel.send("hello", protocol=PROTOCOL)
+        self._channel.send(handover.Hello(handover.PROTOCOL))
 
-    def _on_message(self, message: Message, fds: list[int]) -> None:
-        kind = message["kind"]
-        if kind == "stop" and self.is_duplicate_stop(forwarded=True):
+    def _on_message(self, message: handover.FromOld, fds: list[int]) -> None:  # noqa: C901, PLR0912
+        match message:
+            case handover.Begin():
+                self._on_initial_state(message, fds)
+            case msg.Settings():
+                self._instance.apply_settings(message)
+                self._workers.send_settings()
+            case handover.Sockets():
+                self._on_sockets(message, fds)
+            case handover.Counters(retired):
+                (self._free if retired else self._current).extend(fds)
+            case handover.StartChildren():
+                self._on_start_children()
+            case msg.Snapshot():
+                self._on_config_snapshot(fds)
+            case msg.Unbind(addresses):
+                close_listeners(self._instance, self._workers, addresses)
+            case handover.TakeControl(disk_failed):
+                if self._instance.phase is Phase.TAKING_OVER:
+                    self._control.activate(disk_failed=disk_failed)
+            case msg.HandoverComplete():
+                self._on_ownership_granted()
+            case handover.Drained():
+                self._on_predecessor_drained()
+            case handover.Abort():
+                if self._instance.phase is Phase.TAKING_OVER:
+                    self._roll_back()
+            case handover.Exit():
+                self._instance.set_exit_status(0)
+            case _:
+                self._on_signal(message)
+
+    def _on_signal(self, message: handover.Signal) -> None:
+        if isinstance(message, handover.Stop) and self.is_duplicate_stop(forwarded=True):
             return
-        if kind in FORWARDED_SIGNALS and self._upgrader.is_done:
-            self._upgrader.forward_signal(kind)
-            if kind in ("reload", "stop"):
+        if self._upgrader.is_done:  # The signal must reach the newest supervisor.
+            self._upgrader.forward_signal(message)
+            if isinstance(message, msg.Reload | handover.Stop):
                 return  # Let our own workers finish draining.
-        {
-            "begin": self._on_initial_state,
-            "sockets": self._on_sockets,
-            "metrics": self._on_metrics_fds,
-            "go": self._on_start_children,
-            "edition": self._on_config_snapshot,
-            "settings": self._on_settings,
-            "forget": self._on_close_listeners,
-            "control": self._on_control_handover,
-            "yours": self._on_ownership_granted,
-            "drained": self._on_predecessor_drained,
-            "reload": self._on_reload,
-            "stop": self._on_stop,
-            "quit": self._on_immediate_stop,
-            "reopen": self._on_reopen_logs,
-            "abort": self._on_abort,
-            "end": self._on_exit_request,
-        }[kind](message, fds)
+        match message:
+            case msg.Reload():
+                self._control.reload()
+            case msg.ReopenLogs():
+                self._instance.reopen_logs()
+            case handover.Stop() if self._instance.phase not in (Phase.TAKING_OVER, Phase.DRAINING):
+                self._shutdown.stop(None)
+            case handover.Stop() | msg.StopNow():  # A stop is immediate if we do not own the instance.
+                self._shutdown.stop_now()
 
     # Receiving the state
 
-    def _on_initial_state(self, message: Message, fds: list[int]) -> None:
+    def _on_initial_state(self, message: handover.Begin, fds: list[int]) -> None:
         os.close(self._instance.invalidations)  # The workers of both versions must share them.
         self._instance.snapshot_fd, self._instance.invalidations = fds
-        self._instance.stay_alive = message["stays"]
+        self._instance.stay_alive = message.stay_alive
         self._upgrader.predecessor = self._channel
-        self._instance.sockets.slots = message["workers"]
-        self._on_settings(message, [])
-        log.info("upgrade: taking over from process %d, build %s", os.getppid(), message["build"])
+        self._instance.sockets.slots = message.settings.workers
+        self._instance.apply_settings(message.settings)
+        log.info("upgrade: taking over from process %d, build %s", os.getppid(), message.build)
 
-    def _on_settings(self, message: Message, _: list[int]) -> None:
-        instance = self._instance
-        instance.grace, instance.drain = message["grace"], message["drain"]
-        instance.log = message["log"]
-        daemon_log.apply_settings(message["log"])
-        self._workers.send_settings()
-
-    def _on_sockets(self, message: Message, fds: list[int]) -> None:
+    def _on_sockets(self, message: handover.Sockets, fds: list[int]) -> None:
         try:
             new = self._receiver.receive(message, fds)
         except StartError as error:
@@ -130,10 +147,7 @@ class Takeover:
         if self._stage is not TakeoverStage.RECEIVING:
             self._workers.distribute_sockets(new)
 
-    def _on_metrics_fds(self, message: Message, fds: list[int]) -> None:
-        (self._current if message["state"] == "current" else self._free).extend(fds)
-
-    def _on_start_children(self, _: Message, __: list[int]) -> None:
+    def _on_start_children(self) -> None:
         instance = self._instance
         if instance.phase is not Phase.TAKING_OVER:
             return
@@ -146,20 +160,17 @@ class Takeover:
         self._workers.start_missing()
         self._control.start()
 
-    def _on_config_snapshot(self, _: Message, fds: list[int]) -> None:
+    def _on_config_snapshot(self, fds: list[int]) -> None:
         instance = self._instance
         if instance.snapshot_fd is not None:
             os.close(instance.snapshot_fd)
         instance.snapshot_fd = fds[0]
         self._workers.send_config_snapshot()
 
-    def _on_close_listeners(self, message: Message, _: list[int]) -> None:
-        close_listeners(self._instance, self._workers, message["addresses"])
-
     # Takeover steps
 
     def report_if_serving(self) -> None:
-        """Send "serving" once all our workers are serving and our controller is on standby."""
+        """Send `Serving` once all our workers are serving and our controller is on standby."""
         instance = self._instance
         controller = instance.controller
         if (
@@ -170,18 +181,14 @@ class Takeover:
             and controller.stage is ChildStage.CONNECTED
         ):
             self._stage = TakeoverStage.WAITING
-            self._channel.send("serving")
-
-    def _on_control_handover(self, message: Message, _: list[int]) -> None:
-        if self._instance.phase is Phase.TAKING_OVER:
-            self._control.activate(disk_failed=message["disk_failed"])
+            self._channel.send(msg.Serving())
 
     def on_controller_ready(self) -> None:
         """Tell the old supervisor that our controller is ready."""
         if self._instance.phase is Phase.TAKING_OVER:
-            self._channel.send("up")
+            self._channel.send(msg.ControllerReady())
 
-    def _on_ownership_granted(self, _: Message, __: list[int]) -> None:
+    def _on_ownership_granted(self) -> None:
         if self._instance.phase is Phase.TAKING_OVER:
             self.has_succeeded = True
             self._instance.phase = Phase.SERVING
@@ -193,7 +200,7 @@ class Takeover:
             if self._deferred_stop is not None:
                 self._deferred_stop()
 
-    def _on_predecessor_drained(self, _: Message, __: list[int]) -> None:
+    def _on_predecessor_drained(self) -> None:
         if self._instance.predecessor_until is not None:
             self._instance.predecessor_until = None
             for memory in self._instance.retired_metrics:
@@ -202,13 +209,13 @@ class Takeover:
     def _on_channel_closed(self) -> None:
         """Handle the old supervisor's exit: take over if we have all its state, or else exit."""
         if self._instance.phase is not Phase.TAKING_OVER:
-            self._on_predecessor_drained({}, [])
+            self._on_predecessor_drained()
         elif self._stage is not TakeoverStage.RECEIVING:
             log.warning(
                 "upgrade: the previous supervisor exited, so this process has taken over the instance"
             )
-            self._on_ownership_granted({}, [])
-            self._on_predecessor_drained({}, [])
+            self._on_ownership_granted()
+            self._on_predecessor_drained()
             self._control.activate()
         else:
             self._instance.set_exit_status(1)
@@ -218,7 +225,7 @@ class Takeover:
     def fail(self, reason: str) -> None:
         """Report the failure, and leave the instance to the old supervisor."""
         if self._instance.phase is Phase.TAKING_OVER:
-            self._channel.send("failed", reason=reason)
+            self._channel.send(handover.Failed(reason))
             self._roll_back()
 
     def defer_stop(self, drain: float | None) -> None:
@@ -229,14 +236,7 @@ class Takeover:
         The old supervisor is told at once, so that the request survives a rollback or our crash.
         """
         self._deferred_stop = lambda: self._shutdown.stop(drain)
-        self._channel.send("stopping", drain=drain)
-
-    def _on_abort(self, _: Message, __: list[int]) -> None:
-        if self._instance.phase is Phase.TAKING_OVER:
-            self._roll_back()
-
-    def _on_exit_request(self, _: Message, __: list[int]) -> None:
-        self._instance.set_exit_status(0)
+        self._channel.send(msg.StopRequest(drain))
 
     def _roll_back(self) -> None:
         log.warning("upgrade aborted: the new version finishes its in-flight requests and then exits")
@@ -244,24 +244,8 @@ class Takeover:
         self._control.hand_over(self._on_controller_standby, ROLLBACK_TIMEOUT_S)
 
     def _on_controller_standby(self) -> None:
-        self._channel.send("released")
+        self._channel.send(handover.Released())
         self._shutdown.advance()
-
-    def _on_reload(self, _: Message, __: list[int]) -> None:
-        self._control.reload()
-
-    def _on_stop(self, _: Message, __: list[int]) -> None:
-        """Handle a forwarded stop. It is immediate if we do not own the instance."""
-        if self._instance.phase in (Phase.TAKING_OVER, Phase.DRAINING):
-            self._shutdown.stop_now()
-        else:
-            self._shutdown.stop(None)
-
-    def _on_immediate_stop(self, _: Message, __: list[int]) -> None:
-        self._shutdown.stop_now()
-
-    def _on_reopen_logs(self, _: Message, __: list[int]) -> None:
-        self._instance.reopen_logs()
 
     def is_duplicate_stop(self, *, forwarded: bool) -> bool:
         """

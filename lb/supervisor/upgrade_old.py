@@ -17,16 +17,18 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from enum import Enum
 from math import ceil
 
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.build_id import BUILD_ID
-from lb.ipc.channel import MESSAGE_FDS_MAX, Channel, Message
+from lb.ipc.channel import MESSAGE_FDS_MAX, Channel
 from lb.ipc.forked_process import ForkedProcess
+from lb.supervisor import handover
 from lb.supervisor.children import Child, ChildStage, block_signals, child_environment
 from lb.supervisor.controller import ControllerManager
-from lb.supervisor.handover import PROTOCOL, socket_batches
 from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.systemd import SystemdNotifier
@@ -47,11 +49,11 @@ class UpgradeStep(Enum):
     """The progress of an upgrade."""
 
     NONE = "none"
-    PREFLIGHT = "trying"  # The preflight check is running.
+    PREFLIGHT = "preflight"  # The preflight check is running.
     STARTING = "starting"  # The new workers are starting alongside ours.
     HANDOVER = "handing over"  # Our controller is releasing the data_dir.
     WAITING = "waiting"  # The new controller is starting.
-    ROLLBACK = "undoing"  # Rolling back: ours resumes once the new controller has stopped.
+    ROLLBACK = "rolling back"  # Rolling back: ours resumes once the new controller has stopped.
     DONE = "done"  # The new supervisor owns the instance; our workers are draining.
 
 
@@ -73,7 +75,7 @@ class Upgrader:
         self._request_ids: list[int] = []  # IDs of the controller's requests that still need a reply
         self._timer: asyncio.TimerHandle | None = None
         self._preflight: asyncio.Task[None] | None = None
-        self._successor: Child | None = None  # the new supervisor, once `yours` is sent
+        self._successor: Child | None = None  # the new supervisor, once `HandoverComplete` is sent
         self._old_successor: Child | None = None  # the previous successor, until it exits
         # If the successor exits before `_old_successor`, it is kept here: its status is known only
         # once both have exited.
@@ -166,6 +168,7 @@ class Upgrader:
             self._instance.new_supervisor = Child(
                 "the new supervisor",
                 ["lb.cli", "run", "--config", self._instance.config_path],
+                handover.FromNew,
                 self._on_message,
                 self._on_child_exit,
             )
@@ -185,71 +188,63 @@ class Upgrader:
             self._timer.cancel()
             self._timer = None
 
-    def _on_message(self, child: Child, message: Message, fds: list[int]) -> None:
-        assert not fds or message["kind"] == "heir", (
+    def _on_message(self, child: Child, message: handover.FromNew, fds: list[int]) -> None:
+        assert not fds or isinstance(message, handover.Successor), (
             "internal error: unexpected file descriptors during an upgrade"
         )
-        match message["kind"], self._step:
-            case "hello", UpgradeStep.STARTING:
-                self._send_state(child, message)
-            case "serving", UpgradeStep.STARTING:
+        step = self._step
+        match message:
+            case handover.Hello(protocol) if step is UpgradeStep.STARTING:
+                self._send_state(child, protocol)
+            case msg.Serving() if step is UpgradeStep.STARTING:
                 self._hand_over_control()
-            case "up", UpgradeStep.WAITING:
+            case msg.ControllerReady() if step is UpgradeStep.WAITING:
                 self._complete_upgrade(child)
-            case "failed", _ if self._step is not UpgradeStep.DONE:
-                self._fail(message["reason"])
-            case "stopping", _:
-                self._stop_if_upgrade_fails(message["drain"])
-            case "released", _:  # This does nothing if it never had control.
+            case handover.Failed(reason) if step is not UpgradeStep.DONE:
+                self._fail(reason)
+            case msg.StopRequest(drain_timeout_s):
+                self._stop_if_upgrade_fails(drain_timeout_s)
+            case handover.Released():  # This does nothing if it never had control.
                 self._resume_controller()
-            case "leaving", UpgradeStep.DONE:
+            case handover.Superseded() if step is UpgradeStep.DONE:
                 set_subreaper(True)  # Become a subreaper, to get its successor's exit status.
-            case "heir", UpgradeStep.DONE:
-                self._adopt_next_successor(child, message["pid"], fds[0])
-            case kind, step:
-                log.warning(
-                    "upgrade: unexpected message %r from the new supervisor in state %s", kind, step.value
-                )
+            case handover.Successor(pid) if step is UpgradeStep.DONE:
+                self._adopt_next_successor(child, pid, fds[0])
+            case _:
+                log.warning("upgrade: unexpected %r from the new supervisor in state %s", message, step.value)
 
-    def _send_state(self, child: Child, hello: Message) -> None:
+    def _send_state(self, child: Child, protocol: int) -> None:
         """Send the sockets, metrics memory and config snapshot to the new supervisor."""
-        if hello["protocol"] != PROTOCOL:
+        if protocol != handover.PROTOCOL:
             self._fail(
-                f"the new version uses upgrade protocol {hello['protocol']}, but the running "
-                f"version uses {PROTOCOL}: restart the instance instead"
+                f"the new version uses upgrade protocol {protocol}, but the running "
+                f"version uses {handover.PROTOCOL}: restart the instance instead"
             )
             return
         instance = self._instance
         assert instance.snapshot_fd is not None, "internal error: no config is loaded"
         child.stage = ChildStage.INITIALIZED
-        child.channel.send(
-            "begin",
-            [instance.snapshot_fd, instance.invalidations],
-            build=BUILD_ID,
-            grace=instance.grace,
-            drain=instance.drain,
-            log=instance.log,
-            workers=self._worker_count,
-            stays=instance.stay_alive,
-        )
-        for entries, fds in socket_batches(instance.sockets, instance.sockets.bound, with_activated=True):
-            child.channel.send("sockets", fds, entries=entries)
-        self._send_metrics_fds(child, "current", [slot.metrics for slot in instance.slots])
-        self._send_metrics_fds(child, "retired", instance.retired_metrics)
-        child.channel.send("go")
+        settings = replace(instance.settings(), workers=self._worker_count)
+        begin = handover.Begin(BUILD_ID, settings, instance.stay_alive)
+        child.channel.send(begin, [instance.snapshot_fd, instance.invalidations])
+        sockets = instance.sockets
+        for batch, fds in handover.socket_batches(sockets, sockets.bound, with_activated=True):
+            child.channel.send(batch, fds)
+        self._send_metrics_fds(child, [slot.metrics for slot in instance.slots], retired=False)
+        self._send_metrics_fds(child, instance.retired_metrics, retired=True)
+        child.channel.send(handover.StartChildren())
 
-    def _send_metrics_fds(self, child: Child, state: str, memories: Sequence[int]) -> None:
+    def _send_metrics_fds(self, child: Child, memories: Sequence[int], *, retired: bool) -> None:
         for start in range(0, len(memories), MESSAGE_FDS_MAX):
-            batch = memories[start : start + MESSAGE_FDS_MAX]
-            child.channel.send("metrics", batch, state=state)
+            child.channel.send(handover.Counters(retired), memories[start : start + MESSAGE_FDS_MAX])
 
-    def forward_to_new_supervisor(self, kind: str, fds: Sequence[int], **fields: object) -> None:
+    def forward_to_new_supervisor(self, message: handover.StateChange, fds: Sequence[int]) -> None:
         """Forward a state change that happens after the state was sent."""
         child = self._instance.new_supervisor
         in_progress = self._step in (UpgradeStep.STARTING, UpgradeStep.HANDOVER, UpgradeStep.WAITING)
         if child is not None and child.is_initialized and in_progress:
-            send = child.channel.send_latest if kind == "edition" else child.channel.send
-            send(kind, fds, **fields)
+            send = child.channel.send_latest if isinstance(message, msg.Snapshot) else child.channel.send
+            send(message, fds)
 
     def _hand_over_control(self) -> None:
         """Reply to the requester and hand over control, now that the new workers are serving."""
@@ -267,7 +262,7 @@ class Upgrader:
             self._control.activate()
             return
         self._step = UpgradeStep.WAITING
-        child.channel.send("control", disk_failed=self._control.disk_failed)
+        child.channel.send(handover.TakeControl(self._control.disk_failed))
         self._schedule_failure_timeout(
             READY_TIMEOUT_S, f"the new controller was not ready within {READY_TIMEOUT_S:g} s"
         )
@@ -278,9 +273,9 @@ class Upgrader:
         instance = self._instance
         instance.new_supervisor, self._successor = None, child
         self._service.notify_main_pid(child.pid)
-        child.channel.send("yours")
+        child.channel.send(msg.HandoverComplete())
         if self._control.reload_pending:
-            child.channel.send("reload")
+            child.channel.send(msg.Reload())
         log.info(
             "upgrade: done, the new supervisor is process %d; old workers have %g s to finish "
             "in-flight requests",
@@ -288,7 +283,7 @@ class Upgrader:
             instance.drain,
         )
         if self.predecessor is not None:
-            self.predecessor.send("leaving")
+            self.predecessor.send(handover.Superseded())
         self._control.stop_standby()
         self._shutdown.drain_for_handover(self._worker_count)
 
@@ -301,7 +296,7 @@ class Upgrader:
         self._cancel_timeout()
         log.error("upgrade: failed, nothing has changed: %s", reason)
         self._service.notify_status(f"the last upgrade failed: {reason}")
-        self._instance.upgrade = {"error": reason, "at": datetime.now(UTC).timestamp()}
+        self._instance.failed_upgrade = msg.UpgradeResult(0, reason, datetime.now(UTC).timestamp())
         self._respond_to_upgrade_requests(reason)
         handed_over = self._step in (UpgradeStep.HANDOVER, UpgradeStep.WAITING)
         child = self._instance.new_supervisor
@@ -309,7 +304,7 @@ class Upgrader:
         if child is None:
             self._resume_controller()
             return
-        child.channel.send("abort")
+        child.channel.send(handover.Abort())
         # Let it drain its requests, unless we are waiting for the data_dir.
         timeout = ABORT_TIMEOUT_S if handed_over else self._instance.drain + ABORT_DRAIN_MARGIN_S
         self._timer = self._instance.loop.call_later(timeout, self._kill_after_timeout, child)
@@ -372,12 +367,12 @@ class Upgrader:
         """Exit now that our workers have drained, unless our parent needs this process to stay."""
         successor, predecessor = self._successor, self.predecessor
         if successor is not None:
-            successor.channel.send("drained")
+            successor.channel.send(handover.Drained())
         if successor is None or not self._instance.stay_alive:
             self._instance.set_exit_status(0)
         elif predecessor is not None:
             self.predecessor = None
-            predecessor.send("heir", [successor.channel.fileno()], pid=successor.pid)
+            predecessor.send(handover.Successor(successor.pid), [successor.channel.fileno()])
 
     def _adopt_next_successor(self, child: Child, pid: int, fd: int) -> None:
         """Adopt our successor's successor, so that at most two supervisors stay alive."""
@@ -387,6 +382,7 @@ class Upgrader:
             self._successor = Child(
                 "the new supervisor",
                 [],
+                handover.FromNew,
                 self._on_message,
                 self._on_child_exit,
                 adopted=(ForkedProcess(pid), sock),
@@ -395,12 +391,12 @@ class Upgrader:
             sock.close()
             return
         self._old_successor = child
-        child.channel.send("end")
+        child.channel.send(handover.Exit())
 
-    def forward_signal(self, kind: str) -> None:
-        """Forward a signal to our successor, as a message of type `kind`."""
+    def forward_signal(self, message: handover.Signal) -> None:
+        """Forward a signal to our successor, as a message."""
         if self._successor is not None:
-            self._successor.channel.send(kind)
+            self._successor.channel.send(message)
 
     def forward_upgrade_signal(self) -> None:
         """Forward SIGUSR2 as a signal, because another build may have no message for it."""
@@ -419,7 +415,7 @@ class Upgrader:
         if controller is not None and controller.is_initialized:
             pid = 0 if child is None else child.pid
             at = datetime.now(UTC).timestamp()
-            controller.channel.send("upgraded", id=request_id, error=error, at=at, pid=pid)
+            controller.channel.send(msg.UpgradeResult(request_id, error, at, pid))
 
 
 def _run_subprocess(args: list[str]) -> subprocess.CompletedProcess[str]:

@@ -8,7 +8,7 @@ import os
 from typing import Protocol
 
 from lb.ipc import channel
-from lb.ipc.channel import Message
+from lb.ipc import supervisor_messages as msg
 from lb.supervisor.children import Child, ChildStage, log_child_exit, retry_spawn_later
 from lb.supervisor.state import ChildEvents, InstanceState, Phase, WorkerSlot
 
@@ -46,6 +46,7 @@ class WorkerManager:
             slot.worker = Child(
                 f"worker {slot.number}",
                 ["lb.proxy.worker", "--slot", str(slot.number)],
+                msg.FromWorker,
                 lambda child, message, fds: self._on_message(slot, child, message, fds),
                 lambda child: self._on_exit(slot, child),
                 instance.fork_server.start,
@@ -82,24 +83,22 @@ class WorkerManager:
 
     # Messages from workers
 
-    def _on_message(self, slot: WorkerSlot, child: Child, message: Message, fds: list[int]) -> None:
+    def _on_message(self, slot: WorkerSlot, child: Child, message: msg.FromWorker, fds: list[int]) -> None:
         assert not fds, "internal error: a worker sent file descriptors"
-        match message["kind"]:
-            case "hello":
+        match message:
+            case msg.Hello():
                 if not self._supervisor.kill_if_build_differs(child, message):
                     child.stage = ChildStage.CONNECTED
                     self._supervisor.report_workers()
                     if self._instance.snapshot_fd is not None:
                         self._send_initial_state(slot, child)
-            case "beat":
+            case msg.Heartbeat():
                 self._supervisor.on_heartbeat(child, message)
-            case "serving":
+            case msg.Serving():
                 child.stage = ChildStage.SERVING
                 self._reclaim_sockets(slot)
                 self._supervisor.report_workers()
                 self.announce_if_all_serving()
-            case kind:
-                log.error("%s sent an unknown message type %r to the supervisor process", child.name, kind)
 
     def announce_if_all_serving(self) -> None:
         """Announce, only once, that all workers are serving."""
@@ -129,14 +128,8 @@ class WorkerManager:
         assert instance.snapshot_fd is not None, "internal error: no config is loaded"
         child.stage = ChildStage.INITIALIZED
         child.channel.send(
-            "welcome",
+            msg.InitWorker(os.getpid(), instance.settings(), stopping=instance.phase is Phase.GRACE),
             [slot.metrics, instance.snapshot_fd, instance.tables, instance.cache, instance.invalidations],
-            supervisor=os.getpid(),
-            slot=slot.number,
-            workers=len(instance.slots),
-            drain=instance.drain,
-            log=instance.log,
-            stopping=instance.phase is Phase.GRACE,
         )
         self._send_sockets(slot, slot.number, instance.sockets.listeners())
         self.connect_to_controller(slot)
@@ -150,13 +143,13 @@ class WorkerManager:
             return
         ours, theirs = channel.make_frame_stream_socketpair()
         with ours, theirs:
-            controller.channel.send("link", [ours.fileno()], slot=slot.number)
-            worker.channel.send("link", [theirs.fileno()])
+            controller.channel.send(msg.Link(slot.number), [ours.fileno()])
+            worker.channel.send(msg.Link(slot.number), [theirs.fileno()])
 
     def send_settings(self) -> None:
         """Send the settings that are not part of the config snapshot."""
         for worker in self._instance.workers():
-            worker.channel.send("settings", drain=self._instance.drain, log=self._instance.log)
+            worker.channel.send(self._instance.settings())
 
     def send_config_snapshot(self) -> None:
         """Send the latest config snapshot, during an upgrade when no controller does so."""
@@ -164,13 +157,13 @@ class WorkerManager:
         assert snapshot_fd is not None, "internal error: no config is loaded"
         for worker in self._instance.workers():
             if worker.is_initialized:
-                worker.channel.send_latest("edition", [snapshot_fd])
+                worker.channel.send_latest(msg.Snapshot(), [snapshot_fd])
 
     def close_listeners(self, addresses: list[str], activated: list[str]) -> None:
         """Make the workers close removed listeners. The service manager keeps `activated` open."""
         for worker in self._instance.workers():
             if worker.is_initialized:
-                worker.channel.send("forget", addresses=addresses, given=activated, slots=None)
+                worker.channel.send(msg.CloseQueues(addresses, activated))
 
     def close_accept_queues(self, slots: range) -> None:
         """Permanently close the accept queues of slots that the other supervisor does not have."""
@@ -181,7 +174,7 @@ class WorkerManager:
                 self._lend_sockets(self._instance.slots[number])
             for worker in self._instance.workers():
                 if worker.is_initialized:
-                    worker.channel.send("forget", addresses=addresses, given=[], slots=numbers)
+                    worker.channel.send(msg.CloseQueues(addresses, activated=[], slots=numbers))
 
     def drain(self) -> None:
         """Drain the serving workers, and kill those that are not serving yet."""
@@ -190,8 +183,8 @@ class WorkerManager:
                 self._lend_sockets(slot)  # Otherwise its queued connections would be reset.
         for worker in self._instance.workers():
             if worker.is_serving:
-                followed = self._instance.sockets.foreign_owned
-                worker.channel.send("drain", seconds=self._instance.drain, followed=followed)
+                has_successor = self._instance.sockets.foreign_owned
+                worker.channel.send(msg.DrainClients(self._instance.drain, has_successor))
             else:
                 worker.kill()
 
@@ -218,11 +211,8 @@ class WorkerManager:
         bound = self._instance.sockets.bound
         for start in range(0, len(addresses), channel.MESSAGE_FDS_MAX):
             batch = addresses[start : start + channel.MESSAGE_FDS_MAX]
-            worker.channel.send(
-                "sockets",
-                [bound[address].for_slot(slot.number).fileno() for address in batch],
-                open=[[address, slot.number] for address in batch],
-            )
+            fds = [bound[address].for_slot(slot.number).fileno() for address in batch]
+            worker.channel.send(msg.OpenQueues(slot.number, batch), fds)
 
     def _schedule_socket_loan(self, slot: WorkerSlot, wait: float) -> None:
         if slot.lend_timer is None and slot.borrower is None:
@@ -256,7 +246,7 @@ class WorkerManager:
         if slot.borrower is not None:
             borrower = self._instance.slots[slot.borrower].worker
             if borrower is not None:
-                borrower.channel.send("return", slot=slot.number)
+                borrower.channel.send(msg.ReturnQueues(slot.number))
             slot.borrower = None
 
     def _per_slot_addresses(self) -> list[str]:

@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from typing import TypedDict
 
 import orjson
 
@@ -186,9 +187,17 @@ def start(process: str) -> DaemonLogHandler:
     return handler
 
 
-def apply_settings(settings: Mapping[str, str]) -> None:
+class LogSettings(TypedDict):
+    """The `[log]` section of the config."""
+
+    level: str
+    output: str
+    format: str
+
+
+def apply_settings(settings: LogSettings) -> None:
     """
-    Apply the `[log]` settings: `level`, `output` and `format`.
+    Apply the `[log]` settings.
 
     If the new output cannot be opened, the error is logged to the old output, which stays in use.
     """

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
-from lb.admin.plugin_dry_run import pop_request_changes, run_request_hooks
+from lb.admin.plugin_dry_run import DryRunJob, pop_request_changes, run_request_hooks
 from lb.config.load import load
+from lb.config.schema import Config
 from lb.ipc.worker_config import build_worker_config
+from lb.ipc.worker_messages import SimulatedRequest
+from lb.model import PluginUse
 
 CONFIG = """
 [listener.web]
@@ -19,24 +22,24 @@ plugins = [{ use = "ip_filter", deny = "10.0.0.0/8" }, { use = "maintenance" }, 
 """
 
 
+def job_for(config: Config, uses: Iterable[PluginUse], head: str, client: str = "192.0.2.1") -> DryRunJob:
+    request = SimulatedRequest(head, client, "http", listener="", route="", upstream="")
+    return DryRunJob(
+        [(use.plugin, use.config_path, use.settings) for use in uses], config.plugins.code, request
+    )
+
+
 def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
     path.write_text(CONFIG)
     config = load(str(path), {}).config
-    plans = build_worker_config(config, "a", "lb-1")
-    uses = (*plans.listeners[0].plugins, *plans.routes[0].plugins)
-    question: dict[str, Any] = {
-        "uses": [(use.plugin, use.place, use.settings) for use in uses],
-        "code": config.plugins.code,
-        "request": {"head": "GET /x", "client": "192.0.2.1", "scheme": "http"}
-        | dict.fromkeys(("listener", "route", "upstream"), ""),
-    }
+    worker_config = build_worker_config(config, "a", "lb-1")
+    uses = (*worker_config.listeners[0].plugins, *worker_config.routes[0].plugins)
 
-    said = {each["name"]: each["message"] for each in run_request_hooks(question)}
-    question["request"]["client"] = "10.1.1.1"
-    refused = list(run_request_hooks(question))[-1]
+    messages = {each["name"]: each["message"] for each in run_request_hooks(job_for(config, uses, "GET /x"))}
+    refused = list(run_request_hooks(job_for(config, uses, "GET /x", "10.1.1.1")))[-1]
 
-    assert said == {
+    assert messages == {
         "forward_auth": "not evaluated, because it may call an external service",
         "ip_filter": "allows the request",
         "maintenance": "returns 503",
@@ -49,14 +52,8 @@ def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:
     path.write_text(CONFIG.replace('{ use = "maintenance" }', '{ use = "rewrite", strip_prefix = "/app" }'))
     config = load(str(path), {}).config
     uses = build_worker_config(config, "a", "lb-1").routes[0].plugins
-    request = {"head": "GET /app/x", "client": "192.0.2.1", "scheme": "http"}
-    job = {
-        "uses": [(use.plugin, use.place, use.settings) for use in uses],
-        "code": config.plugins.code,
-        "request": request | dict.fromkeys(("listener", "route", "upstream"), ""),
-    }
 
-    results = list(run_request_hooks(job))
+    results = list(run_request_hooks(job_for(config, uses, "GET /app/x")))
     changes = pop_request_changes(results)
 
     assert changes is not None

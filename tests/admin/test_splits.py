@@ -11,7 +11,7 @@ from admin_harness import AdminHarness, admin_harness_in
 from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
-from lb.ipc.config_snapshot import CONFIG, decode_config
+from lb.ipc.config_snapshot import SnapshotAssembler
 from lb.registry import Actor, PutBackend
 
 
@@ -29,8 +29,9 @@ def run(admin_api: AdminHarness, *words: str) -> Result:
 
 def routed(admin_api: AdminHarness, name: str = "images") -> tuple[Any, Any]:
     """Return the split that workers receive for a route."""
-    plans = decode_config(admin_api.instance.snapshot.parts[CONFIG])
-    [route] = [each for each in plans.routes if each.name == name]
+    config = SnapshotAssembler().load(admin_api.instance.snapshot).config
+    assert config is not None
+    [route] = [each for each in config.routes if each.name == name]
     return route.upstream, route.split
 
 

@@ -16,8 +16,8 @@ ROUTE = '[route.a]\nupstream = "app"\n'
         ("", "", []),
         ("", ROUTE, ["route.a added"]),
         (ROUTE, "", ["route.a removed"]),
-        (ROUTE, ROUTE + 'path = "/v1"\n', ['route.a.path [] -> "/v1"']),
-        (ROUTE + 'path = "/v1"\n', ROUTE, ['route.a.path "/v1" -> []']),
+        (ROUTE, ROUTE + 'path = "/v1"\n', ['route.a.path [] -> ["/v1"]']),
+        (ROUTE + 'path = "/v1"\n', ROUTE, ['route.a.path ["/v1"] -> []']),
         (ROUTE, "[route.a]\nupstream = { app = '100%' }", ['route.a.upstream "app" -> { app = "100%" }']),
         (
             "[upstream.b]\n",

@@ -475,17 +475,6 @@ def test_a_config_survives_json(workdir: ConfigDir) -> None:
     assert Config.model_validate_json(config.model_dump_json()) == config
 
 
-def test_single_path_route_is_serialized_for_older_versions(workdir: ConfigDir) -> None:
-    text = '[upstream.app]\nbackends = []\n[route.a]\nupstream = "app"\npath = '
-
-    def path(said: str) -> object:
-        config = workdir.load(text + said).config
-        return config.model_dump(exclude_unset=True)["route"]["a"]["path"]
-
-    assert path('"/a/"') == "/a/"
-    assert path('["/a/", "/b/"]') == ["/a/", "/b/"]
-
-
 def test_long_string_is_scanned_quickly(workdir: ConfigDir) -> None:
     """Quoted JSON has a quote every few characters, and each could start a long key."""
     text = SMALLEST + '[route.a]\nrespond = { status = 200, body = "' + '\\"k\\":1,' * 10_000 + '" }'

@@ -13,22 +13,30 @@ from typing import Any
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from lb.control.parser_process import (
+    ConfigValid,
+    ParserCrashed,
+    ParseRequest,
+    ParseResult,
+    send_parse_request,
+)
 from lb.ipc.build_id import BUILD_ID
+from lb.ipc.message import decode_message
 
 ROOT = Path(__file__).resolve().parents[2]
 PLUGIN = """
 from lb.plugin import Plugin
-{what}
+{code}
 class Greeter(Plugin):
     name = "greeter"
 """
 USES_IT = SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'greeter'\n"
 
-Ask = Callable[[str], dict[str, Any]]
+Parse = Callable[[str], Any]
 
 
 @pytest.fixture(scope="module")
-def parser() -> Iterator[Ask]:
+def parser() -> Iterator[Parse]:
     """One parser for all tests, since no file may affect the next one."""
     with subprocess.Popen(
         [sys.executable, "-m", "lb.control.parser_process"],
@@ -36,44 +44,43 @@ def parser() -> Iterator[Ask]:
         stdout=subprocess.PIPE,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     ) as process:
-        to, back = process.stdin, process.stdout
-        assert to is not None
-        assert back is not None
+        stdin, stdout = process.stdin, process.stdout
+        assert stdin is not None
+        assert stdout is not None
 
-        def asked(path: str) -> dict[str, Any]:
-            to.write(json.dumps({"path": path}).encode() + b"\n")
-            to.flush()
-            return dict(json.loads(back.read(int(back.readline()))))
+        def request(path: str) -> Any:
+            send_parse_request(stdin, ParseRequest(path))
+            return decode_message(json.loads(stdout.read(int(stdout.readline()))), ParseResult)
 
-        yield asked
-        to.close()
+        yield request
+        stdin.close()
         assert process.wait(60) == 0
 
 
 @pytest.fixture
-def ask(parser: Ask, workdir: ConfigDir) -> Ask:
+def parse(parser: Parse, workdir: ConfigDir) -> Parse:
     return lambda name: parser(str(workdir.path / name))
 
 
-def test_good_and_bad_files_one_after_another(workdir: ConfigDir, ask: Ask) -> None:
+def test_good_and_bad_files_one_after_another(workdir: ConfigDir, parse: Parse) -> None:
     workdir.write(SMALLEST)
     workdir.write("[upstream.a]\nx = 1\n", "bad.toml")
 
-    good, bad, again = ask("lb.toml"), ask("bad.toml"), ask("lb.toml")
+    good, bad, again = parse("lb.toml"), parse("bad.toml"), parse("lb.toml")
 
     assert good == again
-    assert good["build"] == bad["build"] == BUILD_ID
-    assert "panic_threshold" not in good["config"]["upstream"]["app"]  # Default values are omitted.
-    assert bad["errors"][0]["line"] == 2
+    assert good.build == bad.build == BUILD_ID
+    assert "panic_threshold" not in good.loaded["config"]["upstream"]["app"]  # Default values are omitted.
+    assert bad.problems[0].line == 2
 
 
-def test_a_path_may_have_any_name(workdir: ConfigDir, ask: Ask) -> None:
+def test_a_path_may_have_any_name(workdir: ConfigDir, parse: Parse) -> None:
     workdir.write(SMALLEST, "a\nb ü.toml")
-    assert ask("a\nb ü.toml")["files"] == [str(workdir.path / "a\nb ü.toml")]
+    assert parse("a\nb ü.toml").loaded["files"] == [str(workdir.path / "a\nb ü.toml")]
 
 
 @pytest.mark.parametrize(
-    ("what", "died"),
+    ("code", "output"),
     [
         ("import os; print('oops', flush=True); os._exit(3)", "oops"),
         ("import os; os._exit(3)", "exit status 3"),
@@ -81,32 +88,32 @@ def test_a_path_may_have_any_name(workdir: ConfigDir, ask: Ask) -> None:
     ],
 )
 def test_plugin_that_exits_affects_only_its_parser_process(
-    workdir: ConfigDir, ask: Ask, what: str, died: str
+    workdir: ConfigDir, parse: Parse, code: str, output: str
 ) -> None:
-    write_plugin(workdir, what)
+    write_plugin(workdir, code)
     workdir.write(USES_IT)
     workdir.write(SMALLEST, "other.toml")
 
-    assert ask("lb.toml") == {"build": BUILD_ID, "died": died}
-    assert "config" in ask("other.toml")
+    assert parse("lb.toml") == ParserCrashed(BUILD_ID, output)
+    assert isinstance(parse("other.toml"), ConfigValid)
 
 
-def test_plugin_output_does_not_corrupt_the_result(workdir: ConfigDir, ask: Ask) -> None:
+def test_plugin_output_does_not_corrupt_the_result(workdir: ConfigDir, parse: Parse) -> None:
     write_plugin(workdir, "print('hello')")
     workdir.write(USES_IT)
-    assert "config" in ask("lb.toml")
+    assert isinstance(parse("lb.toml"), ConfigValid)
 
 
-def test_plugin_code_is_reread_each_time(workdir: ConfigDir, ask: Ask) -> None:
+def test_plugin_code_is_reread_each_time(workdir: ConfigDir, parse: Parse) -> None:
     workdir.write(USES_IT)
     write_plugin(workdir, "import sys; sys.left_behind = 1")
-    assert "config" in ask("lb.toml")
+    assert isinstance(parse("lb.toml"), ConfigValid)
     write_plugin(workdir, "import sys; assert not hasattr(sys, 'left_behind')")
-    assert "config" in ask("lb.toml")
+    assert isinstance(parse("lb.toml"), ConfigValid)
     write_plugin(workdir, "assert False, 'changed'")
-    assert "changed" in ask("lb.toml")["text"]
+    assert "changed" in str(parse("lb.toml").problems[0])
 
 
-def write_plugin(workdir: ConfigDir, what: str) -> None:
+def write_plugin(workdir: ConfigDir, code: str) -> None:
     (workdir.path / "plugins").mkdir(exist_ok=True)
-    workdir.write(PLUGIN.format(what=what), "plugins/greeter.py")
+    workdir.write(PLUGIN.format(code=code), "plugins/greeter.py")

@@ -38,12 +38,12 @@ PLAIN = ROLLED.replace('tls = { cert = "web.pem", key = "web.key" }', "")
 ENVIRON = {"WHERE": "127.0.0.1"}
 
 
-def rolled(text: str, instead_of: str = "") -> StoredRollout:
-    return StoredRollout(17, "new.toml", text, instead_of)
+def rolled(text: str, replaced_digest: str = "") -> StoredRollout:
+    return StoredRollout(17, "new.toml", text, replaced_digest)
 
 
-def read(workdir: ConfigDir, text: str, instead_of: str = "") -> LoadedConfig:
-    return load("lb.toml", ENVIRON, rolled_out=lambda _: rolled(text, instead_of))
+def read(workdir: ConfigDir, text: str, replaced_digest: str = "") -> LoadedConfig:
+    return load("lb.toml", ENVIRON, rolled_out=lambda _: rolled(text, replaced_digest))
 
 
 def test_rollout_replaces_all_but_instance_specific_settings(workdir: ConfigDir) -> None:
@@ -55,7 +55,7 @@ def test_rollout_replaces_all_but_instance_specific_settings(workdir: ConfigDir)
     assert config.listener["web"].address == ["127.0.0.1:8080"], "variables are this instance's"
     assert list(config.upstream) == ["app"]
     assert loaded.rollout is not None
-    assert (loaded.rollout.id, loaded.rollout.strays) == (17, False)
+    assert (loaded.rollout.id, loaded.rollout.edited_since) == (17, False)
     assert loaded.files == (str(workdir.path / "lb.toml"),)
 
 
@@ -73,7 +73,7 @@ def test_a_rollout_is_one_file(workdir: ConfigDir) -> None:
 
 
 @pytest.mark.parametrize(
-    ("edit", "strays"),
+    ("edit", "edited_since"),
     [
         ("", False),
         ("# a comment\n", False),
@@ -82,22 +82,22 @@ def test_a_rollout_is_one_file(workdir: ConfigDir) -> None:
     ],
 )
 def test_local_changes_outside_instance_settings_are_detected(
-    workdir: ConfigDir, edit: str, strays: bool
+    workdir: ConfigDir, edit: str, edited_since: bool
 ) -> None:
     workdir.write(OWN_FILE)
     before = read(workdir, PLAIN).rollout
     assert before is not None
     workdir.write(OWN_FILE + edit)
-    after = read(workdir, PLAIN, before.instead_of).rollout
+    after = read(workdir, PLAIN, before.local_digest).rollout
     assert after is not None
-    assert after.strays == strays
+    assert after.edited_since == edited_since
 
 
 def test_file_that_matches_the_rollout_has_not_diverged(workdir: ConfigDir) -> None:
     workdir.write(PLAIN + '[node]\nname = "a"')
-    after = read(workdir, PLAIN, instead_of="the previous contents").rollout
+    after = read(workdir, PLAIN, replaced_digest="the previous contents").rollout
     assert after is not None
-    assert not after.strays
+    assert not after.edited_since
 
 
 def test_stored_rollout_file(workdir: ConfigDir) -> None:

@@ -27,7 +27,7 @@ def test_state_and_output_files_are_private(tmp_path: Path) -> None:
     }
     assert f"{tmp_path}/lb-data/" in found.private
     assert found.routes[0].files is not None
-    assert found.routes[0].files.folder == f"{tmp_path}/site"
+    assert found.routes[0].files.directory == f"{tmp_path}/site"
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from lb.config.schema import Config
 from lb.config.schema import Health as Check
 from lb.control.certificates import CertificateStore
 from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
-from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs, decode_config, pack
+from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack
 from lb.ipc.worker_config import LoadedCertificates, build_worker_config
 from lb.model import CertificateRef, ListenerTls
 from lb.registry import Registry
@@ -139,7 +139,9 @@ async def test_key_material_appears_only_in_tls_parts(files: Files) -> None:
     for name, body in snapshot.parts.items():
         assert name.startswith("tls/") or b"BEGIN" not in body
     assert "BEGIN" not in repr(store.current)
-    tls = decode_config(snapshot.parts["config"]).listeners[0].tls
+    worker_config = SnapshotAssembler().load(snapshot).config
+    assert worker_config is not None
+    tls = worker_config.listeners[0].tls
     assert tls is not None
     assert tls.certificates[0].names == ("a.example", "*.b.example")
     assert f"tls/{tls.certificates[0].digest}" in snapshot.parts

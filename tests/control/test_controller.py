@@ -20,6 +20,7 @@ from lb.health.prober import ProbeTargetCollector
 from lb.ipc.channel import make_channel_sockets
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory
+from lb.ipc.supervisor_messages import MetricsMemory
 from lb.registry import Actor, BackendFields, PutBackend, Registry, UpstreamEntry, apply
 from lb.telemetry.metrics import create_metrics_memory
 
@@ -35,15 +36,15 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     loaded = load(str(tmp_path / "lb.toml"), {})
     probed: list[str] = []
 
-    def update(subjects: Iterable[ProbeTarget]) -> None:
-        probed[:] = [each.address for each in subjects]
+    def update(targets: Iterable[ProbeTarget]) -> None:
+        probed[:] = [each.address for each in targets]
 
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._active = SimpleNamespace(loaded=loaded, generation=1)
     controller._resolver = SimpleNamespace(watch=len, resolved={}, weights={})
     controller._certificates = SimpleNamespace(current=None)
     controller._targets = ProbeTargetCollector()
-    controller._prober = SimpleNamespace(update=update, verdicts={})
+    controller._prober = SimpleNamespace(update=update, statuses={})
     controller._ejections = SimpleNamespace(on_backends_change=list, ejections={})
     controller._admins = SimpleNamespace(current=())
     controller._overrides = BackendOverrides(lambda: None)
@@ -60,18 +61,18 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
 
 async def test_reload_ends_even_after_an_internal_error() -> None:
     """Otherwise systemd would show the service as reloading forever."""
-    told: list[str] = []
+    errors: list[str] = []
 
     async def reload(*_: Any, **__: Any) -> None:
         raise KeyError("a bug")
 
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
-    controller._supervisor = SimpleNamespace(notify_reloading=list, notify_reloaded=told.append)
+    controller._supervisor = SimpleNamespace(notify_reloading=list, notify_reloaded=errors.append)
     controller._reloader = SimpleNamespace(reload=reload)
     with pytest.raises(KeyError):
         await controller.reload(Actor(), dry_run=False, force=False)
 
-    assert told == ["internal error; see the log for details"]
+    assert errors == ["internal error; see the log for details"]
 
 
 @pytest.mark.parametrize(("serving", "confirmed"), [(True, False), (False, True)])
@@ -108,7 +109,7 @@ async def test_counter_threads_do_not_modify_snapshot_sources() -> None:
     found: list[float] = []
 
     async def work() -> None:
-        controller._supervisor.on_counter_fds({"slots": [-1]}, [create_metrics_memory()])
+        controller._supervisor.on_message(MetricsMemory([-1]), [create_metrics_memory()])
         reading = await asyncio.to_thread(controller._supervisor.read_counters().new_snapshot)
         found.append(reading.total("lb_requests_total"))
 

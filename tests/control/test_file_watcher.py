@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -218,27 +217,6 @@ async def test_changed_token_is_a_config_change(tmp_path: Path) -> None:
     token.write_text("c" * 32)
     assert await watched_file.rest() == "changed"
     assert watched_file.told == ["changed"]
-
-
-async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
-    """In 1.0.0rc1 the config digest did not include secrets."""
-    path = tmp_path / "lb.toml"
-    (tmp_path / "ops.token").write_text("a" * 32)
-    path.write_text(
-        '[admin]\ntokens = { name = "ops", role = "admin", token_file = "ops.token" }\n'
-        '[listener.web]\naddress = ":80"\n'
-    )
-    watched_file = WatchedFile(path)
-    watched_file.read = lambda: load(str(path), {})  # type: ignore[method-assign]
-    loaded = watched_file.read()
-    before = replace(loaded, digest=loaded.digest.partition(".")[0])
-    watched_file.watcher.set_active_config(before)
-    assert await watched_file.rest() == "same"
-
-    path.write_text(path.read_text() + "# Another.\n")
-    watched_file.watcher.set_active_config(before, undone=watched_file.read().digest.partition(".")[0])
-    assert await watched_file.rest() == "changed"
-    assert watched_file.told == [], "this version was rolled back"
 
 
 async def test_a_swapped_symlink_is_seen(tmp_path: Path) -> None:

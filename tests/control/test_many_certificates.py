@@ -27,7 +27,8 @@ from lb.config.certificates import BadCertificateError, check_certificates, read
 from lb.config.schema import Config
 from lb.control import certificates
 from lb.control.certificates import POLLED_MAX, CertificateStore
-from lb.control.parser_process import loaded_config_from_dict, parse_to_dict
+from lb.control.parser_process import ParseRequest, loaded_config_from_dict, parse
+from lb.ipc.message import encode_message
 from lb.net.tls import load_cert_and_key
 from lb.support import path_watcher
 from lb.support.linux import call_libc
@@ -195,7 +196,8 @@ async def test_start_does_not_check_again_what_the_parser_has_checked(
 ) -> None:
     path = sites.directory / "lb.toml"
     path.write_text(sites_config(sites.directory, 1, SITES, 1))
-    loaded = loaded_config_from_dict(json.loads(json.dumps(parse_to_dict(str(path), at_start=True))))
+    response = encode_message(parse(ParseRequest(str(path), at_start=True)))
+    loaded = loaded_config_from_dict(json.loads(response)["loaded"])
     issue(sites.directory, 7)
     checks, store = (
         count_calls(monkeypatch, validation, "_check_pair"),

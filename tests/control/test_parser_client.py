@@ -20,7 +20,7 @@ from e2e.harness import is_alive, until
 from lb.config.load import ConfigErrors, load
 from lb.control import parser_client as module
 from lb.control.parser_client import ParserClient, ParserProcess
-from lb.control.parser_process import ForkedParser, fork_parser, send_parse_request
+from lb.control.parser_process import ForkedParser, ParseRequest, fork_parser, send_parse_request
 from lb.errors import InternalError, OperatorError
 from waiting import async_until
 
@@ -167,7 +167,7 @@ def test_blocking_plugin_code_ends_with_its_parser(workdir: ConfigDir) -> None:
     (workdir.path / "plugins").mkdir()
     workdir.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
     workdir.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
-    first = forked_and_asked()
+    first = fork_with_request()
     try:
         written = workdir.path / "pid"
         pid = int(until(lambda: written.exists() and written.read_text(), "its process id"))
@@ -224,16 +224,16 @@ async def test_event_loop_runs_during_parsing(workdir: ConfigDir) -> None:
         assert parser._process is None
 
 
-def forked_and_asked(path: str = "lb.toml") -> ForkedParser:
+def fork_with_request(path: str = "lb.toml") -> ForkedParser:
     """Start a parser as the controller does; see lb.control.__main__."""
     first = fork_parser()
-    send_parse_request(first.stdin, path)
+    send_parse_request(first.stdin, ParseRequest(path))
     return first
 
 
 async def test_first_parser_is_a_fork_that_parses_in_advance(workdir: ConfigDir) -> None:
     workdir.write(SMALLEST)
-    first = forked_and_asked()
+    first = fork_with_request()
     assert select.select([first.stdout], [], [], 10)[0]  # It has read the file by now.
     workdir.write(SMALLEST.replace("app", "web"))
     async with parsing(first=first) as parser:
@@ -244,7 +244,7 @@ async def test_first_parser_is_a_fork_that_parses_in_advance(workdir: ConfigDir)
 
 async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(workdir: ConfigDir) -> None:
     workdir.write("oops")
-    first = forked_and_asked()
+    first = fork_with_request()
     assert select.select([first.stdout], [], [], 10)[0]
     workdir.write(SMALLEST)
     async with parsing(first=first) as parser:
@@ -254,7 +254,7 @@ async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(workdir: Con
 
 async def test_dead_fork_is_replaced_by_a_new_process(workdir: ConfigDir) -> None:
     workdir.write(SMALLEST)
-    first = forked_and_asked()
+    first = fork_with_request()
     async with parsing(first=first) as parser:
         await parser.parse(at_start=True)
         kill(first.pid)
@@ -264,7 +264,7 @@ async def test_dead_fork_is_replaced_by_a_new_process(workdir: ConfigDir) -> Non
 
 def test_fork_inherits_no_descriptors_and_exits_with_its_parent(workdir: ConfigDir) -> None:
     ours, theirs = socket.socketpair()
-    first = forked_and_asked()
+    first = fork_with_request()
     try:
         assert select.select([first.stdout], [], [], 10)[0]
         assert Path(f"/proc/{first.pid}/comm").read_text() == "lb-parser\n"

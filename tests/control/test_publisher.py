@@ -19,6 +19,8 @@ from lb.ipc.config_snapshot import (
     digest,
     unpack,
 )
+from lb.ipc.message import Message
+from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.model import Health
 from lb.registry import Registry
 
@@ -38,27 +40,29 @@ def config_of(*backends: str, **upstreams: list[str]) -> Config:
 
 
 class Worker:
-    """A fake worker that reads frames and can report `live`."""
+    """A fake worker that reads frames and can acknowledge snapshots."""
 
-    def __init__(self, on_live: Callable[[int], None] | None = None) -> None:
-        self.on_live = on_live
+    def __init__(self, on_applied: Callable[[int], None] | None = None) -> None:
+        self.on_applied = on_applied
         self.assembly = SnapshotAssembler()
-        self.frames: list[tuple[str, str | int]] = []
+        self.frames: list[Message] = []
         self.changes: list[SnapshotDelta] = []
 
-    def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
-        if kind == "part":
-            self.assembly.put(fields["name"], body)
-        elif kind == "gone":
-            self.assembly.remove_part(fields["name"])
-        else:
-            assert kind == "commit"
-            self.changes.append(self.assembly.commit(fields["number"]))
-            if self.on_live is not None:
-                asyncio.get_running_loop().call_soon(self.on_live, fields["number"])
-        self.frames.append((kind, fields.get("name", fields.get("number", 0))))
+    def send(self, message: Message, body: bytes) -> None:
+        self.frames.append(message)
+        match message:
+            case PutPart(name):
+                self.assembly.put(name, body)
+            case RemovePart(name):
+                self.assembly.remove_part(name)
+            case CommitSnapshot(number):
+                self.changes.append(self.assembly.commit(number))
+                if self.on_applied is not None:
+                    asyncio.get_running_loop().call_soon(self.on_applied, number)
+            case _:
+                pytest.fail(f"unexpected message {message}")
 
-    def read(self) -> list[tuple[str, str | int]]:
+    def read(self) -> list[Message]:
         frames, self.frames = self.frames, []
         return frames
 
@@ -68,13 +72,13 @@ class PublisherRig:
 
     def __init__(self, config: Config, last: ConfigSnapshot | None = None) -> None:
         self.sources = SnapshotInputs(config, Registry("r"))
-        self.kept: list[ConfigSnapshot] = []
+        self.saved: list[ConfigSnapshot] = []
         self.extra: Mapping[str, bytes] = {}
         self.running: list[int] = []
         self.publisher = SnapshotPublisher(
             SnapshotBuilder("n", "lb-00000000"),
             lambda: self.sources,
-            lambda number, packed: self.kept.append(unpack(packed)),
+            lambda number, packed: self.saved.append(unpack(packed)),
             lambda: self.extra,
             last,
             lambda: self.running,
@@ -85,42 +89,42 @@ class PublisherRig:
         self.sources = SnapshotInputs(
             config=fields.get("config", was.config),
             registry=fields.get("registry", was.registry),
-            health=fields.get("verdicts", was.health),
+            health=fields.get("health", was.health),
             resolved=fields.get("resolved", was.resolved),
         )
 
     def set_health(self, health: Health) -> None:
-        self.change(verdicts={"app": {"10.0.0.1:80": health}})
+        self.change(health={"app": {"10.0.0.1:80": health}})
 
 
 async def test_one_exception_does_not_stop_publishing() -> None:
     rig = PublisherRig(config_of("10.0.0.1:80"))
-    sources, asked = rig.sources, list[str]()
+    sources, calls = rig.sources, list[str]()
 
     def fails_once() -> SnapshotInputs:
-        asked.append("the config snapshot's sources")
-        if len(asked) == 1:
+        calls.append("the config snapshot's sources")
+        if len(calls) == 1:
             raise KeyError("a bug")
         return sources
 
     rig.publisher._sources = fails_once
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     async with asyncio.timeout(10):
-        while not rig.kept:
+        while not rig.saved:
             rig.publisher.schedule_publish()
             await asyncio.sleep(0)
     rig.publisher.close()
-    assert len(asked) == 2
+    assert len(calls) == 2
 
 
 async def test_a_new_worker_gets_every_part_and_then_the_commit() -> None:
     rig, worker = PublisherRig(config_of("10.0.0.1:80")), Worker()
     rig.publisher.attach(0, worker.send)
     assert worker.read() == [
-        ("part", "config"),
-        ("part", "upstream/app/0"),
-        ("part", "verdicts"),
-        ("commit", 1),
+        PutPart("config"),
+        PutPart("upstream/app/0"),
+        PutPart("health"),
+        CommitSnapshot(1),
     ]
     assert worker.changes[0].upstreams is not None
     assert [each.key for each in worker.changes[0].upstreams["app"]] == ["10.0.0.1:80"]
@@ -133,15 +137,15 @@ async def test_only_what_changed_is_sent() -> None:
     worker.read()
     rig.set_health(Health.HEALTHY)
     rig.publisher.publish()
-    assert worker.read() == [("part", "verdicts"), ("commit", 2)]
+    assert worker.read() == [PutPart("health"), CommitSnapshot(2)]
     rig.change(config=config_of("10.0.0.1:80", "10.0.0.9:80"))
     rig.publisher.on_ack(0, 2)
     rig.publisher.publish()
     assert worker.read() == [
-        ("gone", "upstream/api/0"),
-        ("part", "config"),
-        ("part", "upstream/app/0"),
-        ("commit", 3),
+        RemovePart("upstream/api/0"),
+        PutPart("config"),
+        PutPart("upstream/app/0"),
+        CommitSnapshot(3),
     ]
 
 
@@ -152,7 +156,7 @@ async def test_nothing_is_sent_where_nothing_changed() -> None:
     rig.extra = {"control/health": b"{}"}
     assert rig.publisher.publish().number == 1
     assert worker.read() == []
-    assert len(rig.kept) == 1
+    assert len(rig.saved) == 1
 
 
 async def test_change_invisible_to_workers_is_saved_for_the_next_controller() -> None:
@@ -166,7 +170,7 @@ async def test_change_invisible_to_workers_is_saved_for_the_next_controller() ->
     assert rig.publisher.publish().number == 1
 
     assert worker.read() == []
-    assert len(rig.kept) == 2
+    assert len(rig.saved) == 2
 
 
 async def test_changes_close_together_share_one_snapshot() -> None:
@@ -204,10 +208,10 @@ async def test_reconnecting_worker_gets_only_missing_parts() -> None:
     rig.publisher.detach(0)
     rig.set_health(Health.HEALTHY)
     rig.publisher.publish()
-    after.assembly.load(rig.kept[0])
-    after.assembly.put("upstream/old/0", rig.kept[0].parts["upstream/app/0"])
+    after.assembly.load(rig.saved[0])
+    after.assembly.put("upstream/old/0", rig.saved[0].parts["upstream/app/0"])
     rig.publisher.attach(0, after.send, after.assembly.digests, number=1)
-    assert after.read() == [("gone", "upstream/old/0"), ("part", "verdicts"), ("commit", 2)]
+    assert after.read() == [RemovePart("upstream/old/0"), PutPart("health"), CommitSnapshot(2)]
     parts = rig.publisher.snapshot.worker_parts()
     assert after.assembly.digests == {name: digest(body) for name, body in parts.items()}
 
@@ -221,7 +225,7 @@ async def test_numbering_continues_from_the_previous_controller() -> None:
     rig.publisher.attach(1, ahead.send, {}, number=50)
     assert ahead.changes[0].number == 51
     assert worker.changes[-1].number == 51
-    assert rig.kept[-1].number == 51
+    assert rig.saved[-1].number == 51
 
 
 async def test_caller_can_wait_for_workers() -> None:
@@ -316,5 +320,5 @@ async def test_only_the_newest_parts_of_a_controller_are_kept_for_the_next() -> 
     rig, worker = PublisherRig(config_of("10.0.0.1:80")), Worker()
     rig.extra = {"control/config": b"{}"}
     rig.publisher.attach(0, worker.send)
-    assert rig.kept[0].parts["control/config"] == b"{}"
+    assert rig.saved[0].parts["control/config"] == b"{}"
     assert "control/config" not in worker.assembly.digests

@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 from peer_reports import status_report
@@ -33,6 +32,8 @@ from lb.discovery.dns import DnsAnswer, NoSuchNameError
 from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError, StartError
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
+from lb.ipc.message import Message
+from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.registry import Actor, Command, PatchBackend, PutBackend, Reply, upstream_edit
 from lb.registry.commands import BackendFields
 
@@ -77,16 +78,16 @@ class Worker:
         self.silent = False
         self.upstreams: dict[str, list[str]] = {}
         self.addresses: list[str] = []
-        self._house = rig
+        self._rig = rig
         self._slot = slot
 
-    def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
-        if kind == "part":
-            self.assembly.put(fields["name"], body)
-        elif kind == "gone":
-            self.assembly.remove_part(fields["name"])
-        elif not self.silent:
-            change = self.assembly.commit(fields["number"])
+    def send(self, message: Message, body: bytes) -> None:
+        if isinstance(message, PutPart):
+            self.assembly.put(message.name, body)
+        elif isinstance(message, RemovePart):
+            self.assembly.remove_part(message.name)
+        elif isinstance(message, CommitSnapshot) and not self.silent:
+            change = self.assembly.commit(message.number)
             if change.upstreams is not None:
                 self.upstreams = {
                     name: [each.address for each in endpoints] for name, endpoints in change.upstreams.items()
@@ -94,7 +95,7 @@ class Worker:
             if change.config is not None:
                 self.addresses = [a for each in change.config.listeners for a in each.addresses]
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._house.publisher.on_ack, self._slot, change.number)
+            loop.call_soon(self._rig.publisher.on_ack, self._slot, change.number)
 
 
 class ReloaderRig:
@@ -129,18 +130,18 @@ class ReloaderRig:
         return DnsAnswer(tuple(self.names[host]), 60.0)
 
     def sources(self) -> SnapshotInputs:
-        now = self.in_force
+        now = self.active
         return SnapshotInputs(
             config=now.loaded.config, registry=self.store.registry, resolved=self.resolver.resolved
         )
 
-    def adopt(self, in_force: ActiveConfig) -> None:
-        self.in_force = in_force
-        self.adopted.append(in_force.generation)
+    def adopt(self, active: ActiveConfig) -> None:
+        self.active = active
+        self.adopted.append(active.generation)
         self.publisher.schedule_publish()
 
     async def begin(self) -> None:
-        self.in_force = ActiveConfig(await self.parse(), 1, str(self.path), 0.0)
+        self.active = ActiveConfig(await self.parse(), 1, str(self.path), 0.0)
         self.resolver = Resolver(lambda: None, self.look_up)
         self.publisher = SnapshotPublisher(SnapshotBuilder("a", "lb-0"), self.sources, lambda *_: None)
         self.store.subscribe(lambda _: self.publisher.schedule_publish())
@@ -157,7 +158,7 @@ class ReloaderRig:
             query_members=self.query_members,
             member="a",
         )
-        self.reloader = Reloader(dependencies, self.in_force)
+        self.reloader = Reloader(dependencies, self.active)
         await self.reloader.start()
         self.worker = Worker(self, 0)
         self.publisher.attach(0, self.worker.send)
@@ -170,7 +171,7 @@ class ReloaderRig:
 
 
 @asynccontextmanager
-async def house_of(workdir: Path, text: str = FILE) -> AsyncIterator[ReloaderRig]:
+async def running_rig(workdir: Path, text: str = FILE) -> AsyncIterator[ReloaderRig]:
     rig = ReloaderRig(workdir)
     rig.write(text)
     await rig.begin()
@@ -186,13 +187,13 @@ def backends(rig: ReloaderRig, upstream: str = "app") -> dict[str, int]:
 
 
 async def test_startup_loads_the_file_into_the_registry(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         assert backends(rig) == {"10.0.0.1:80": 1, "10.0.0.2:80": 1}
         assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
 
 
 async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE.replace("10.0.0.2", "10.0.0.3") + 'panic_threshold = "50%"\n')
         reply = await rig.reloader.reload(BY)
         assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
@@ -209,7 +210,7 @@ async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) 
 
 
 async def test_listeners_come_and_go_with_their_sockets(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.supervisor.held = {"127.0.0.1:8080"}
         rig.write(FILE.replace("8080", "8081"))
         await rig.reloader.reload(BY)
@@ -218,7 +219,7 @@ async def test_listeners_come_and_go_with_their_sockets(tmp_path: Path) -> None:
 
 
 async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         with pytest.raises(RefusedError, match="there is no reload to undo"):
             await rig.reloader.reload(BY, undo=True)
         rig.write(FILE.replace("8080", "8081").replace("10.0.0.", "10.9.9."))
@@ -229,7 +230,7 @@ async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> 
         reply = await rig.reloader.reload(BY, undo=True)
 
         assert reply["generation"] == 4
-        kept = ActiveConfig.from_snapshot_part(rig.in_force.part)
+        kept = ActiveConfig.from_snapshot_part(rig.active.part)
         assert kept.undone == (await rig.parse()).digest
         assert rig.worker.addresses == ["127.0.0.1:8080"]
         assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
@@ -242,7 +243,7 @@ async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> 
 
 async def test_undo_does_not_restore_a_rollout(tmp_path: Path) -> None:
     """It would be active on this instance only, after the cluster had rolled back."""
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE.replace("8080", "8081"))
         rolled_out = replace(await rig.parse(), rollout=AppliedRollout(7, "new.toml", ""))
         await rig.reloader.apply_rollout(rolled_out)
@@ -256,7 +257,7 @@ async def test_undo_does_not_restore_a_rollout(tmp_path: Path) -> None:
 
 
 async def test_a_bad_file_changes_nothing(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE + "wieght = 3\n")
         with pytest.raises(ConfigErrors, match="wieght"):
             await rig.reloader.reload(BY)
@@ -267,7 +268,7 @@ async def test_a_bad_file_changes_nothing(tmp_path: Path) -> None:
 
 
 async def test_a_port_in_use_changes_nothing(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.supervisor.held = {"127.0.0.1:8080"}
         rig.supervisor.taken = {"127.0.0.1:8082"}
         more = 'address = ["127.0.0.1:8080", "127.0.0.1:8081", "127.0.0.1:8082"]'
@@ -282,12 +283,12 @@ async def test_a_port_in_use_changes_nothing(tmp_path: Path) -> None:
 async def test_reload_is_undone_if_its_snapshot_cannot_be_built(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.supervisor.held = {"127.0.0.1:8080"}
         composes = rig.sources
 
         def fails() -> SnapshotInputs:
-            if rig.in_force.generation > 1:
+            if rig.active.generation > 1:
                 raise KeyError("a bug")
             return composes()
 
@@ -305,7 +306,7 @@ async def test_unresponsive_worker_is_replaced_and_the_reload_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reloaders, "APPLY_TIMEOUT_S", 0.05)
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         silent = Worker(rig, 1)
         silent.silent = True
         rig.publisher.attach(1, silent.send)
@@ -324,7 +325,7 @@ async def test_worker_gets_more_time_for_a_config_with_many_routes(tmp_path: Pat
         timeouts.append(seconds)
         return set()
 
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.publisher.wait_acked = wait_acked  # type: ignore[method-assign]
         routes = "".join(f'[route.r{n}]\npath = "/{n}"\nupstream = "app"\n' for n in range(1000))
         rig.write(FILE + routes)
@@ -337,7 +338,7 @@ async def test_worker_gets_more_time_for_a_config_with_many_routes(tmp_path: Pat
 
 
 async def test_emptied_upstream_keeps_its_backends_and_the_rest_applies(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic_threshold = "0%"\n')
         reply = await rig.reloader.reload(BY)
         assert [each["upstream"] for each in reply["refused"]] == ["app"]
@@ -358,7 +359,7 @@ async def test_oversized_upstream_is_rejected_and_the_rest_applies(
     async def propose(command: Command) -> Reply:
         raise RefusedError("too-large", "this takes 2 MB in the log", "write less at once")
 
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         monkeypatch.setattr(rig.store, "propose", propose)
         rig.supervisor.held = {"127.0.0.1:8080"}
         rig.write(FILE.replace("8080", "8081").replace("10.0.0.2", "10.0.0.9"))
@@ -376,7 +377,7 @@ async def test_oversized_upstream_is_rejected_and_the_rest_applies(
 
 
 async def test_manual_changes_survive_a_reload_and_a_restart(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         weight = PatchBackend(
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
@@ -384,7 +385,7 @@ async def test_manual_changes_survive_a_reload_and_a_restart(tmp_path: Path) -> 
         rig.write(FILE + 'panic_threshold = "50%"\n')
         await rig.reloader.reload(BY)
         assert backends(rig)["10.0.0.1:80"] == 7
-    async with house_of(tmp_path, FILE) as rig:
+    async with running_rig(tmp_path, FILE) as rig:
         assert backends(rig)["10.0.0.1:80"] == 7
 
 
@@ -392,7 +393,7 @@ async def test_a_new_upstream_is_served_whatever_the_registry_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reloaders, "PENDING_RETRY_S", 0.01)
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         propose, failing = rig.store.propose, [2]
 
         async def fails(command: Command) -> Reply:
@@ -414,12 +415,12 @@ async def test_a_new_upstream_is_served_whatever_the_registry_does(
 
 
 async def test_new_names_are_resolved_in_the_first_snapshot(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.names["new.example"] = ["10.0.0.7"]
         seen: list[list[str]] = []
 
-        def note(kind: str, body: bytes = b"", **fields: Any) -> None:
-            rig.worker.send(kind, body, **fields)
+        def note(message: Message, body: bytes) -> None:
+            rig.worker.send(message, body)
             seen.append(rig.worker.upstreams["app"])
 
         rig.publisher.attach(0, note, rig.worker.assembly.digests)
@@ -431,7 +432,7 @@ async def test_new_names_are_resolved_in_the_first_snapshot(tmp_path: Path) -> N
 
 
 async def test_reported_changes_are_those_the_registry_accepted(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]"))
         refused = await rig.reloader.reload(BY)
         forced = await rig.reloader.reload(BY, force=True)
@@ -454,7 +455,7 @@ async def test_reported_changes_are_those_the_registry_accepted(tmp_path: Path) 
 
 
 async def test_dry_run_reports_changes_without_applying_them(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]").replace("8080", "81"))
         reply = await rig.reloader.reload(BY, dry_run=True)
         assert reply["dry_run"]
@@ -472,7 +473,7 @@ async def test_dry_run_reports_changes_without_applying_them(tmp_path: Path) -> 
 
 
 async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         replies = await asyncio.gather(
             *(rig.reloader.reload(BY) for _ in range(RELOADS_MAX + 2)), return_exceptions=True
         )
@@ -483,7 +484,7 @@ async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path)
 
 
 async def test_keys_that_need_a_restart_are_reported_until_the_restart(tmp_path: Path) -> None:
-    async with house_of(tmp_path, FILE + "\n[node]\nworkers = 2\n") as rig:
+    async with running_rig(tmp_path, FILE + "\n[node]\nworkers = 2\n") as rig:
         rig.write(FILE + '\n[node]\nworkers = 3\ndrain_timeout = "9s"\n')
         for _ in range(2):
             reply = await rig.reloader.reload(BY)
@@ -494,7 +495,7 @@ async def test_keys_that_need_a_restart_are_reported_until_the_restart(tmp_path:
 
 async def test_identical_reload_keeps_the_same_config_object(tmp_path: Path) -> None:
     """Components use object identity to skip work."""
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         rig.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
         loaded = await rig.parse()
 
@@ -523,7 +524,7 @@ def test_the_restart_keys_of_a_config_are_kept(tmp_path: Path) -> None:
 
 
 async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         weight = PatchBackend(
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=BackendFields(weight=7)
         )
@@ -537,7 +538,7 @@ async def test_sync_makes_the_registry_follow_the_file(tmp_path: Path) -> None:
 
 
 async def test_the_file_is_parsed_in_a_child(tmp_path: Path) -> None:
-    async with house_of(tmp_path) as rig:
+    async with running_rig(tmp_path) as rig:
         parser = ParserClient(str(rig.path))
         rig.parse = parser.parse  # type: ignore[method-assign]
         await rig.end()
@@ -568,7 +569,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small")
 async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) -> None:
     """Regression: after thousands of previews, old upstreams had to be removed by hand."""
-    async with house_of(tmp_path, preview("a0", "a1")) as rig:
+    async with running_rig(tmp_path, preview("a0", "a1")) as rig:
         for build in range(1, 6):
             rig.write(preview(f"b{build}", f"c{build}"))
             dry_run_reply = await rig.reloader.reload(BY, dry_run=True)
@@ -582,7 +583,7 @@ async def test_names_that_left_the_file_free_space_for_new_ones(tmp_path: Path) 
 
 @pytest.mark.usefixtures("small")
 async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -> None:
-    async with house_of(tmp_path, preview("theirs", "filled", "free")) as rig:
+    async with running_rig(tmp_path, preview("theirs", "filled", "free")) as rig:
         rig.others.received["b"] = status_report(upstreams=("app", "theirs"))
         by = Actor(member="a", source="api")
         put = PutBackend(upstream="filled", by=by, at=1.0, key="10.0.0.9:80", fields=BackendFields())

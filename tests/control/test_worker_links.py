@@ -12,6 +12,7 @@ from lb.control import worker_links
 from lb.control.publisher import SnapshotPublisher
 from lb.control.worker_links import WorkerConnections
 from lb.ipc import channel
+from lb.ipc.worker_messages import FromController, WorkerHello
 
 
 class NoPublisher:
@@ -27,9 +28,9 @@ class NoPublisher:
         self.attached.clear()
 
 
-@pytest.mark.parametrize("who_ends", ["worker", "controller"])
+@pytest.mark.parametrize("closed_by", ["worker", "controller"])
 async def test_only_a_worker_that_ends_its_stream_is_replaced(
-    monkeypatch: pytest.MonkeyPatch, who_ends: str
+    monkeypatch: pytest.MonkeyPatch, closed_by: str
 ) -> None:
     """Regression: an upgrade killed serving workers if the controller took a second to exit."""
     monkeypatch.setattr(worker_links, "REPLACE_DELAY_S", 0.0)
@@ -38,12 +39,12 @@ async def test_only_a_worker_that_ends_its_stream_is_replaced(
     ours, theirs = socket.socketpair()
     await links.open(3, ours)
     ended = asyncio.Event()
-    worker = await channel.open_frame_stream(theirs, lambda *_: None, lambda _: ended.set())
-    worker.send("hello", parts={}, number=0)
+    worker = await channel.open_frame_stream(theirs, FromController, lambda *_: None, lambda _: ended.set())
+    worker.send(WorkerHello(snapshot=0, digests={}))
     async with asyncio.timeout(30):
         await publisher.attached.wait()
         assert 3 in links
-        if who_ends == "worker":
+        if closed_by == "worker":
             worker.close()
             assert await replaced.get() == 3
         else:

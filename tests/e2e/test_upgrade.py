@@ -33,6 +33,7 @@ from e2e.harness import (
     until,
 )
 from e2e.programs import Command, lb, pressed
+from lb.supervisor.handover import PROTOCOL
 from wire.cache_harness import MINUTE, counting_script
 from wire.harness import Origin
 
@@ -90,16 +91,16 @@ def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> N
     one = daemon(config_of(backends, HOLD), node='drain_timeout = "5m"').start()
     before = [one.controller(), *one.workers()]
     with (
-        under_load(one.port) as kept,
+        under_load(one.port) as reused,
         under_load(one.port, fresh=True) as fresh,
         requests_in_flight(one, backends) as held,
     ):
-        said = lb(one, "upgrade", "-o", "json")
-        assert said.status == 0, said.err
+        result = lb(one, "upgrade", "-o", "json")
+        assert result.status == 0, result.err
         now = one.wait_upgraded()
-        assert said.json()["pid"] == now
+        assert result.json()["pid"] == now
         assert not set(before) & {one.controller(), *one.workers()}
-        kept.wait_for_more(100)
+        reused.wait_for_more(100)
         fresh.wait_for_more(100)
         again = lb(one, "upgrade")
         assert again.status != 0
@@ -107,13 +108,13 @@ def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> N
         for each in backends:
             each.hold.set()
         assert one.wait() == 0  # The old supervisor.
-        kept.wait_for_more(100)
+        reused.wait_for_more(100)
         fresh.wait_for_more(100)
-    assert (kept.failures, fresh.failures) == ([], [])
-    assert [answer.status for answer in held] == [200]
+    assert (reused.failures, fresh.failures) == ([], [])
+    assert [response.status for response in held] == [200]
     assert not any(map(is_alive, before))
-    until(lambda: counted(one) >= kept.done + fresh.done + 1, "all are counted")
-    assert counted(one) == kept.done + fresh.done + 1  # No request is counted twice.
+    until(lambda: counted(one) >= reused.done + fresh.done + 1, "all are counted")
+    assert counted(one) == reused.done + fresh.done + 1  # No request is counted twice.
     assert "Traceback" not in one.log()
     one.send(signal.SIGTERM)
     until(lambda: not is_alive(now), "the new one stops")
@@ -305,8 +306,8 @@ def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three = group(plain).start()
     leader = three.leader()
     with under_load(leader.port, fresh=True) as load:
-        said = lb(leader, "upgrade")
-        assert said.status == 0, said.err
+        result = lb(leader, "upgrade")
+        assert result.status == 0, result.err
         leader.wait_upgraded()
         assert three.leader() is not leader  # It transferred leadership before exiting.
         assert leader.put("127.0.0.1:9", state="disabled").status in (200, 201)
@@ -350,33 +351,44 @@ def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> It
 def changed(one: Daemon, module: str, *, old: str = "", new: str) -> Iterator[list[int]]:
     """Temporarily replace the package on disk, and yield the processes that must survive."""
     package = Path(one.environ["PYTHONPATH"])
-    whole = (package / "lb" / module).read_text()
+    original = (package / "lb" / module).read_text()
     one.err.write_text("")
     before = [one.controller(), *one.workers()]
     change(package, module, old=old, new=new)
     try:
         yield before
     finally:
-        (package / "lb" / module).write_text(whole)
+        (package / "lb" / module).write_text(original)
 
 
 def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
     one = lasting
     with changed(one, "control/controller.py", new="a syntax error\n") as before:
-        said = lb(one, "upgrade")
-        assert said.status == 5
-        assert "cannot start the installed version: SyntaxError: invalid syntax" in said.err
+        result = lb(one, "upgrade")
+        assert result.status == 5
+        assert "cannot start the installed version: SyntaxError: invalid syntax" in result.err
         untouched(one, before)
         assert "SyntaxError" in lb(one, "status").out
-        answer = one.admin("/v1/upgrade", "POST", body={})
-        assert (answer.status, answer.json()["code"]) == (503, "not-applied")
-        assert "SyntaxError" in answer.json()["detail"]
+        response = one.admin("/v1/upgrade", "POST", body={})
+        assert (response.status, response.json()["code"]) == (503, "not-applied")
+        assert "SyntaxError" in response.json()["detail"]
+
+
+def test_a_version_with_another_upgrade_protocol(lasting: Daemon) -> None:
+    one, old = lasting, f"PROTOCOL = {PROTOCOL}\n"
+    with changed(one, "supervisor/handover.py", old=old, new="PROTOCOL = 99\n") as before:
+        result = lb(one, "upgrade")
+        assert result.status == 5
+        assert f"protocol 99, but the running version uses {PROTOCOL}: restart the instance" in result.err
+        until(lambda: supervisors(one) == [one.supervisor], "the new supervisor exits")
+        untouched(one, before)
+    assert "Traceback" not in one.log()
 
 
 @pytest.mark.parametrize(
     ("module", "old", "new"),
     [
-        ("proxy/worker.py", "        metrics, snapshot, tables, cache = fds\n", "        sys.exit(3)\n"),
+        ("proxy/worker.py", "        self._apply_settings(message.settings)\n", "        sys.exit(3)\n"),
         ("control/__main__.py", '    daemon_log.start("controller")\n', "    sys.exit(3)\n"),
         ("cli/run.py", "    validate_run_options(", "    ctx.exit(3)\n    validate_run_options("),
     ],
@@ -388,9 +400,9 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
     one.write(one.config)
     one.workers_count = served_by
     with changed(one, module, old=old, new=new) as before, under_load(one.port, fresh=True) as load:
-        said = lb(one, "upgrade")
-        assert said.status == 5
-        assert "exited with status 3" in said.err
+        result = lb(one, "upgrade")
+        assert result.status == 5
+        assert "exited with status 3" in result.err
         until(lambda: supervisors(one) == [one.supervisor], "nothing is left of it")
         load.wait_for_more(50)
     assert load.failures == []
@@ -405,13 +417,13 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
     change(
         package,
         "control/supervisor_client.py",
-        old='self._channel.send("up", in_doubt=in_doubt)',
+        old="self._channel.send(msg.ControllerReady(log_halted))",
         new="return",
     )
     with under_load(one.port, fresh=True) as load:
-        said = lb(one, "upgrade")
-        assert said.status == 1
-        assert "the new controller was not ready within 10 s" in said.err
+        result = lb(one, "upgrade")
+        assert result.status == 1
+        assert "the new controller was not ready within 10 s" in result.err
         load.wait_for_more(50)
     assert load.failures == []
     assert one.workers() == workers
@@ -435,8 +447,8 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     os.kill(one.controller(), signal.SIGKILL)
     until(lambda: "the controller is build" in one.log(), "so is the controller")
     with under_load(one.port, fresh=True) as load:
-        said = lb(one, "upgrade")  # This works even though no controller is running.
-        assert said.status == 0, said.err
+        result = lb(one, "upgrade")  # This works even though no controller is running.
+        assert result.status == 0, result.err
         load.wait_for_more(50)
     assert load.failures == []
     one.wait_upgraded()

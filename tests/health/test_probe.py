@@ -291,7 +291,7 @@ async def test_hanging_backend_times_out_and_is_disconnected() -> None:
         prober.update([ProbeTarget("app", backend.address, "a", check_of(timeout="50ms"))])
         told.clear()
         await told.wait()
-        assert prober.verdicts["app"][backend.address] is Health.STARTING
+        assert prober.statuses["app"][backend.address] is Health.STARTING
         await prober.close()
         await asker.close()
 

@@ -89,7 +89,7 @@ class ProberRig:
         self._changed.set()
 
     def state(self, address: str = "10.0.0.1:80", upstream: str = "app") -> Health | None:
-        return self.prober.verdicts.get(upstream, {}).get(address)
+        return self.prober.statuses.get(upstream, {}).get(address)
 
     def known(self) -> Known:
         check = self.prober.check_status("app", "10.0.0.1:80")
@@ -209,12 +209,12 @@ async def test_unchanged_status_sends_no_notification() -> None:
     async with scene_of() as rig:
         rig.prober.update([subject()])
         await rig.until(lambda: rig.state() is Health.HEALTHY)
-        changes, statuses = rig.changes, rig.prober.verdicts
+        changes, statuses = rig.changes, rig.prober.statuses
         rig.script.answers["10.0.0.2:80"] = BAD
         rig.prober.update([subject(), subject("10.0.0.2:80", upstream="api")])
         await rig.until(lambda: rig.state("10.0.0.2:80", "api") is Health.STARTING)
         assert rig.changes == changes + 2
-        assert rig.prober.verdicts is not statuses
+        assert rig.prober.statuses is not statuses
 
 
 # Limits
@@ -390,10 +390,10 @@ async def test_status_survives_a_reload_that_keeps_its_check() -> None:
     async with scene_of() as rig:
         rig.prober.update([subject(fall=3)])
         await rig.until(lambda: rig.state() is Health.HEALTHY)
-        statuses = rig.prober.verdicts
+        statuses = rig.prober.statuses
         rig.script.hold = asyncio.Event()
         rig.prober.update([subject(fall=5, interval="1h", timeout="1h")])
-        assert rig.prober.verdicts is statuses
+        assert rig.prober.statuses is statuses
         assert rig.known().last_check is not None
 
 
@@ -419,7 +419,7 @@ async def test_removed_endpoints_are_forgotten() -> None:
         assert rig.prober.check_status("app", "10.0.0.1:80") is None
         assert rig.prober.check_status("app", "10.0.0.2:80") is not None
         rig.prober.update([])
-        assert rig.prober.verdicts == {}
+        assert rig.prober.statuses == {}
         rig.script.hold = asyncio.Event()
         rig.prober.update([subject()])
         assert rig.state() is Health.CHECKING

@@ -12,7 +12,7 @@ import pytest
 from lb.config.schema import Config
 from lb.errors import InternalError
 from lb.ipc import backend_endpoints as endpoints
-from lb.ipc import config_snapshot as editions
+from lb.ipc import config_snapshot
 from lb.ipc.config_snapshot import (
     BATCH_ITEMS_MAX,
     ConfigSnapshot,
@@ -20,7 +20,6 @@ from lb.ipc.config_snapshot import (
     SnapshotBuilder,
     SnapshotFormatError,
     SnapshotInputs,
-    _encode_health,
     decode_health,
     pack,
     unpack,
@@ -38,19 +37,19 @@ def upstream_part(name: str, index: int, *rows: str) -> bytes:
     return f'{{"upstream":"{name}","index":{index},"endpoints":[{endpoints}]}}'.encode()
 
 
-def whole(number: int = 1) -> ConfigSnapshot:
-    plans = (
-        b'{"node":"n","via":"lb-00000000","generation":1,"listeners":[],"routes":[],'
+def full_snapshot(number: int = 1) -> ConfigSnapshot:
+    worker_config = (
+        b'{"node":"n","via":"lb-00000000","listeners":[],"routes":[],'
         b'"upstreams":[],"access_log":{"output":"off","format":"json","redact":[]}}'
     )
     return ConfigSnapshot(
         number,
         7,
         {
-            "config": plans,
+            "config": worker_config,
             "upstream/app/0": upstream_part("app", 0, "10.0.0.1:80", "10.0.0.2:80"),
             "upstream/api/0": upstream_part("api", 0, "10.0.0.3:80"),
-            "verdicts": STATUSES,
+            "health": STATUSES,
             "control/health": b"{}",
         },
     )
@@ -60,17 +59,17 @@ def whole(number: int = 1) -> ConfigSnapshot:
 
 
 def test_snapshot_round_trips() -> None:
-    assert unpack(pack(whole())) == whole()
+    assert unpack(pack(full_snapshot())) == full_snapshot()
 
 
 @pytest.mark.parametrize("cut", [0, 5, 9, 40, -1])
 def test_truncated_snapshot_is_refused(cut: int) -> None:
     with pytest.raises(SnapshotFormatError, match=r"truncated|corrupt"):
-        unpack(pack(whole())[:cut])
+        unpack(pack(full_snapshot())[:cut])
 
 
 def test_a_snapshot_of_an_unknown_format_is_refused() -> None:
-    packed = bytearray(pack(whole()))
+    packed = bytearray(pack(full_snapshot()))
     packed[5] = 99
     with pytest.raises(SnapshotFormatError, match="format 99"):
         unpack(bytes(packed))
@@ -85,7 +84,7 @@ def test_invalid_snapshot_is_refused() -> None:
 
 
 def test_full_snapshot_loads_all_parts() -> None:
-    change = SnapshotAssembler().load(whole(number=3))
+    change = SnapshotAssembler().load(full_snapshot(number=3))
     assert change.number == 3
     assert isinstance(change.config, WorkerConfig)
     assert change.upstreams is not None
@@ -97,8 +96,8 @@ def test_full_snapshot_loads_all_parts() -> None:
 
 def test_commit_reports_only_changed_parts() -> None:
     assembly = SnapshotAssembler()
-    assembly.load(whole())
-    assembly.put("verdicts", b'{"app":{"10.0.0.1:80":"unhealthy"}}')
+    assembly.load(full_snapshot())
+    assembly.put("health", b'{"app":{"10.0.0.1:80":"unhealthy"}}')
     change = assembly.commit(2)
     assert change.config is None
     assert change.upstreams is None
@@ -108,7 +107,7 @@ def test_commit_reports_only_changed_parts() -> None:
 
 def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
     assembly = SnapshotAssembler()
-    before = assembly.load(whole()).upstreams
+    before = assembly.load(full_snapshot()).upstreams
     assembly.put("upstream/app/1", upstream_part("app", 1, "10.0.0.9:80"))
     after = assembly.commit(2).upstreams
     assert before is not None
@@ -119,7 +118,7 @@ def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
 
 def test_dropped_parts_are_removed() -> None:
     assembly = SnapshotAssembler()
-    assembly.load(whole())
+    assembly.load(full_snapshot())
     assembly.remove_part("upstream/api/0")
     change = assembly.commit(2)
     assert change.upstreams is not None
@@ -130,28 +129,28 @@ def test_dropped_parts_are_removed() -> None:
 def test_loading_drops_parts_missing_from_the_snapshot() -> None:
     assembly = SnapshotAssembler()
     assembly.put("upstream/old/0", upstream_part("old", 0, "10.0.0.1:80"))
-    change = assembly.load(whole())
+    change = assembly.load(full_snapshot())
     assert change.upstreams is not None
     assert "old" not in change.upstreams
 
 
 def test_control_parts_are_not_for_workers() -> None:
     assembly = SnapshotAssembler()
-    assembly.load(whole())
-    assert set(assembly.digests) == set(whole().worker_parts())
+    assembly.load(full_snapshot())
+    assert set(assembly.digests) == set(full_snapshot().worker_parts())
 
 
 def test_unknown_additions_from_a_newer_version_are_ignored() -> None:
     """After an upgrade is rolled back, the older version starts with the newer one's snapshot."""
-    parts = dict(whole().parts)
+    parts = dict(full_snapshot().parts)
     parts["config"] = parts["config"].replace(b'{"node"', b'{"news":[1],"node"')
     change = SnapshotAssembler().load(ConfigSnapshot(1, 7, parts | {"news": b'{"a":1}'}))
-    assert change == SnapshotAssembler().load(whole())
+    assert change == SnapshotAssembler().load(full_snapshot())
 
 
 def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
     assembly = SnapshotAssembler()
-    assembly.put("verdicts", b"{}")
+    assembly.put("health", b"{}")
     with pytest.raises(InternalError, match="before it had received all"):
         assembly.commit(1)
 
@@ -160,7 +159,7 @@ def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
 
 
 @pytest.mark.parametrize(
-    ("address", "answer"),
+    ("address", "expected"),
     [
         ("10.0.0.1:80", False),
         ("[::1]:80", False),
@@ -171,8 +170,8 @@ def test_commit_of_an_incomplete_snapshot_is_an_internal_error() -> None:
         ("1.2.3.example4:80", True),
     ],
 )
-def test_host_names_are_distinguished_from_other_addresses(address: str, answer: bool) -> None:
-    assert endpoints.needs_resolving(address) is answer
+def test_host_names_are_distinguished_from_other_addresses(address: str, expected: bool) -> None:
+    assert endpoints.needs_resolving(address) is expected
 
 
 @pytest.mark.parametrize(
@@ -222,16 +221,19 @@ def test_endpoints_of_a_backend() -> None:
     ("counts", "weights"), [((1, 1), (1, 1)), ((1, 2), (2, 1)), ((2, 3), (3, 2)), ((0, 4), (4, 1))]
 )
 def test_a_weight_is_shared_evenly_by_integers(counts: tuple[int, ...], weights: tuple[int, ...]) -> None:
-    scale = editions.endpoint_weight_multiplier(counts)
-    assert tuple(editions.endpoint_weight(1, count or 1, scale) for count in counts) == weights
+    scale = config_snapshot.endpoint_weight_multiplier(counts)
+    assert tuple(config_snapshot.endpoint_weight(1, count or 1, scale) for count in counts) == weights
 
 
 def test_weight_scale_is_bounded_and_preserves_ratios() -> None:
-    scale = editions.endpoint_weight_multiplier(range(1, 65))
-    assert scale == editions.SCALE_MAX
-    shares = [64 * editions.endpoint_weight(1, 64, scale), editions.endpoint_weight(1, 1, scale)]
+    scale = config_snapshot.endpoint_weight_multiplier(range(1, 65))
+    assert scale == config_snapshot.SCALE_MAX
+    shares = [
+        64 * config_snapshot.endpoint_weight(1, 64, scale),
+        config_snapshot.endpoint_weight(1, 1, scale),
+    ]
     assert abs(shares[0] / shares[1] - 1) < 0.01
-    assert editions.endpoint_weight(0, 3, scale) == 0
+    assert config_snapshot.endpoint_weight(0, 3, scale) == 0
 
 
 # Composition
@@ -277,13 +279,6 @@ def test_file_backends_serve_until_the_registry_has_the_upstream() -> None:
         "bare": (),
     }
     assert snapshot.revision == 9
-
-
-def test_upstream_part_has_the_keys_that_other_versions_read() -> None:
-    """An upgrade is rolled back by upgrading to the previous version."""
-    config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
-    part = compose(SnapshotBuilder("n", "lb-0"), config, Registry("r", 9)).parts["upstream/app/0"]
-    assert {"upstream", "index", "revision", "endpoints"} <= orjson.loads(part).keys()
 
 
 def test_empty_registry_upstream_overrides_the_file() -> None:
@@ -346,27 +341,32 @@ def test_worker_config_reflects_the_config() -> None:
         },
         access_log={"output": "off", "redact": "query"},
     )
-    plans = SnapshotAssembler().load(compose(SnapshotBuilder("n", "lb-0"), config, Registry("r"))).config
-    assert plans is not None
-    assert (plans.node, plans.via) == ("n", "lb-0")
-    assert plans.listeners[0].addresses == ("127.0.0.1:8080",)
-    assert plans.listeners[0].limits.header_size == 32 * 1024
-    assert plans.routes[0].hosts == ("api.example.com",)
-    assert plans.routes[0].headers == (("x-canary", "1"),)
-    assert plans.routes[0].split == (("app", 0.75), ("api", 0.25))
-    assert (plans.routes[0].upstream, plans.routes[0].timeout) == (None, 2.0)
-    assert plans.routes[1].respond == Respond(308, "/new")
-    assert [(each.name, each.path) for each in plans.routes[1:]] == [
+    worker_config = (
+        SnapshotAssembler().load(compose(SnapshotBuilder("n", "lb-0"), config, Registry("r"))).config
+    )
+    assert worker_config is not None
+    assert (worker_config.node, worker_config.via) == ("n", "lb-0")
+    assert worker_config.listeners[0].addresses == ("127.0.0.1:8080",)
+    assert worker_config.listeners[0].limits.header_size == 32 * 1024
+    assert worker_config.routes[0].hosts == ("api.example.com",)
+    assert worker_config.routes[0].headers == (("x-canary", "1"),)
+    assert worker_config.routes[0].split == (("app", 0.75), ("api", 0.25))
+    assert (worker_config.routes[0].upstream, worker_config.routes[0].timeout) == (None, 2.0)
+    assert worker_config.routes[1].respond == Respond(308, "/new")
+    assert [(each.name, each.path) for each in worker_config.routes[1:]] == [
         ("b", "=/old"),
         ("c", "/v1"),
         ("c", "/v2"),
     ]
-    assert [each.checked for each in plans.upstreams] == [True, False, True]
-    assert plans.upstreams[0].drain.soft == 1.0
-    assert plans.upstreams[0].panic_threshold == 0.5
-    assert (plans.upstreams[1].balance, plans.upstreams[1].host_header) == ("round_robin", "backend")
-    assert plans.upstreams[2].retries.attempts == 3
-    assert plans.access_log.redact == ("query",)
+    assert [each.checked for each in worker_config.upstreams] == [True, False, True]
+    assert worker_config.upstreams[0].drain.soft == 1.0
+    assert worker_config.upstreams[0].panic_threshold == 0.5
+    assert (worker_config.upstreams[1].balance, worker_config.upstreams[1].host_header) == (
+        "round_robin",
+        "backend",
+    )
+    assert worker_config.upstreams[2].retries.attempts == 3
+    assert worker_config.access_log.redact == ("query",)
 
 
 def test_unchanged_parts_are_reused() -> None:
@@ -377,7 +377,7 @@ def test_unchanged_parts_are_reused() -> None:
     statuses = {"api": {"10.0.0.1:80": Health.UNHEALTHY}}
     second = compose(composer, config, registry, health=statuses)
     changed = {name for name in first.parts if first.parts[name] is not second.parts[name]}
-    assert changed == {"verdicts"}
+    assert changed == {"health"}
     resolved = {"a.example:80": ("10.0.0.5:80",)}
     third = compose(composer, config, registry, health=statuses, resolved=resolved)
     changed = {name for name in first.parts if second.parts[name] is not third.parts[name]}
@@ -390,7 +390,7 @@ def test_thousand_backends_are_composed_quickly_into_two_parts() -> None:
     backends = [entry(f"10.0.{index // 250}.{index % 250}:80") for index in range(1000)]
     registry = Registry("r", 1, {"app": upstream_of(*backends)})
     snapshot = compose(composer, config, registry)
-    assert set(snapshot.worker_parts()) == {"config", "upstream/app/0", "upstream/app/1", "verdicts"}
+    assert set(snapshot.worker_parts()) == {"config", "upstream/app/0", "upstream/app/1", "health"}
     assert [each.key for each in served(snapshot)["app"]] == [each.key for each in backends]
     backends[700] = entry(backends[700].key, revision=2, weight=5)
     registry = Registry("r", 2, {"app": upstream_of(*backends)})
@@ -401,13 +401,12 @@ def test_thousand_backends_are_composed_quickly_into_two_parts() -> None:
     assert after.parts["upstream/app/1"] != snapshot.parts["upstream/app/1"]
 
 
-def test_a_starting_endpoint_is_written_so_that_older_workers_can_read_it() -> None:
+def test_a_starting_endpoint_is_told_apart_from_an_unhealthy_one() -> None:
     statuses = {"app": {"10.0.0.1:80": Health.STARTING, "10.0.0.2:80": Health.UNHEALTHY}}
 
-    body = _encode_health(statuses)
+    inputs = SnapshotInputs(config_of({"app": {"backends": []}}), Registry("r"), health=statuses)
 
-    assert decode_health(body) == statuses
-    assert b'"starting"' not in body
+    assert decode_health(SnapshotBuilder("n", "lb-0").build(inputs, 1).parts["health"]) == statuses
 
 
 # Large configs
@@ -462,7 +461,7 @@ def test_renewal_reuses_the_routes_and_the_router() -> None:
 
 def test_abandoned_config_is_not_stored() -> None:
     assembler = SnapshotAssembler()
-    assembler.load(whole())
+    assembler.load(full_snapshot())
     before = dict(assembler.digests)
     body = SnapshotBuilder("n", "lb-0").build(with_certificate(large_config(100), "old"), 2).parts["config"]
 

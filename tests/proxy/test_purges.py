@@ -135,7 +135,3 @@ def test_gap_in_the_purge_history_invalidates_older_responses() -> None:
 
     assert is_purged(history, 15.0, "x")
     assert not is_purged(history, 20.0, "x")
-
-
-def test_unix_times_from_an_older_version_are_not_taken_for_monotonic_times() -> None:
-    assert decode_purges(b'[[7, 1800000000.5, "a", "", "", ""]]') == []

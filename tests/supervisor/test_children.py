@@ -13,7 +13,7 @@ from typing import cast
 import pytest
 
 from lb.errors import StartError
-from lb.ipc.channel import Message
+from lb.ipc.supervisor_messages import FromWorker, Hello
 from lb.supervisor.children import (
     BACKOFF_MAX_S,
     HEARTBEAT_TIMEOUT_S,
@@ -28,7 +28,7 @@ from lb.supervisor.children import (
 )
 
 
-def kid(beat_at: float, *, welcomed: bool = True) -> Child:
+def fake_child(beat_at: float, *, welcomed: bool = True) -> Child:
     return cast(Child, SimpleNamespace(heartbeat_at=beat_at, is_initialized=welcomed))
 
 
@@ -52,20 +52,20 @@ def test_backoff_is_capped() -> None:
 
 
 def test_child_without_recent_heartbeats_is_unresponsive() -> None:
-    speaker, hanging, well = kid(99.0), kid(100.0 - HEARTBEAT_TIMEOUT_S - 0.1), kid(98.0)
-    starting = kid(0.0, welcomed=False)
+    sender, hanging, well = fake_child(99.0), fake_child(100.0 - HEARTBEAT_TIMEOUT_S - 0.1), fake_child(98.0)
+    starting = fake_child(0.0, welcomed=False)
 
-    assert find_hung_children([speaker, hanging, well, starting], speaker, 100.0) == [hanging]
+    assert find_hung_children([sender, hanging, well, starting], sender, 100.0) == [hanging]
 
 
 def test_machine_stall_marks_no_child_unresponsive() -> None:
-    speaker, other = kid(50.0), kid(50.0)
+    sender, other = fake_child(50.0), fake_child(50.0)
 
-    assert find_hung_children([speaker, other], speaker, 100.0) == []
+    assert find_hung_children([sender, other], sender, 100.0) == []
     # The speaker merely resumed first.
-    assert find_hung_children([speaker, other], speaker, 100.1) == []
-    assert find_hung_children([speaker, other], speaker, 102.0) == []
-    assert find_hung_children([speaker, other], other, 102.1) == []
+    assert find_hung_children([sender, other], sender, 100.1) == []
+    assert find_hung_children([sender, other], sender, 102.0) == []
+    assert find_hung_children([sender, other], other, 102.1) == []
 
 
 def test_heartbeat_timeout_starts_at_the_first_message() -> None:
@@ -74,17 +74,17 @@ def test_heartbeat_timeout_starts_at_the_first_message() -> None:
     child.loop = cast(asyncio.AbstractEventLoop, SimpleNamespace(time=lambda: 100.0))
     child.stage, child.heartbeat_at = ChildStage.STARTED, 0.0
 
-    def welcome(heard: Child, *_: object) -> None:
-        heard.stage = ChildStage.INITIALIZED
+    def initialise(each: Child, *_: object) -> None:
+        each.stage = ChildStage.INITIALIZED
 
-    child._on_message = welcome
-    child._on_channel_message(cast(Message, {"kind": "hello"}), [])
+    child._on_message = initialise
+    child._on_channel_message(Hello("build"), [])
 
-    speaker = kid(101.0)
+    sender = fake_child(101.0)
 
-    assert find_hung_children([child], speaker, 102.0) == []
-    speaker.heartbeat_at = 110.0
-    assert find_hung_children([child], speaker, 111.0) == [child]
+    assert find_hung_children([child], sender, 102.0) == []
+    sender.heartbeat_at = 110.0
+    assert find_hung_children([child], sender, 111.0) == [child]
 
 
 async def test_child_that_cannot_be_monitored_is_not_left_running(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,8 +92,8 @@ async def test_child_that_cannot_be_monitored_is_not_left_running(monkeypatch: p
     started = list[subprocess.Popen[bytes]]()
 
     def start(_: list[str], fd: int) -> subprocess.Popen[bytes]:
-        words = [sys.executable, "-c", "import sys; sys.stdin.read()"]
-        started.append(subprocess.Popen(words, stdin=subprocess.PIPE))
+        args = [sys.executable, "-c", "import sys; sys.stdin.read()"]
+        started.append(subprocess.Popen(args, stdin=subprocess.PIPE))
         return started[-1]
 
     def none_left(_: int) -> int:
@@ -101,7 +101,7 @@ async def test_child_that_cannot_be_monitored_is_not_left_running(monkeypatch: p
 
     monkeypatch.setattr("lb.supervisor.children.open_pidfd", none_left)
     with pytest.raises(OSError, match="Too many open files"):
-        Child("worker 0", [], lambda *_: None, lambda _: None, start)
+        Child("worker 0", [], FromWorker, lambda *_: None, lambda _: None, start)
     assert started[0].pid not in RUNNING_PIDS
     with started[0] as process:
         assert process.wait(20) == -signal.SIGKILL

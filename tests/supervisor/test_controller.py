@@ -7,18 +7,19 @@ from typing import Any, cast
 
 import pytest
 
+from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.supervisor.controller import ControllerManager
 from lb.supervisor.state import Phase
 
 
 @pytest.mark.parametrize(
-    ("phase", "said"), [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])]
+    ("phase", "expected"), [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])]
 )
-async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[str]) -> None:
+async def test_reload_ends_when_its_controller_exits(phase: Phase, expected: list[str]) -> None:
     """Otherwise systemd would wait for the reload forever and start no other."""
-    told = list[str]()
-    supervisor = SimpleNamespace(on_reload_start=lambda: None, on_reload_end=told.append)
+    errors = list[str]()
+    supervisor = SimpleNamespace(on_reload_start=lambda: None, on_reload_end=errors.append)
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
     instance = SimpleNamespace(phase=phase, controller=None, controller_standby=False, loop=loop)
     control = ControllerManager(*cast(Any, (instance, None, supervisor)))
@@ -27,14 +28,16 @@ async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[st
         name="the controller", pid=1, status=1, started=0.0, describe_exit=lambda: end
     )
 
-    control._on_reload_start(child, {}, [])
+    control._on_message(child, msg.ReloadStarted(), [])
     control._on_exit(child)
     control._on_exit(child)
 
-    assert told == said
+    assert errors == expected
 
-    control._on_reload_end(child, {"error": ""}, [])
-    assert told[len(said) :] == ([""] if phase is Phase.SERVING else []), "who stops is not ready"
+    control._on_message(child, msg.ReloadFinished(""), [])
+    assert errors[len(expected) :] == ([""] if phase is Phase.SERVING else []), (
+        "a stopping instance is not ready"
+    )
 
 
 async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
@@ -51,7 +54,7 @@ async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
 
     control._on_exit(child)
     assert control.disk_failed
-    control._on_ready(child, {"in_doubt": True}, [])
+    control._on_message(child, msg.ControllerReady(log_halted=True), [])
     assert control.disk_failed
-    control._on_ready(child, {"in_doubt": False}, [])
+    control._on_message(child, msg.ControllerReady(log_halted=False), [])
     assert not control.disk_failed

@@ -7,25 +7,26 @@ from typing import Any
 
 import pytest
 
+from lb.ipc.supervisor_messages import Heartbeat
 from lb.supervisor import Supervisor
 from lb.supervisor.state import Phase
 
 
 @pytest.mark.parametrize(
-    ("phase", "ended"),
+    ("phase", "is_killed"),
     [(Phase.SERVING, True), (Phase.GRACE, True), (Phase.DRAINING, True), (Phase.TAKING_OVER, False)],
 )
-def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
+def test_hung_worker_does_not_delay_a_stop(phase: Phase, is_killed: bool) -> None:
     killed = list[str]()
 
-    def child(name: str, beat_at: float) -> Any:
+    def child(name: str, heartbeat_at: float) -> Any:
         kill = lambda: killed.append(name)  # noqa: E731
-        return SimpleNamespace(name=name, pid=1, is_initialized=True, heartbeat_at=beat_at, kill=kill)
+        return SimpleNamespace(name=name, pid=1, is_initialized=True, heartbeat_at=heartbeat_at, kill=kill)
 
-    hangs, speaks = child("hangs", 100.0), child("speaks", 199.0)
+    hung, responsive = child("hung", 100.0), child("responsive", 199.0)
     loop = SimpleNamespace(time=lambda: 200.0)
-    instance = SimpleNamespace(phase=phase, loop=loop, children=lambda: [hangs, speaks])
+    instance = SimpleNamespace(phase=phase, loop=loop, children=lambda: [hung, responsive])
     supervisor: Any = SimpleNamespace(_instance=instance)
-    Supervisor.on_heartbeat(supervisor, speaks, {"asked": False})
+    Supervisor.on_heartbeat(supervisor, responsive, Heartbeat(probed=False))
 
-    assert killed == ["hangs"] * ended
+    assert killed == ["hung"] * is_killed

@@ -22,8 +22,8 @@ class Loop:
     def time(self) -> float:
         return self.now
 
-    def call_later(self, seconds: float, act: Callable[[], None]) -> None:
-        self._due.append((self.now + seconds, act))
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._due.append((self.now + seconds, callback))
 
     def advance(self, seconds: float) -> None:
         until = self.now + seconds
@@ -35,7 +35,7 @@ class Loop:
         self.now = until
 
 
-def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Shutdown]:
+def make_shutdown(loop: Loop, timeouts: list[float], mode: str) -> tuple[Any, Shutdown]:
     """Return an instance shortly after an upgrade, and the object that stops it."""
     instance: Any = SimpleNamespace(
         loop=loop,
@@ -43,28 +43,28 @@ def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Shutdown]
         grace=0.0,
         drain=30.0,
         new_supervisor=None,
-        managed=who == "managed",
-        stay_alive=who == "stays",
+        managed=mode == "managed",
+        stay_alive=mode == "stay alive",
         predecessor_until=120.0,
         probed_at=0.0,
         children=list,
         workers=lambda: ["one"],
         sockets=SimpleNamespace(listeners=list, close_addresses=len),
     )
-    supervisor = SimpleNamespace(on_shutdown_start=told.append)
+    supervisor = SimpleNamespace(on_shutdown_start=timeouts.append)
     workers = SimpleNamespace(drain=lambda: None)
     return instance, Shutdown(*cast(Any, (instance, workers, supervisor)))
 
 
-@pytest.mark.parametrize("who", ["managed", "stays", ""])
-def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(who: str) -> None:
+@pytest.mark.parametrize("mode", ["managed", "stay alive", ""])
+def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(mode: str) -> None:
     """systemd kills all processes when the main one exits. New clients are served meanwhile."""
-    loop, told = Loop(), list[float]()
-    instance, stopping = stopping_of(loop, told, who)
-    stopping.stop(None)
+    loop, timeouts = Loop(), list[float]()
+    instance, shutdown = make_shutdown(loop, timeouts, mode)
+    shutdown.stop(None)
     loop.advance(10.0)
-    assert instance.phase is (Phase.GRACE if who else Phase.DRAINING)
-    assert told[0] > (50.0 if who else 30.0), "systemd is notified of the timeout"
+    assert instance.phase is (Phase.GRACE if mode else Phase.DRAINING)
+    assert timeouts[0] > (50.0 if mode else 30.0), "systemd is notified of the timeout"
 
     instance.predecessor_until = None  # The predecessor's clients have left.
     loop.advance(1.0)
@@ -72,10 +72,10 @@ def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(who: str) -> 
 
 
 def test_explicit_stop_timeout_also_applies_to_the_predecessor() -> None:
-    loop, told = Loop(), list[float]()
-    instance, stopping = stopping_of(loop, told, "managed")
-    stopping.stop(1.0)
+    loop, timeouts = Loop(), list[float]()
+    instance, shutdown = make_shutdown(loop, timeouts, "managed")
+    shutdown.stop(1.0)
     loop.advance(1.0 + DRAIN_MARGIN + 2 * POLL_INTERVAL_S)
 
     assert instance.phase is Phase.DRAINING
-    assert told[0] < 20.0
+    assert timeouts[0] < 20.0

@@ -38,42 +38,42 @@ class Loop:
     ("after", "done"), [(DUPLICATE_STOP_S / 2, []), (DUPLICATE_STOP_S * 2, ["stop now"])]
 )
 def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str]) -> None:
-    loop, said = Loop(), list[str]()
+    loop, calls = Loop(), list[str]()
     instance = SimpleNamespace(loop=loop, phase=Phase.TAKING_OVER, sockets=SimpleNamespace())
     instance.predecessor_until = None
-    stopping = SimpleNamespace(stop_now=lambda: said.append("stop now"))
-    upgrading = SimpleNamespace(is_done=False)
+    shutdown = SimpleNamespace(stop_now=lambda: calls.append("stop now"))
+    upgrader = SimpleNamespace(is_done=False)
     old, new = make_channel_sockets()
     with closing(old):
-        parts = (instance, None, None, stopping, upgrading)
-        taking = Takeover(new.detach(), *cast(Any, parts))
-        assert not taking.is_duplicate_stop(forwarded=False)
+        parts = (instance, None, None, shutdown, upgrader)
+        takeover = Takeover(new.detach(), *cast(Any, parts))
+        assert not takeover.is_duplicate_stop(forwarded=False)
         instance.phase = Phase.DRAINING  # In-flight requests are finishing.
         loop.now += after
         old.send(b'{"kind":"stop"}')
         loop.readable()
     loop.readable()  # The channel sees that its peer closed, and closes too.
-    assert said == done
+    assert calls == done
 
 
 def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
-    left = list[int]()
+    slot_counts = list[int]()
     instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING_OVER, sockets=SimpleNamespace(slots=4))
     instance.slots, instance.predecessor_until = [None] * 4, None
-    stopping = SimpleNamespace(drain_for_handover=left.append)
+    shutdown = SimpleNamespace(drain_for_handover=slot_counts.append)
     control = SimpleNamespace(hand_over=lambda *_: None)
     old, new = make_channel_sockets()
     with closing(old):
-        upgrading = SimpleNamespace(is_done=False)
-        parts = (instance, None, control, stopping, upgrading)
-        taking = Takeover(new.detach(), *cast(Any, parts))
-        send_fds(old, [b'{"kind":"metrics","state":"current"}'], [old.fileno()] * 2)
+        upgrader = SimpleNamespace(is_done=False)
+        parts = (instance, None, control, shutdown, upgrader)
+        takeover = Takeover(new.detach(), *cast(Any, parts))
+        send_fds(old, [b'{"kind":"counters","retired":false}'], [old.fileno()] * 2)
         old.send(b'{"kind":"abort"}')
         instance.loop.readable()
         instance.phase = Phase.DRAINING
-        close_fds(taking._current)
+        close_fds(takeover._current)
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.
-    assert left == [2]
+    assert slot_counts == [2]
 
 
 def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
@@ -89,8 +89,8 @@ def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
         supervisor = SimpleNamespace(_takeover=takeover, _instance=instance, _shutdown=shutdown)
         Supervisor.on_stop_request(cast(Any, supervisor), 1.0)
         assert stops == []
-        assert [json.loads(old.recv(1000))["kind"] for _ in range(2)] == ["hello", "stopping"]
-        old.send(b'{"kind":"yours"}')
+        assert [json.loads(old.recv(1000))["kind"] for _ in range(2)] == ["hello", "stop-request"]
+        old.send(b'{"kind":"handover-complete"}')
         instance.loop.readable()
         instance.predecessor_until = None
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.
@@ -105,5 +105,5 @@ def test_stop_request_during_a_rollback_reaches_the_old_supervisor() -> None:
         instance.phase = Phase.DRAINING
         Supervisor.on_stop_request(cast(Any, SimpleNamespace(_takeover=takeover, _instance=instance)), 1.0)
         assert json.loads(old.recv(1000))["kind"] == "hello"
-        assert json.loads(old.recv(1000)) == {"kind": "stopping", "drain": 1.0}
+        assert json.loads(old.recv(1000)) == {"kind": "stop-request", "drain_timeout_s": 1.0}
     instance.loop.readable()  # The channel sees that its peer closed, and closes too.

@@ -12,7 +12,8 @@ from typing import Any, cast
 
 import pytest
 
-from lb.ipc.channel import Message
+from lb.ipc import supervisor_messages as msg
+from lb.supervisor import handover
 from lb.supervisor.children import Child, Process
 from lb.supervisor.state import Phase
 from lb.supervisor.upgrade_old import Upgrader, UpgradeStep
@@ -26,9 +27,9 @@ if (pid := os.fork()) == 0:
     os._exit(7)
 if "reaped" in sys.argv:
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-socket.send_fds(first, [json.dumps({"kind": "heir", "pid": pid}).encode()], [ours.fileno()])
+socket.send_fds(first, [json.dumps({"kind": "successor", "pid": pid}).encode()], [ours.fileno()])
 ours.close()
-assert b"end" in first.recv(1000)
+assert b"exit" in first.recv(1000)
 assert not theirs.recv(1000)
 if "reaped" in sys.argv:
     os.waitpid(pid, 0)
@@ -44,9 +45,9 @@ if (pid := os.fork()) == 0:
     ours.close()
     theirs.recv(1000)
     os._exit(7)
-first.send(json.dumps({"kind": "leaving"}).encode())
+first.send(json.dumps({"kind": "superseded"}).encode())
 first.recv(1000)
-socket.send_fds(first, [json.dumps({"kind": "heir", "pid": pid}).encode()], [ours.fileno()])
+socket.send_fds(first, [json.dumps({"kind": "successor", "pid": pid}).encode()], [ours.fileno()])
 os.kill(os.getpid(), signal.SIGKILL)
 """
 
@@ -56,26 +57,28 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
         return subprocess.Popen([sys.executable, "-c", KILLED, str(fd)], pass_fds=[fd])
 
     async def work() -> int:
-        ended = asyncio.get_running_loop().create_future()
-        instance = SimpleNamespace(stay_alive=True, set_exit_status=ended.set_result)
-        upgrading = Upgrader(*cast(Any, (instance, None, None, None)))
-        upgrading._step = UpgradeStep.DONE
+        exit_status = asyncio.get_running_loop().create_future()
+        instance = SimpleNamespace(stay_alive=True, set_exit_status=exit_status.set_result)
+        upgrader = Upgrader(*cast(Any, (instance, None, None, None)))
+        upgrader._step = UpgradeStep.DONE
 
-        def hear(child: Child, message: Message, fds: list[int]) -> None:
-            upgrading._on_message(child, message, fds)
-            if message["kind"] == "leaving":
-                child.channel.send("go on")
+        def on_message(child: Child, message: handover.FromNew, fds: list[int]) -> None:
+            upgrader._on_message(child, message, fds)
+            if isinstance(message, handover.Superseded):
+                child.channel.send(handover.Drained())  # Any message lets it continue.
                 # Simulate noticing the exit late.
                 os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
 
-        between = Child("the new supervisor", [], hear, upgrading._on_child_exit, start)
-        upgrading._successor = between
+        between = Child(
+            "the new supervisor", [], handover.FromNew, on_message, upgrader._on_child_exit, start
+        )
+        upgrader._successor = between
         deadline = time.monotonic() + 60.0
-        while upgrading._successor is between or upgrading._old_successor:
+        while upgrader._successor is between or upgrader._old_successor:
             assert time.monotonic() < deadline
             await asyncio.sleep(0.01)
-        upgrading.forward_signal("quit")
-        return cast(int, await asyncio.wait_for(ended, 60.0))
+        upgrader.forward_signal(msg.StopNow())
+        return cast(int, await asyncio.wait_for(exit_status, 60.0))
 
     assert asyncio.run(work()) == 7
 
@@ -83,19 +86,19 @@ def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
 @pytest.mark.parametrize(("step", "drains"), [(UpgradeStep.STARTING, True), (UpgradeStep.WAITING, False)])
 def test_hung_new_process_does_not_block_later_upgrades(step: UpgradeStep, drains: bool) -> None:
     """No other upgrade starts until it exits. Its workers get time to drain first."""
-    later, killed = list[Any](), list[str]()
-    loop = SimpleNamespace(call_later=lambda *words: later.append(words))
+    timers, killed = list[Any](), list[str]()
+    loop = SimpleNamespace(call_later=lambda *args: timers.append(args))
     channel = SimpleNamespace(send=lambda _: None)
     program = SimpleNamespace(channel=channel, kill=lambda: killed.append("it"))
-    about = {"loop": loop, "drain": 30.0, "upgrade": None, "controller": None}
-    instance = SimpleNamespace(new_supervisor=program, **about)
-    upgrading = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(notify_status=len))))
-    upgrading._step = step
-    upgrading._fail("the new workers did not start serving")
+    state = {"loop": loop, "drain": 30.0, "controller": None}
+    instance = SimpleNamespace(new_supervisor=program, **state)
+    upgrader = Upgrader(*cast(Any, (instance, None, None, SimpleNamespace(notify_status=len))))
+    upgrader._step = step
+    upgrader._fail("the new workers did not start serving")
 
-    [(seconds, act, *words)] = later
+    [(seconds, callback, *args)] = timers
     assert (seconds > 30.0) is drains
-    act(*words)
+    callback(*args)
     assert killed == ["it"]
 
 
@@ -103,32 +106,32 @@ async def test_trial_run_without_output_fails_the_upgrade(monkeypatch: pytest.Mo
     """Its exit status may be lost, and would then be read as success."""
     done = subprocess.CompletedProcess([], 0, stdout="", stderr="ImportError: no\n")
     monkeypatch.setattr("lb.supervisor.upgrade_old._run_subprocess", lambda _: done)
-    said = list[str]()
-    instance = SimpleNamespace(config_path="", new_supervisor=None, upgrade=None, controller=None)
-    service = SimpleNamespace(notify_status=said.append)
-    upgrading = Upgrader(*cast(Any, (instance, None, None, service)))
-    upgrading._step = UpgradeStep.PREFLIGHT
-    await upgrading._run_preflight()
+    statuses = list[str]()
+    instance = SimpleNamespace(config_path="", new_supervisor=None, controller=None)
+    service = SimpleNamespace(notify_status=statuses.append)
+    upgrader = Upgrader(*cast(Any, (instance, None, None, service)))
+    upgrader._step = UpgradeStep.PREFLIGHT
+    await upgrader._run_preflight()
 
-    assert "ImportError: no" in said[0]
-    assert upgrading._step is UpgradeStep.NONE
+    assert "ImportError: no" in statuses[0]
+    assert upgrader._step is UpgradeStep.NONE
 
 
-@pytest.mark.parametrize("words", [[], ["reaped"]])
-def test_newest_exit_status_is_known_before_its_predecessor_exits(words: list[str]) -> None:
+@pytest.mark.parametrize("args", [[], ["reaped"]])
+def test_newest_exit_status_is_known_before_its_predecessor_exits(args: list[str]) -> None:
     def start(_: list[str], fd: int) -> Process:
-        return subprocess.Popen([sys.executable, "-c", BETWEEN, str(fd), *words], pass_fds=[fd])
+        return subprocess.Popen([sys.executable, "-c", BETWEEN, str(fd), *args], pass_fds=[fd])
 
     async def work() -> int:
-        ended = asyncio.get_running_loop().create_future()
-        instance = SimpleNamespace(stay_alive=True, set_exit_status=ended.set_result)
-        upgrading = Upgrader(*cast(Any, (instance, None, None, None)))
-        upgrading._step = UpgradeStep.DONE
-        upgrading._successor = Child(
-            "the new supervisor", [], upgrading._on_message, upgrading._on_child_exit, start
+        exit_status = asyncio.get_running_loop().create_future()
+        instance = SimpleNamespace(stay_alive=True, set_exit_status=exit_status.set_result)
+        upgrader = Upgrader(*cast(Any, (instance, None, None, None)))
+        upgrader._step = UpgradeStep.DONE
+        upgrader._successor = Child(
+            "the new supervisor", [], handover.FromNew, upgrader._on_message, upgrader._on_child_exit, start
         )
         async with asyncio.timeout(60):
-            return cast(int, await ended)
+            return cast(int, await exit_status)
 
     assert asyncio.run(work()) == 7
 
@@ -139,16 +142,21 @@ def test_newest_exit_status_is_known_before_its_predecessor_exits(words: list[st
 )
 async def test_stop_request_to_the_new_controller_survives_a_failed_upgrade(events: str) -> None:
     calls = list[object]()
-    child: Any = SimpleNamespace(channel=SimpleNamespace(send=len), describe_exit=lambda: "was killed")
+    child: Any = SimpleNamespace(channel=SimpleNamespace(send=repr), describe_exit=lambda: "was killed")
     loop = asyncio.get_running_loop()
     instance = SimpleNamespace(new_supervisor=child, loop=loop, controller=None, phase=Phase.SERVING)
     control = SimpleNamespace(activate=lambda: calls.append("resume the controller"))
     shutdown = SimpleNamespace(stop=calls.append, advance=lambda: None)
     upgrader = Upgrader(*cast(Any, (instance, control, shutdown, SimpleNamespace(notify_status=len))))
     upgrader._step = UpgradeStep.WAITING
+    messages: dict[str, handover.FromNew] = {
+        "stopping": msg.StopRequest(1.5),
+        "failed": handover.Failed("a test"),
+        "released": handover.Released(),
+    }
     for event in events.split():
         if event == "exit":
             upgrader._on_child_exit(child)
         else:
-            upgrader._on_message(child, {"kind": event, "drain": 1.5, "reason": "a test"}, [])
+            upgrader._on_message(child, messages[event], [])
     assert calls == ["resume the controller", 1.5]

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from lb.ipc.worker_messages import CacheQuery, SimulatedRequest
+from lb.ipc.worker_reports import RequestChanges
 from lb.model import Route, RouteCache
 from lb.proxy.explain_cache import explain_cache
 from wire.cache_harness import (
@@ -86,10 +88,10 @@ def test_sticky_cookie_does_not_prevent_caching(elsewhere: bool) -> None:
 
 
 def explain(
-    proxy: Proxy, first_line: str, *headers: str, changes: dict[str, Any] | None = None
+    proxy: Proxy, first_line: str, *headers: str, changes: RequestChanges | None = None
 ) -> dict[str, Any]:
-    query = {"listener": "web", "route": "shop", "upstream": "app", "client": "127.0.0.1", "changes": changes}
-    query["head"] = "\n".join([first_line, "Host: a", *headers])
+    head = "\n".join([first_line, "Host: a", *headers])
+    query = CacheQuery(SimulatedRequest(head, "127.0.0.1", "http", "web", "shop", "app"), changes)
     result: dict[str, Any] = proxy.call(
         lambda: explain_cache(proxy.server.worker, proxy.server.config, query)
     )
@@ -137,7 +139,7 @@ def test_explanation_includes_the_changes_that_plugins_make() -> None:
         install(proxy, {"login": hooks})
         ask(proxy)
         for user, result in (("ann", "hit"), ("bob", "miss")):
-            changes = {"headers": {"x-user": [user]}, "target": "/inner", "host": ""}
+            changes: RequestChanges = {"headers": {"x-user": [user]}, "target": "/inner", "host": ""}
             assert explain(proxy, "GET /", changes=changes)["result"] == result
 
 

@@ -401,10 +401,10 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
     "https backend": (https(response_script(response())), ask),
     "https backend that closes": (https(closing), ask),
     "https backend that resets": (https(resetting), ask),
-    "https backend of another name": (https(closing, by_tls(name="other.example")), ask),
+    "https backend of another name": (https(closing, by_tls(server_name="other.example")), ask),
     "https backend, tunnel": (https(echoing), talk_in_tunnel),
     "http2 backend of another name": (
-        https(one_stream, replace(by_tls(name="other.example"), protocol="h2"), "h2"), ask),
+        https(one_stream, replace(by_tls(server_name="other.example"), protocol="h2"), "h2"), ask),
     "http2 backend": (serve(one_stream, upstream=H2), ask),
     "http2 backend by tls": (https(one_stream, replace(BY_TLS, protocol="h2"), "h2"), ask),
     "no http2 backend": (serve(closing, upstream=H2), ask),

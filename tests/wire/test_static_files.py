@@ -113,7 +113,7 @@ def test_no_path_spelling_escapes_the_directory(trap: Path) -> None:
             for spelling in SPELLINGS:
                 status, _, body = ask(proxy, f"/s/{spelling}")
                 assert (status in (400, 404), b"secret" in body) == (True, False), spelling
-    with serving(trap, private=private, links=True) as proxy:
+    with serving(trap, private=private, external_symlinks=True) as proxy:
         assert ask(proxy, "/s/out.txt")[2] == b"secret"
         assert ask(proxy, "/s/own/lb.toml")[0] == 404
 
@@ -255,14 +255,14 @@ def test_etag_of_a_large_file_is_shared_by_its_copies_but_not_by_other_versions(
 
 
 def test_deep_links_work_for_clients_that_accept_anything(workdir: Path) -> None:
-    with serving(workdir, missing="index.html") as proxy:
+    with serving(workdir, fallback="index.html") as proxy:
         for target in ("/s/products/7", "/s/repo/a%2Fb"):
             assert ask(proxy, target)[::2] == ask(proxy, target, Accept="*/*")[::2] == (200, b"<h1>home</h1>")
         assert ask(proxy, "/s/products/7", Accept="*/*", Sec_Fetch_Dest="script")[0] == 404
 
 
 def test_missing_pages_fall_back_to_the_spa_index(workdir: Path) -> None:
-    with serving(workdir, missing="index.html", cache_control="immutable") as proxy:
+    with serving(workdir, fallback="index.html", cache_control="immutable") as proxy:
         for target in ("/s/users/42", "/s/users/43", "/s/"):
             status, fields, body = ask(proxy, target, Accept="text/html,*/*;q=0.8")
             assert (status, body) == (200, b"<h1>home</h1>")
@@ -334,7 +334,7 @@ def test_html_pages_are_never_immutable(workdir: Path) -> None:
 
 def test_fallback_named_404_html_has_status_404(workdir: Path) -> None:
     (workdir / "404.html").write_text("lost")
-    with serving(workdir, missing="404.html") as proxy:
+    with serving(workdir, fallback="404.html") as proxy:
         status, fields, body = ask(proxy, "/s/users/42", Accept="text/html")
         assert (status, body) == (404, b"lost")
         known = {"If-None-Match": fields["etag"], "Range": "bytes=0-1", "Accept": "text/html"}
@@ -484,7 +484,7 @@ def test_rollout_config_serves_only_world_readable_files(workdir: Path) -> None:
     for each in (place, *place.parents):
         if Path(tempfile.gettempdir()) in each.parents:
             each.chmod(0o755)
-    with serving(workdir, public=True) as proxy:
+    with serving(workdir, public_files=True) as proxy:
         assert ask(proxy, "/s/a.css")[0] == 200
         place.chmod(0o640)
         until(lambda: ask(proxy, "/s/a.css")[0] == 403, "a refusal")

@@ -85,7 +85,7 @@ def test_sni_selects_the_certificate(name: str | None, expected: str) -> None:
 def test_an_old_version_is_refused_with_an_alert(name: str | None) -> None:
     context = trusting_context()
     context.maximum_version = ssl.TLSVersion.TLSv1_2
-    with serving(replace(TLS, minimum="1.3")) as (proxy, _):
+    with serving(replace(TLS, tls_min="1.3")) as (proxy, _):
         with pytest.raises(ssl.SSLError, match="ALERT_PROTOCOL_VERSION"), connected(proxy, name, context):
             pass
         until(lambda: handshakes(proxy, "failed") == 1, "a count")

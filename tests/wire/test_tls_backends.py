@@ -40,7 +40,7 @@ def test_tls_backend_connections_are_pooled() -> None:
     ("cert", "host", "tls", "words"),
     [
         (BACKEND, "wrong.example", {}, "hostname mismatch"),
-        (BACKEND, "127.0.0.1", {"name": "wrong.example"}, "hostname mismatch"),
+        (BACKEND, "127.0.0.1", {"server_name": "wrong.example"}, "hostname mismatch"),
         (UNTRUSTED_CERT, "client.example", {}, "unable to get local issuer certificate"),
         (BACKEND, "127.0.0.1", {"ca": ""}, "unable to get local issuer certificate"),
     ],
@@ -66,7 +66,7 @@ def test_backend_that_fails_verification_gets_no_request(
 def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str) -> None:
     with (
         tls_origin(response_script(response())) as origin,
-        Proxy([tls_endpoint(origin, host)], upstream=upstream(name=name), material=PEM_FILES) as proxy,
+        Proxy([tls_endpoint(origin, host)], upstream=upstream(server_name=name), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -120,9 +120,7 @@ def test_verify_false_accepts_any_certificate() -> None:
 def test_backend_can_require_a_client_certificate(certificate: str) -> None:
     with (
         tls_origin(response_script(response()), asks=True) as origin,
-        Proxy(
-            [tls_endpoint(origin)], upstream=upstream(certificate=certificate), material=PEM_FILES
-        ) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(cert=certificate), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(GET)
@@ -246,7 +244,7 @@ def test_new_connection_resumes_the_previous_session(version: ssl.TLSVersion) ->
             until(lambda: proxy.idle == 0, "the connection gone")
         assert reused == [False, True, True]
         # A session from the old TLS settings is not resumed.
-        policy = upstream(name="backend.example")
+        policy = upstream(server_name="backend.example")
         proxy.install(replace(proxy._plans, upstreams=(policy,)))
         sock.sendall(GET)
         assert read_response(sock)[1] == b"ok"
@@ -284,7 +282,7 @@ def asking(host: str) -> bytes:
 def test_sni_can_follow_the_request_host() -> None:
     with (
         Sites("a.example", "b.example") as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=PEM_FILES) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(server_name="host"), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for host in ("a.example", "B.example:8443", "a.example.", "b.example", "127.0.0.1"):
@@ -297,7 +295,7 @@ def test_sni_can_follow_the_request_host() -> None:
 def test_bogus_client_host_does_not_count_against_the_backend() -> None:
     with (
         Sites("a.example") as origin,
-        Proxy([tls_endpoint(origin)], upstream=upstream(name="host"), material=PEM_FILES) as proxy,
+        Proxy([tls_endpoint(origin)], upstream=upstream(server_name="host"), material=PEM_FILES) as proxy,
         proxy.connect() as sock,
     ):
         for host, status in (("a.example", b"200"), ("." * 9, b"200"), ("made-up.example", b"502")):
@@ -329,7 +327,7 @@ def rejecting_origin() -> Origin:
 def test_alert_after_the_handshake_is_logged_by_name(
     protocol: str, certificate: str, alert: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    policy = replace(upstream(certificate=certificate), protocol=protocol)
+    policy = replace(upstream(cert=certificate), protocol=protocol)
     with (
         rejecting_origin() as origin,
         Proxy([tls_endpoint(origin)], upstream=policy, material=PEM_FILES) as proxy,

@@ -5,6 +5,7 @@ from typing import Annotated, NotRequired, Required
 from typing_extensions import TypedDict
 
 from lb.admin.json_schema import SchemaKeywords
+from lb.ipc.worker_reports import ClientTraffic
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import RolloutStage
 from lb.support.json_types import JsonDict
@@ -242,13 +243,9 @@ class ClientBlock(TypedDict):
     changed: ChangeStamp
 
 
-class Client(TypedDict):
+class Client(ClientTraffic):
     """The traffic of a client IP address or network, summed over all instances."""
 
-    client: str
-    requests_per_s: float
-    failures_per_s: float
-    connections: int
     blocked: ClientBlock | None
 
 

@@ -5,6 +5,7 @@ from typing import NotRequired
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.registry import BackendHealth, BackendState
+from lb.ipc.worker_reports import AccessRecord, WorkerCacheState
 
 
 class RouteMatch(TypedDict):
@@ -38,26 +39,6 @@ class PluginResult(TypedDict):
     status: int | None
 
 
-class CachedEntry(TypedDict):
-    """A cached response, which stays fresh for `ttl_s` more seconds."""
-
-    status: int
-    age_s: int
-    ttl_s: int
-    bytes: int
-
-
-class WorkerCacheState(TypedDict):
-    """What one worker's cache would do. `reason` is why the last response was not cached."""
-
-    worker: int
-    upstream: str
-    result: str
-    detail: str
-    entry: CachedEntry | None
-    reason: str
-
-
 class Routing(TypedDict, total=False):
     """The reasons for a routing decision, and the state of the selected upstream."""
 
@@ -87,45 +68,8 @@ class Explanation(Routing):
     cache: NotRequired[list[WorkerCacheState]]
 
 
-class Attempt(TypedDict):
-    """One attempt to send a request to a backend."""
-
-    backend: str
-    endpoint: NotRequired[str]
-    duration_ms: float
-    outcome: str
-
-
-class Request(Routing):
+class Request(Routing, AccessRecord):
     """A request's access log record. Only a lookup by ID adds the routing fields."""
-
-    ts: str
-    id: str
-    node: str
-    worker: int
-    listener: str
-    client: str
-    method: str
-    scheme: str
-    host: str
-    path: str
-    query: str
-    proto: str
-    status: int
-    duration_ms: float
-    connect_ms: float | None
-    first_byte_ms: float | None
-    bytes_in: int
-    bytes_out: int
-    route: str
-    upstream: str
-    backend: str
-    tries: list[Attempt]
-    reused: bool
-    outcome: str
-    plugin: NotRequired[str]
-    cache: NotRequired[str]
-    closed_by: NotRequired[str]
 
 
 class Requests(TypedDict):

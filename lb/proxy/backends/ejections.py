@@ -12,9 +12,10 @@ import logging
 import random
 from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from lb.balance.outlier import Ejection, Ejections
+from lb.ipc.worker_messages import EjectionReport, EndpointRecovered, OutlierDetected
 
 if TYPE_CHECKING:
     from lb.proxy.backends.upstream import LiveUpstream
@@ -23,7 +24,7 @@ log = logging.getLogger(__name__)
 
 UNREPORTED_MAX: Final = 1024  # local decisions that are retained for the next controller
 
-Report = Callable[..., None]
+Report = Callable[[EjectionReport], None]
 
 
 class EjectionReporter:
@@ -34,15 +35,15 @@ class EjectionReporter:
         self._rng = rng
         self._report: Report | None = None
         self._local: dict[str, Ejections] = {}
-        self._unreported: dict[tuple[str, str], dict[str, Any]] = {}
+        self._unreported: dict[tuple[str, str], EjectionReport] = {}
 
     def attach(self, report: Report) -> None:
         """Start reporting to a controller, and send it the decisions that were made without one."""
         self._report = report
         unreported, self._unreported = self._unreported, {}
         self._local.clear()
-        for (upstream, address), fields in unreported.items():
-            report(upstream=upstream, address=address, **fields)
+        for decision in unreported.values():
+            report(decision)
 
     def detach(self) -> None:
         """Make decisions locally, because the controller has disconnected."""
@@ -52,8 +53,9 @@ class EjectionReporter:
         """
         Report that an endpoint had too many consecutive failures, or failed its trial request.
         """
+        report = OutlierDetected(upstream.name, address, cause)
         if self._report is not None:
-            self._report("outlier", upstream=upstream.name, address=address, cause=cause)
+            self._report(report)
             return
         ejections = self._local_ejections(upstream)
         now = monotonic()
@@ -74,12 +76,13 @@ class EjectionReporter:
                 *(upstream.name, address, result.until - now, cause),
                 extra={"upstream": upstream.name, "backend": address},
             )
-            self._apply_local_decision(upstream, address, ejections, kind="outlier", cause=cause)
+            self._apply_local_decision(upstream, ejections, report)
 
     def report_recovery(self, upstream: LiveUpstream, address: str) -> None:
         """Report that an ejected endpoint has passed its trial request."""
+        report = EndpointRecovered(upstream.name, address)
         if self._report is not None:
-            self._report("returned", upstream=upstream.name, address=address)
+            self._report(report)
             return
         ejections = self._local_ejections(upstream)
         if ejections.uneject(address, monotonic()) is not None:
@@ -87,7 +90,7 @@ class EjectionReporter:
             log.info(
                 "%s/%s is no longer ejected: it is responding again", upstream.name, address, extra=context
             )
-            self._apply_local_decision(upstream, address, ejections, kind="returned")
+            self._apply_local_decision(upstream, ejections, report)
 
     def _local_ejections(self, upstream: LiveUpstream) -> Ejections:
         ejections = self._local.get(upstream.name)
@@ -97,9 +100,9 @@ class EjectionReporter:
         return ejections
 
     def _apply_local_decision(
-        self, upstream: LiveUpstream, address: str, ejections: Ejections, **fields: Any
+        self, upstream: LiveUpstream, ejections: Ejections, report: EjectionReport
     ) -> None:
-        key = (upstream.name, address)
+        key = (report.upstream, report.address)
         if key in self._unreported or len(self._unreported) < UNREPORTED_MAX:
-            self._unreported[key] = fields
+            self._unreported[key] = report
         upstream.set_ejections(dict(ejections.active))

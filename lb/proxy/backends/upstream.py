@@ -161,7 +161,7 @@ class LiveUpstream:
             live.pool.configure(policy)
             if endpoint.address.startswith(HTTPS):
                 context = self._tls_context(policy.tls, pem_data)
-                sni_from_host, name = policy.tls.name == SNI_FROM_HOST, policy.tls.name
+                sni_from_host, name = policy.tls.server_name == SNI_FROM_HOST, policy.tls.server_name
                 if sni_from_host or not name:
                     name = endpoint_server_name(endpoint.address, endpoint.host)
                 live.pool.configure_tls(context, name, sni_from_host=sni_from_host)
@@ -543,7 +543,7 @@ class LiveUpstream:
         key = policy, self.policy.protocol
         if self._tls is None or self._tls[0] != key:
             ca = pem_data.get(policy.ca, b"") if policy.ca else None
-            pair = pem_data[policy.certificate] if policy.certificate else b""
+            pair = pem_data[policy.cert] if policy.cert else b""
             context = client_context(verify=policy.verify, ca_certs=ca, pair=pair)
             if self.policy.protocol == HTTP2:
                 context.set_alpn_protocols([HTTP2])

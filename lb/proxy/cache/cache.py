@@ -31,6 +31,7 @@ from lb.http.routing import normalise_host
 from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.ipc.invalidations import Invalidations, create_invalidation_memory
+from lb.ipc.worker_reports import CachedEntry, CacheLookup
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.claims import FetchClaims
@@ -39,7 +40,6 @@ from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
 from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore, find_variant
-from lb.support.json_types import JsonDict
 from lb.telemetry.local_counters import CounterSlotsByLabel
 
 if TYPE_CHECKING:
@@ -280,7 +280,7 @@ class RouteCacheView:
                 return True
         return self._handle_miss(exchange, key, identity, entry, now)
 
-    def explain(self, exchange: FilterExchange, now: float) -> JsonDict:
+    def explain(self, exchange: FilterExchange, now: float) -> CacheLookup:
         """Describe what `try_serve` would do with a request, without serving or fetching anything."""
         found = self._look_up(exchange, now)
         if found is None:
@@ -298,7 +298,7 @@ class RouteCacheView:
                 detail = self._miss_detail(slot, identity, entry)
             elif not self.shared.invalidations.is_owner:
                 detail = "this worker bypasses the cache during the upgrade"
-        described = None
+        described: CachedEntry | None = None
         if entry is not None:
             age_s = int(now - entry.fetched_at + entry.freshness.age)
             described = {

@@ -357,7 +357,7 @@ class PluginHost:
                 )
             log.error(
                 "plugin %s (%s) cannot be started: %s; %s",
-                *(use.plugin, use.place, plugin.reason, retry_note),
+                *(use.plugin, use.config_path, plugin.reason, retry_note),
             )
         return self._register_plugin(use, plugin)
 
@@ -367,7 +367,7 @@ class PluginHost:
         placeholder.
         """
         code = self._code[use.plugin]
-        context = WorkerContext(use.plugin, use.place, self, self._rng)
+        context = WorkerContext(use.plugin, use.config_path, self, self._rng)
         plugin: Plugin[Any] | None = None
         began = monotonic()
         try:
@@ -390,7 +390,7 @@ class PluginHost:
                     call_raising_plugin_error(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
         if previous is not None:
-            log.warning("plugin %s (%s) started after a retry", use.plugin, use.place)
+            log.warning("plugin %s (%s) started after a retry", use.plugin, use.config_path)
         return plugin
 
     def _register_plugin(self, use: PluginUse, plugin: Plugin[Any]) -> LoadedPlugin:
@@ -400,7 +400,12 @@ class PluginHost:
             if isinstance(getattr(plugin, each), str):
                 setattr(plugin, each, (getattr(plugin, each),))
         loaded = LoadedPlugin(
-            plugin, use.place, code.file, self.meters, self._disable_plugin, fail_open=use.on_error == "open"
+            plugin,
+            use.config_path,
+            code.file,
+            self.meters,
+            self._disable_plugin,
+            fail_open=use.on_error == "open",
         )
         loaded.name, loaded.digest = use.plugin, code.digest
         assert isinstance(plugin.ctx, WorkerContext), "internal error: the plugin was not started"

@@ -145,7 +145,7 @@ class ServerTls:
     ) -> None:
         """Apply the listener's TLS settings (`policy`) and certificates to new connections."""
         self.handshake_s = listener.timeouts.header
-        settings = _Settings(policy.minimum, policy.client_auth, policy.client_ca, _alpn_protocols(listener))
+        settings = _Settings(policy.tls_min, policy.client_auth, policy.client_ca, _alpn_protocols(listener))
         previous = self._contexts
         if settings != previous.settings:
             self._contexts = _Contexts(settings)

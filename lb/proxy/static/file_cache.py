@@ -320,7 +320,7 @@ class FileCache:
                 log.warning(
                     "files: %r in %s is not served, because a name in its path starts with a dot; if the"
                     " site needs it, add a pattern for it to the route's allow_dotfiles",
-                    *(name, self.settings.folder),
+                    *(name, self.settings.directory),
                 )
 
         self.disk.submit(lambda: os.path.isfile(self._full_path(name)), on_done)
@@ -328,7 +328,7 @@ class FileCache:
     def _log_error(self, name: str, error: OSError) -> None:
         """Log a file error, at most once a minute."""
         if self._log_throttle.allow(monotonic()):
-            log.warning("files: %r in %s: %s", name, self.settings.folder, describe_read_error(error))
+            log.warning("files: %r in %s: %s", name, self.settings.directory, describe_read_error(error))
 
     def _insert(self, name: str, entry: CachedFile) -> None:
         self._evict(name)
@@ -412,7 +412,7 @@ class FileCache:
                         "files: %r in %s is ignored, because originals over %d MiB are "
                         "not compared with their copies"
                     ),
-                    *(name + suffix, self.settings.folder, COMPARED_BYTES_MAX >> 20),
+                    *(name + suffix, self.settings.directory, COMPARED_BYTES_MAX >> 20),
                 )
         if len(variants) > 1:
             for variant in variants.values():
@@ -421,7 +421,7 @@ class FileCache:
         return CachedFile(variants, unused, remote=self._is_remote_device(first.stamp[0]))
 
     def _full_path(self, name: str) -> str:
-        return os.path.join(self.settings.folder, name)
+        return os.path.join(self.settings.directory, name)
 
     def _precompressed_matches_original(
         self, coding: str, copy: OpenFile, copy_stamp: FileStamp, file: OpenFile, stamp: FileStamp
@@ -439,7 +439,13 @@ class FileCache:
     def _open(self, name: str) -> OpenFile:
         files = self.settings
         return OpenFile(
-            open_beneath(files.folder, name, links=files.links, public=files.public, private=self._barred)
+            open_beneath(
+                files.directory,
+                name,
+                links=files.external_symlinks,
+                public=files.public_files,
+                private=self._barred,
+            )
         )
 
     def _load_variant(self, file: OpenFile, name: str, coding: str, suffix: str) -> Representation:
@@ -460,8 +466,8 @@ class FileCache:
         variant = Representation(
             name + suffix, self._full_path(name + suffix), stamp, lines.encode("latin-1"), modified.encode()
         )
-        variant.real_path = relative_fd_path(settings.folder, fd)
-        if name == settings.missing and name.endswith(NOT_FOUND):
+        variant.real_path = relative_fd_path(settings.directory, fd)
+        if name == settings.fallback and name.endswith(NOT_FOUND):
             variant.status = 404
         if stamp[2] <= CACHED_BYTES_MAX:
             variant.body = file.read(stamp[2] + 1, 0)
@@ -480,7 +486,7 @@ class FileCache:
     def _needs_no_cache_header(self, name: str) -> bool:
         """Whether the file is a page that any release may change, even if assets are immutable."""
         settings = self.settings
-        return name == settings.missing or (
+        return name == settings.fallback or (
             "immutable" in settings.cache_control and name.endswith(HTML_SUFFIX)
         )
 

@@ -44,7 +44,7 @@ class StaticHandler:
         self._allowed: dict[tuple[bytes, bytes | None, bytes, str, str], bool] = {}
         self._cache = cache
         self._mount = mount
-        self._fallback = cache.settings.missing
+        self._fallback = cache.settings.fallback
         self._names: dict[bytes, str] = {}  # file names by request target, before and after rewrites
 
     def try_serve(self, exchange: FilterExchange, target: bytes) -> bool:
@@ -56,7 +56,7 @@ class StaticHandler:
                 exchange, Reply(405, "no_route", "static files support only GET and HEAD", _ALLOW)
             )
             return True
-        exchange.backend_key = self._cache.settings.folder
+        exchange.backend_key = self._cache.settings.directory
         received = exchange.head.target
         key = target if target == received else received + b" " + target
         name = self._names.get(key)

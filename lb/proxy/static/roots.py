@@ -75,7 +75,7 @@ class StaticRoots:
     @property
     def directories(self) -> set[str]:
         """The directory paths, which metrics use as the `backend` label."""
-        return {files.folder for files in self._caches}
+        return {files.directory for files in self._caches}
 
     def on_tick(self) -> None:
         """Publish the response counts, and close idle files."""
@@ -84,7 +84,7 @@ class StaticRoots:
             for status_class, count in enumerate(cache.responses):
                 if count:
                     cache.responses[status_class] = 0
-                    labels = {"upstream": "", "backend": files.folder, "code": f"{status_class}xx"}
+                    labels = {"upstream": "", "backend": files.directory, "code": f"{status_class}xx"}
                     slot = self._meters.counter("lb_backend_requests_total", **labels)
                     self._meters.view[slot] += count
 

@@ -1,0 +1,113 @@
+"""The messages between the controller and a worker, which travel on a `FrameStream`."""
+
+from dataclasses import field
+from typing import Generic, TypeVar
+
+from lb.ipc.message import Message
+from lb.ipc.worker_reports import AccessRecord, ClientTraffic, RequestChanges, WorkerCacheState
+
+Row = TypeVar("Row")
+
+# From a worker
+
+
+class WorkerHello(Message):
+    """A worker's first message: the number of its config snapshot, and the digest of each part."""
+
+    snapshot: int
+    digests: dict[str, str]
+
+
+class SnapshotApplied(Message):
+    """The worker uses this config snapshot, and all its listeners are open."""
+
+    number: int
+
+
+class OutlierDetected(Message):
+    """An endpoint had too many consecutive failures, or failed its trial request."""
+
+    upstream: str
+    address: str
+    cause: str
+
+
+class EndpointRecovered(Message):
+    """An ejected endpoint has passed its trial request."""
+
+    upstream: str
+    address: str
+
+
+class QueryResult(Message):
+    """The response to a `WorkerQuery`. The frame's body is a JSON list of the query's `Row` type."""
+
+    id: int
+
+
+# From the controller
+
+
+class PutPart(Message):
+    """A part of the next config snapshot, which is the frame's body."""
+
+    name: str
+
+
+class RemovePart(Message):
+    """The next config snapshot does not have this part."""
+
+    name: str
+
+
+class CommitSnapshot(Message):
+    """Switch to the parts that have been sent."""
+
+    number: int
+
+
+class AbortRequests(Message):
+    """Abort the in-flight requests to a removed backend."""
+
+    upstream: str
+    backend: str
+
+
+class WorkerQuery(Message, Generic[Row]):
+    """A query that each worker responds to with a list of `Row`. The `id` is set when it is sent."""
+
+    id: int = field(default=0, kw_only=True)
+
+
+class RequestsQuery(WorkerQuery[AccessRecord]):
+    """Find the recent requests with this ID, or the failed ones if it is empty."""
+
+    request_id: str = ""
+
+
+class ClientsQuery(WorkerQuery[ClientTraffic]):
+    """List the top clients."""
+
+
+class SimulatedRequest(Message):
+    """A request for `lb explain`, and its route. `head` has LF between its lines."""
+
+    head: str
+    client: str
+    scheme: str
+    listener: str
+    route: str
+    upstream: str
+
+
+class CacheQuery(WorkerQuery[WorkerCacheState]):
+    """Report what the cache would do with a request, after the `changes` from a dry run of the plugins."""
+
+    request: SimulatedRequest
+    changes: RequestChanges | None = None
+
+
+EjectionReport = OutlierDetected | EndpointRecovered
+FromWorker = WorkerHello | SnapshotApplied | EjectionReport | QueryResult
+Query = RequestsQuery | ClientsQuery | CacheQuery
+FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | Query

@@ -1,0 +1,62 @@
+"""
+Converts parsed JSON to dataclasses, by field name.
+
+Unknown fields are ignored and absent ones get their defaults, so that two versions can exchange
+values. Types are not checked: use this only for data from the instance's own processes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import fields, is_dataclass
+from functools import cache
+from types import UnionType
+from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+
+T = TypeVar("T")
+
+
+def from_json(kind: type[T], data: object) -> T:
+    """
+    Convert `data`, which may be modified, to an instance of `kind`.
+
+    Raises:
+        TypeError: A field without a default is absent.
+    """
+    value: T = _converter(cast("Any", kind))(data)
+    return value
+
+
+@cache
+def _converter(kind: Any) -> Callable[[Any], Any]:
+    kinds = get_args(kind)
+    if isinstance(kind, UnionType):  # Always `X | None`.
+        read = _converter(kinds[0])
+        return _identity if read is _identity else lambda data: None if data is None else read(data)
+    if get_origin(kind) is list:
+        read = _converter(kinds[0])
+        return _identity if read is _identity else lambda data: list(map(read, data))
+    if get_origin(kind) is tuple:
+        read = _converter(kinds[0])
+        if read is _identity:
+            return tuple
+        return lambda data: data if isinstance(data, tuple) else tuple(map(read, data))  # A tuple is done.
+    if not (isinstance(kind, type) and is_dataclass(kind)):
+        return _identity
+    hints = get_type_hints(kind)
+    readers = {each.name: _converter(hints[each.name]) for each in fields(kind)}
+    converters = [(name, read) for name, read in readers.items() if read is not _identity]
+
+    def make(data: dict[str, Any]) -> Any:
+        for name in data.keys() - readers.keys():
+            del data[name]
+        for name, read in converters:
+            if name in data:
+                data[name] = read(data[name])
+        return kind(**data)
+
+    return make
+
+
+def _identity(data: Any) -> Any:
+    return data
