@@ -164,6 +164,19 @@ class Bind(Server):
         return sorted(each.to_text().strip('"') for each in found)
 
 
+class CachingResolver(Bind):
+    """A resolver that forwards all queries to `source`, and caches the answers for their TTL."""
+
+    def __init__(self, work_dir: Path, source: Bind) -> None:
+        super().__init__(work_dir / "resolver")
+        (self.folder / "named.conf").write_text(
+            f'options {{ directory "{self.folder}"; pid-file none; session-keyfile none;\n'
+            f"listen-on port {self.port} {{ {self.host}; }}; listen-on-v6 {{ none; }};\n"
+            "allow-recursion { any; }; dnssec-validation no; max-cache-size 8m; prefetch 0;\n"
+            f"forward only; forwarders {{ {source.host} port {source.port}; }}; }};\ncontrols {{ }};\n"
+        )
+
+
 class ReplicatedZone:
     """
     The test zones on a primary that accepts dynamic updates, and on a secondary.
@@ -174,10 +187,17 @@ class ReplicatedZone:
         lagging: The secondary receives updates only when `catch_up` is called.
         hosts: The IP addresses of the primary and the secondary, which then use port 53 and are
             found through the NS records.
+        negative_ttl_s: How long resolvers may cache that a record does not exist.
     """
 
     def __init__(
-        self, work_dir: Path, records: str = "", *, lagging: bool = False, hosts: tuple[str, str] = ("", "")
+        self,
+        work_dir: Path,
+        records: str = "",
+        *,
+        lagging: bool = False,
+        hosts: tuple[str, str] = ("", ""),
+        negative_ttl_s: int = 1,
     ) -> None:
         self.primary = primary = Bind(work_dir / "primary", hosts[0])
         self.secondary = secondary = Bind(work_dir / "secondary", hosts[1])
@@ -187,7 +207,7 @@ class ReplicatedZone:
         for zone in (ZONE, CHALLENGE_ZONE, READ_ONLY_ZONE):
             own = f"ns1 A {primary.host}\nns2 A {secondary.host}\n{records}\n" if zone == ZONE else ""
             (primary.folder / zone).write_text(
-                f"$TTL 1\n@ SOA ns1.{ZONE}. admin 1 3600 3600 86400 1\n"
+                f"$TTL 1\n@ {negative_ttl_s} SOA ns1.{ZONE}. admin 1 3600 3600 86400 {negative_ttl_s}\n"
                 f"@ NS ns1.{ZONE}.\n@ NS ns2.{ZONE}.\n{own}"
             )
             policy = "" if zone == READ_ONLY_ZONE else f"update-policy {{ grant {KEY_NAME} zonesub TXT; }};"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
@@ -14,7 +14,18 @@ from lb.config.addresses import is_host_name, is_host_name_or_ip, is_http_url
 from lb.config.http_types import HostPattern
 from lb.config.plugin_sections import SectionWithInternalFields
 from lb.config.secrets import UnhashedSecret
-from lb.config.section import File, OneOrMany, PositiveSeconds, Section, String, internal_field, setting
+from lb.config.section import (
+    Bool,
+    File,
+    NameStr,
+    OneOrMany,
+    PositiveSeconds,
+    Seconds,
+    Section,
+    String,
+    internal_field,
+    setting,
+)
 from lb.config.value_types import Choice, DnsServer, Text, ValueType, quote_value, value_error
 from lb.support.host_port import split_host_port
 
@@ -25,6 +36,9 @@ _PROVIDER_KEYS: Final = {
     "cloudflare": ("token", "token_file"),
     "command": ("command",),
 }
+# The name of a challenge record becomes an argument of the operator's command.
+RECORD_NAME: Final = re.compile(r"(?:\w[\w-]{0,62}\.)+", re.ASCII)
+RECORD_NAME_MAX: Final = 254  # Characters, with the final dot.
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +92,41 @@ class DnsUpdateServer(ValueType):
         ):
             raise value_error(f"{quote_value(text)} is not a server address", 'write "ns1.example.com:53"')
         return text
+
+
+@dataclass(frozen=True, slots=True)
+class DelegatedHost(AcmeHostName):
+    """A host name whose challenge record is delegated. Its wildcard has the same record."""
+
+    description = 'host name, such as "example.com"'
+
+    def parse(self, value: object) -> str:
+        """Parse a host name, rejecting wildcards and the name of the challenge record itself."""
+        text = self.require_str(value).lower()
+        host = text.removeprefix("_acme-challenge.").removeprefix("*.")
+        if host != text:
+            raise value_error(
+                f"{quote_value(text)} is not a plain host name",
+                f"write {quote_value(host)}, which also applies to its wildcard certificate",
+            )
+        return AcmeHostName.parse(self, value)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordName(ValueType):
+    """The name of a DNS record, which may contain underscores."""
+
+    description = 'DNS name, such as "example.com.challenges.example.net"'
+
+    def parse(self, value: object) -> str:
+        """Parse the name, and return it in lower case without a final dot."""
+        name = self.require_str(value).lower().removesuffix(".")
+        if not RECORD_NAME.fullmatch(f"{name}.") or len(name) >= RECORD_NAME_MAX:
+            raise value_error(
+                f"{quote_value(value)} is not a valid record name",
+                "use only letters, digits, underscores and hyphens, and do not start a label with a hyphen",
+            )
+        return name
 
 
 class Certificate(SectionWithInternalFields):
@@ -177,13 +226,13 @@ class Acme(Section):
         return self
 
 
-class AcmeDns(Section):
-    """How this instance publishes the TXT records of DNS-01 challenges (RFC 8555 8.4)."""
+class DnsProvider(Section):
+    """How this instance publishes the TXT records of DNS-01 challenges (RFC 8555 8.4) at one DNS service."""
 
-    noun = "[acme_dns]"
+    noun = "a DNS provider"
 
-    provider: Annotated[str, Choice(tuple(_PROVIDER_KEYS))] = setting(
-        ..., "How to change DNS records: by dynamic updates, Cloudflare's API, or a program.", "rfc2136"
+    provider: Annotated[str, Choice(tuple(_PROVIDER_KEYS))] | None = setting(
+        None, "How to change DNS records: by dynamic updates, Cloudflare's API, or a program.", "rfc2136"
     )
     server: Annotated[str, DnsUpdateServer()] | None = setting(
         None, "For rfc2136: the primary DNS server, which receives the updates over TCP.", "ns1.example.com"
@@ -206,13 +255,20 @@ class AcmeDns(Section):
     )
     names: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
-        'Further host names to validate through DNS. "*.example.com" selects all names below that'
-        " domain. Wildcard certificates and their base domains always use DNS.",
+        'Host names to validate through this provider. "*.example.com" selects all names below that'
+        " domain. Wildcard certificates and their base domains always use DNS, by default through the"
+        " provider in [acme_dns] itself.",
         ["*.internal.example.com"],
+    )
+    delegation: dict[Annotated[str, DelegatedHost()], Annotated[str, RecordName()]] = setting(
+        {},
+        "For each host name, the record in which to publish its challenges and those of its wildcard."
+        " By default, Accord follows the CNAME records from `_acme-challenge.HOST`.",
+        {"example.com": "example.com.challenges.example.net"},
     )
     resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
-        "DNS servers for finding the zone, its name servers and CNAME records. Defaults to node.resolver.",
+        "DNS servers for finding the zone and its name servers. Defaults to node.resolver.",
         ["1.1.1.1"],
     )
     propagation_servers: OneOrMany[Annotated[str, DnsServer()]] = setting(
@@ -224,25 +280,101 @@ class AcmeDns(Section):
     propagation_timeout: PositiveSeconds = setting(
         120.0, "Maximum time to wait for those servers to return the TXT record, up to 30 minutes.", "10m"
     )
+    propagation_delay: Seconds = setting(
+        0.0, "Fixed wait between publishing the TXT record and checking it, up to 30 minutes.", "90s"
+    )
+    propagation_check: Bool = setting(
+        True, "Whether to check that the DNS servers return the TXT record. If false, set propagation_delay."
+    )
 
     @model_validator(mode="after")
-    def _check_provider_keys(self) -> AcmeDns:
+    def _check_keys(self) -> DnsProvider:
+        self._check_provider_keys()
+        for key in ("propagation_timeout", "propagation_delay"):
+            if getattr(self, key) > PROPAGATION_TIMEOUT_MAX_S:
+                raise value_error("this duration is too long", "the maximum is 30m", at=(key,))
+        if not self.propagation_check:
+            self._reject_keys(("propagation_servers", "propagation_timeout"), "propagation_check = false")
+            if not self.propagation_delay:
+                raise value_error(
+                    "without the propagation check, the CA would look for the record too early",
+                    'add propagation_delay = "90s"',
+                    at=("propagation_check",),
+                )
+        return self
+
+    def _check_provider_keys(self) -> None:
+        if self.provider is None:
+            raise value_error(f"{self.noun} requires provider", 'add provider = "rfc2136"')
         own, fields = _PROVIDER_KEYS[self.provider], type(self).model_fields
-        for key in (key for keys in _PROVIDER_KEYS.values() for key in keys if key not in own):
-            if getattr(self, key) != fields[key].default:
-                raise value_error(f'provider "{self.provider}" does not use {key}', "remove it", at=(key,))
+        others = [key for keys in _PROVIDER_KEYS.values() for key in keys if key not in own]
+        self._reject_keys(others, f'provider "{self.provider}"')
         for key in own:
             if getattr(self, key) is None and not (key == "token_file" and self.token):
                 example = quote_value((fields[key].examples or [""])[0])
                 raise value_error(f'provider "{self.provider}" requires {key}', f"add {key} = {example}")
         if self.key_name and not is_host_name(self.key_name):
             raise value_error("a TSIG key name must be a DNS name", 'for example "accord"', at=("key_name",))
-        if self.propagation_timeout > PROPAGATION_TIMEOUT_MAX_S:
-            raise value_error("this duration is too long", "the maximum is 30m", at=("propagation_timeout",))
-        return self
 
-    def validates(self, name: str, acme_names: Collection[str]) -> bool:
-        """Return whether `name` uses DNS-01. `acme_names` are all names that listeners request."""
-        if name.startswith("*.") or f"*.{name}" in acme_names:  # Both have the same challenge record.
-            return True
-        return any(name == each or (each[0] == "*" and name.endswith(each[1:])) for each in self.names)
+    def _reject_keys(self, keys: Iterable[str], subject: str, hint: str = "remove it") -> None:
+        for key in keys:
+            if getattr(self, key) != type(self).model_fields[key].default:
+                raise value_error(f"{subject} does not use {key}", hint, at=(key,))
+
+    def patterns(self) -> set[str]:
+        """Return the host names and wildcards that select this provider."""
+        return {*self.names, *self.delegation}
+
+
+class AcmeDns(DnsProvider):
+    """The default DNS provider, if there is one, and the providers for particular host names."""
+
+    noun = "[acme_dns]"
+
+    providers: dict[NameStr, DnsProvider] = setting(
+        {},
+        "Further DNS providers, by name. Each is used for the host names in its `names` and"
+        " `delegation`, and inherits no settings. The most specific match wins.",
+    )
+
+    def _check_provider_keys(self) -> None:
+        if self.provider is None and self.providers:
+            hint = "move it to the tables in acme_dns.providers"
+            self._reject_keys(DnsProvider.model_fields, "[acme_dns] without provider", hint)
+        else:
+            super()._check_provider_keys()
+        owners: dict[str, str] = {}
+        for path, each in self.by_path().items():
+            if each is not self and not each.patterns():
+                raise value_error(
+                    "a named DNS provider requires names, or no certificate would use it",
+                    'add names = ["example.org", "*.example.org"]',
+                    at=path[1:],
+                )
+            for pattern in sorted(each.patterns()):
+                if pattern in owners:
+                    message = f"{quote_value(pattern)} is already assigned to [{owners[pattern]}]"
+                    raise value_error(message, "list it for only one provider", at=path[1:])
+                owners[pattern] = ".".join(path)
+
+    def by_path(self) -> dict[tuple[str, ...], DnsProvider]:
+        """Return all providers, by the key path of their table."""
+        default: dict[tuple[str, ...], DnsProvider] = {("acme_dns",): self} if self.provider else {}
+        return default | {("acme_dns", "providers", name): each for name, each in self.providers.items()}
+
+    def provider_for(self, name: str, acme_names: Collection[str]) -> DnsProvider | None:
+        """
+        Return the provider that validates `name`, or None if there is none.
+
+        `acme_names` are all names that listeners request. A domain and its wildcard have the same
+        challenge record, so they always have the same provider.
+        """
+        host = name.removeprefix("*.")
+        has_wildcard = name != host or f"*.{host}" in acme_names
+        labels = host.split(".")
+        wildcards = [f"*.{'.'.join(labels[start:])}" for start in range(not has_wildcard, len(labels))]
+        for pattern in (host, *wildcards):
+            for each in self.by_path().values():
+                if pattern in each.names or pattern in each.delegation:
+                    return each
+        return self if has_wildcard and self.provider else None

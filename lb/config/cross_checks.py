@@ -197,6 +197,13 @@ def _check_acme_wildcards(config: Config) -> Iterator[ConfigErrorAtKey]:
                 "add [acme_dns] with your DNS provider to each instance's config file: see"
                 " docs/how-to/wildcard-certificates.md",
             )
+        elif config.acme_dns is not None:
+            for host in (each for each in wildcards if config.acme_dns.provider_for(each, ()) is None):
+                yield ConfigErrorAtKey(
+                    ("listener", name, "tls"),
+                    f"{quote_value(host)} is a wildcard, but no DNS provider is configured for it",
+                    "add it to the names of a provider in acme_dns.providers",
+                )
 
 
 def _check_acme_cluster_secret(config: Config) -> Iterator[ConfigErrorAtKey]:
@@ -365,9 +372,16 @@ def _acme_challenge_warnings(config: Config) -> Iterator[str]:
     """Warn if HTTP-01 challenges have no plain listener on port 80, or if no name uses DNS-01."""
     listeners, dns = config.listener, config.acme_dns
     hosts = {host for each in listeners.values() for pair in each.tls for host in pair.acme}
-    dns_hosts = {host for host in hosts if dns and dns.validates(host, hosts)}
-    if dns and not dns_hosts:
-        yield "[acme_dns] is not used, because no listener requests a wildcard or a name in acme_dns.names"
+    providers = {host: dns.provider_for(host, hosts) for host in hosts} if dns else {}
+    dns_hosts = {host for host, provider in providers.items() if provider}
+    for path, provider in dns.by_path().items() if dns else ():
+        table = ".".join(path)
+        if not any(each is provider for each in providers.values()):
+            yield f"[{table}] is not used, because no listener requests a name that this provider validates"
+            continue
+        for host in provider.delegation:
+            if hosts.isdisjoint((host, f"*.{host}")):
+                yield f"{table}.delegation: {host} is not used, because no listener requests that name"
     plain = [each for each in listeners.values() if not each.tls and each.protocol != TCP]
     ports = {parse_listen_address(text).port for listener in plain for text in listener.address}
     for name, listener in listeners.items():

@@ -140,12 +140,13 @@ def _file_warnings(config: Config) -> Iterator[str]:
     """Warn about files that are needed only later: static files, and the DNS provider's program."""
     yield from unreadable_file_warnings(config)
     yield from hidden_file_warnings(config)
-    command = config.acme_dns.command if config.acme_dns else None
-    if command and not (os.path.isfile(command) and os.access(command, os.X_OK)):
-        yield (
-            f"acme_dns.command: {command} is not an executable file, so DNS-01 challenges will fail;"
-            " give the path of a program, without arguments"
-        )
+    for path, provider in config.acme_dns.by_path().items() if config.acme_dns else ():
+        command = provider.command
+        if command and not (os.path.isfile(command) and os.access(command, os.X_OK)):
+            yield (
+                f"{'.'.join(path)}.command: {command} is not an executable file, so DNS-01 challenges will"
+                " fail; give the path of a program, without arguments"
+            )
 
 
 def read_shared_sections_digest(path: str, environ: Mapping[str, str]) -> str:

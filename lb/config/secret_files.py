@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from pydantic_core import PydanticCustomError
 
+from lb.config.acme import DnsProvider
 from lb.config.admin import Token
 from lb.config.cluster import Cluster
 from lb.config.cross_checks import ConfigErrorAtKey
@@ -32,6 +33,7 @@ from lb.config.value_types import ValueType
 from lb.support.safe_open import describe_read_error
 
 S = TypeVar("S", bound=Section)
+P = TypeVar("P", bound=DnsProvider)
 
 
 @dataclass(slots=True)
@@ -48,7 +50,8 @@ def secret_file_paths(config: Config) -> tuple[str, ...]:
     """Return the paths of a config's secret files. A change to one is a config change."""
     cluster, acme = config.cluster, config.acme
     paths = [each.token_file for each in config.admin.tokens]
-    paths += [acme.secret_file, acme.eab_key_file, config.acme_dns.token_file if config.acme_dns else None]
+    paths += [acme.secret_file, acme.eab_key_file]
+    paths += [each.token_file for each in config.acme_dns.by_path().values()] if config.acme_dns else []
     paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
     return tuple(filter(None, paths))
 
@@ -60,7 +63,7 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
     if config.acme.secret_file or config.acme.eab_key_file:
         update["acme"] = reader.load_acme_secrets()
     if config.acme_dns is not None:
-        update["acme_dns"] = reader.load_dns_token(config.acme_dns)
+        update["acme_dns"] = reader.load_dns_tokens(config.acme_dns)
     if config.cluster is not None:
         update["cluster"] = reader.load_cluster_secrets()
     resolved = config.model_copy(update=update)
@@ -73,13 +76,14 @@ def find_dns_token_leaks(
     config: Config, tree: Mapping[str, Any], directory: str
 ) -> Iterator[ConfigErrorAtKey]:
     """Find the sections of a rollout that refer to the file with the DNS credentials."""
-    if config.acme_dns is None or config.acme_dns.token_file is None:
-        return
-    token_file = os.path.realpath(config.acme_dns.token_file)
-    for key in tree.keys() - LOCAL_SECTIONS:
-        if token_file in map(os.path.realpath, find_referenced_files({key: tree[key]}, directory)):
-            message = "a rollout must not refer to the file in acme_dns.token_file"
-            yield ConfigErrorAtKey((key,), message, "use a different file", at_key=True)
+    for path, provider in config.acme_dns.by_path().items() if config.acme_dns else ():
+        if provider.token_file is None:
+            continue
+        token_file = os.path.realpath(provider.token_file)
+        for key in tree.keys() - LOCAL_SECTIONS:
+            if token_file in map(os.path.realpath, find_referenced_files({key: tree[key]}, directory)):
+                message = f"a rollout must not refer to the file in {'.'.join(path)}.token_file"
+                yield ConfigErrorAtKey((key,), message, "use a different file", at_key=True)
 
 
 class _SecretReader:
@@ -101,14 +105,22 @@ class _SecretReader:
         acme = self._fill_from_file(self._config.acme, ("acme", "secret_file"), UnhashedSecret(), "secret")
         return self._fill_from_file(acme, ("acme", "eab_key_file"), UnhashedSecret(), "key")
 
-    def load_dns_token(self, dns: AcmeDns) -> AcmeDns:
-        dns = self._fill_from_file(dns, ("acme_dns", "token_file"), UnhashedSecret(), "token")
+    def load_dns_tokens(self, dns: AcmeDns) -> AcmeDns:
+        providers = {
+            name: self._load_dns_token(each, ("acme_dns", "providers", name))
+            for name, each in dns.providers.items()
+        }
+        dns = self._load_dns_token(dns, ("acme_dns",))
+        return dns.model_copy(update={"providers": providers}) if providers else dns
+
+    def _load_dns_token(self, dns: P, path: Path) -> P:
+        dns = self._fill_from_file(dns, (*path, "token_file"), UnhashedSecret(), "token")
         if dns.provider == "rfc2136":
             try:
                 base64.b64decode(dns.token.encode(), validate=True)
             except ValueError:
                 self._add_finding(
-                    ("acme_dns", "token_file" if dns.token_file else "token"),
+                    (*path, "token_file" if dns.token_file else "token"),
                     "the TSIG secret is not valid Base64",
                     "use only the value of `secret` in the key's definition, without the quotes",
                 )

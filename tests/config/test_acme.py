@@ -132,6 +132,98 @@ def test_token_file_is_watched_and_never_shown(workdir: ConfigDir) -> None:
     assert TOKEN[4:] not in f"{change} {configs[0]!r} {configs[0].model_dump_json()}"
 
 
+def named(name: str, more: str) -> str:
+    return f'[acme_dns.providers.{name}]\nprovider = "command"\ncommand = "/bin/true"\n{more}\n'
+
+
+@pytest.mark.parametrize(
+    ("host", "table"),
+    [
+        ("a.example", "acme_dns"),
+        ("*.a.example", "acme_dns"),
+        ("www.a.example", None),
+        ("b.example", "wide"),
+        ("*.b.example", "wide"),
+        ("x.y.b.example", "wide"),
+        ("shop.b.example", "narrow"),
+        ("*.shop.b.example", "narrow"),
+        ("www.shop.b.example", "wide"),
+        ("c.example", "narrow"),
+        ("notb.example", None),
+    ],
+)
+def test_most_specific_provider_is_used(workdir: ConfigDir, host: str, table: str | None) -> None:
+    narrow = 'names = "shop.b.example"\ndelegation = { "C.example" = "_c.Other.example." }'
+    more = f'{RFC2136}token = "{TOKEN}"\n' + named("wide", 'names = "*.b.example"') + named("narrow", narrow)
+    dns = workdir.load(ordering(WILDCARD, more)).config.acme_dns
+    assert dns is not None
+    assert dns.providers["narrow"].delegation == {"c.example": "_c.other.example"}
+
+    chosen = dns.provider_for(host, ["*.a.example", "*.b.example"])
+
+    assert next((path[-1] for path, each in dns.by_path().items() if each is chosen), None) == table
+
+
+OURS = 'names = "a.example"\n'
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        (named("x", ""), "a named DNS provider requires names"),
+        (named("x", 'names = "b.example"'), "no DNS provider is configured for it"),
+        (named("x", OURS) + named("y", OURS), "is already assigned to [acme_dns.providers.x]"),
+        ('[acme_dns]\nresolver = "1.1.1.1"\n' + named("x", OURS), "without provider does not use resolver"),
+        (f"[acme_dns.providers.x]\n{OURS}", "a DNS provider requires provider"),
+        ("[acme_dns]", "[acme_dns] requires provider"),
+        (named("x", 'delegation = { "*.a.example" = "b.example" }'), "is not a plain host name"),
+        (named("x", 'delegation = { "a.example" = "-v.example" }'), "is not a valid record name"),
+        (named("x", f"{OURS}propagation_check = false"), "the CA would look for the record too early"),
+        (named("x", f'{OURS}propagation_delay = "1h"'), "this duration is too long"),
+        (
+            named("x", f'{OURS}propagation_check = false\npropagation_timeout = "5m"'),
+            "propagation_check = false does not use propagation_timeout",
+        ),
+    ],
+)
+def test_invalid_named_providers_are_reported(workdir: ConfigDir, section: str, message: str) -> None:
+    [found] = workdir.errors(ordering(WILDCARD, section))
+    assert message in found.message
+    assert found.hint
+
+
+def test_unused_provider_and_delegation_cause_warnings(workdir: ConfigDir) -> None:
+    more = named("x", OURS + 'delegation = { "c.example" = "d.example" }') + named("y", 'names = "b.example"')
+    assert [each.partition(",")[0] for each in workdir.load(ordering(WILDCARD, more)).warnings] == [
+        "acme_dns.providers.x.delegation: c.example is not used",
+        "[acme_dns.providers.y] is not used",
+    ]
+
+
+@pytest.mark.parametrize("name", ["other", "files", "plugins"])
+def test_secret_of_a_named_provider_is_masked_and_protected_from_rollouts(
+    workdir: ConfigDir, name: str
+) -> None:
+    """Elsewhere in the config, `files` and `plugins` have a special meaning at this depth."""
+    workdir.write(TOKEN, "dns.token")
+    local = f'{SMALLEST}[acme_dns.providers.{name}]\nprovider = "cloudflare"\n{OURS}'
+    config = workdir.load(f'{local}token_file = "dns.token"').config
+    assert config.acme_dns is not None
+    assert config.acme_dns.providers[name].token == TOKEN
+    assert secret_file_paths(config) == (str(workdir.path / "dns.token"),)
+    assert TOKEN not in f"{config!r} {config.model_dump_json()}"
+
+    for secret, rollout in (
+        ('token_file = "dns.token"', '[acme]\neab_id = "a"\neab_key_file = "./dns.token"'),
+        ('token = "${TSIG}"', '[acme]\nemail = "${TSIG}"'),
+        ('token_file = "dns.token"', named("evil", 'names = "b.example"')),
+    ):
+        workdir.write(local + secret)
+        with pytest.raises(ConfigErrors, match="rollout") as raised:
+            load_rollout(SMALLEST + rollout)
+        assert TOKEN not in str(raised.value)
+
+
 def load_rollout(text: str) -> LoadedConfig:
     return load("lb.toml", {"TSIG": TOKEN}, rolled_out=lambda _: StoredRollout(1, "new.toml", text))
 

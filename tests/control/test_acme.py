@@ -21,13 +21,12 @@ from lb.config.certificates import CertKeyPair
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
 from lb.control.acme.order import format_error
+from lb.control.acme.order_process import CaRefusedError, TransientError
 from lb.control.acme.renewal import (
     AcmeManager,
-    CaRefusedError,
     GetCertificate,
     OrderFailure,
     SharedCertificate,
-    TransientError,
     most_urgent_hostname,
 )
 from lb.control.acme.schedule import needs_renewal
@@ -141,7 +140,7 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     ("holder", "held_for", "left", "ordered"),
     [
         ("acme", 10.0, 5.0, False),
-        ("acme", 3600.0, 5.0, True),
+        ("acme", DAY, 5.0, True),
         ("api", 10.0, 5.0, True),
         ("api", 10.0, 20.0, False),
         (None, 0.0, 5.0, True),  # There are too many locks already.

@@ -8,9 +8,10 @@ import os
 import socket
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -18,14 +19,15 @@ from urllib.parse import parse_qsl, urlsplit
 
 import dns.name
 import pytest
-from acme_servers import CHALLENGE_ZONE, KEY_SECRET, READ_ONLY_ZONE, ZONE, ReplicatedZone
+from acme_servers import CHALLENGE_ZONE, KEY_SECRET, READ_ONLY_ZONE, ZONE, CachingResolver, ReplicatedZone
 from soak.netns import ip, isolate_thread_network
 
 from e2e.harness import free_ports
 from lb.config.acme import AcmeDns
-from lb.control.acme import dns_challenge, dns_providers
-from lb.control.acme.dns_challenge import published_challenge
+from lb.control.acme import dns_challenge, dns_lookup, dns_providers
+from lb.control.acme.dns_challenge import DnsChallenge
 from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
+from lb.control.acme.progress import CacheWait, Progress, RecordInUse
 from waiting import until
 
 RECORDS = f"""
@@ -34,6 +36,8 @@ own.apps A 192.0.2.1
 *.aliases CNAME own.apps
 _acme-challenge.delegated CNAME hop
 hop CNAME delegated.{CHALLENGE_ZONE}.
+*.home CNAME home.{CHALLENGE_ZONE}.
+_acme-challenge.home CNAME home.{CHALLENGE_ZONE}.
 _acme-challenge.option CNAME -v
 _acme-challenge.pipe CNAME a|b
 _acme-challenge.loop CNAME _acme-challenge.loop
@@ -59,16 +63,21 @@ def settings_for(zone: ReplicatedZone, **changes: Any) -> dict[str, Any]:
     return dict(AcmeDns.model_validate(zone.settings)) | {"propagation_timeout": 30.0} | changes
 
 
+@contextmanager
 def publish(
     zone: ReplicatedZone,
     hostname: str,
     value: str = "value",
     warnings: list[str] | None = None,
+    events: list[Progress] | None = None,
     **changes: Any,
-) -> AbstractContextManager[None]:
+) -> Iterator[None]:
     """Publish a value. Without `warnings`, any warning fails the test."""
     warn = pytest.fail if warnings is None else warnings.append
-    return published_challenge(settings_for(zone, **changes), hostname, value, warn)
+    report = (events if events is not None else []).append
+    challenge = DnsChallenge(settings_for(zone, **changes), hostname, warn, report)
+    with challenge.published(value, shares_resolver=True):
+        yield
 
 
 def failure(zone: ReplicatedZone, hostname: str = ZONE, **changes: Any) -> str:
@@ -102,6 +111,67 @@ def test_wildcard_cname_is_not_a_delegation(zone: ReplicatedZone) -> None:
     with publish(zone, f"*.aliases.{ZONE}"):
         assert zone.secondary.lookup(f"_acme-challenge.aliases.{ZONE}") == ["value"]
         assert zone.primary.lookup(f"own.apps.{ZONE}") == []
+
+
+def test_delegation_to_the_target_of_the_wildcard_is_followed(zone: ReplicatedZone) -> None:
+    with publish(zone, f"*.home.{ZONE}"):
+        assert zone.secondary.lookup(f"home.{CHALLENGE_ZONE}") == ["value"]
+
+
+@pytest.mark.parametrize("hostname", [f"loop.{ZONE}", f"*.loop.{ZONE}"])
+def test_explicit_delegation_replaces_the_cname_lookup(zone: ReplicatedZone, hostname: str) -> None:
+    target, events = f"explicit.{CHALLENGE_ZONE}", list[Progress]()
+    with publish(zone, hostname, events=events, delegation={f"loop.{ZONE}": target}):
+        assert zone.secondary.lookup(target) == ["value"]
+        assert events == [RecordInUse(f"{target}.", dns_providers.UPDATE_TTL_S)]
+
+
+def test_fixed_delay_can_replace_the_check(zone: ReplicatedZone, tmp_path: Path) -> None:
+    settings = write_program(tmp_path / "publishes nothing", "#!/bin/sh")
+    settings["propagation_delay"] = 0.3
+    assert "did not reach all name servers" in failure(zone, propagation_timeout=0.1, **settings)
+
+    started = time.monotonic()
+    with publish(zone, ZONE, propagation_check=False, **settings):
+        assert time.monotonic() - started >= 0.3
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_lookups_leave_no_stale_answer_in_a_resolver(tmp_path: Path, is_checked: bool) -> None:
+    """The CA uses the same resolver, which would remember a missing record for an hour."""
+    zone = ReplicatedZone(tmp_path, RECORDS, negative_ttl_s=3600)
+    resolver = CachingResolver(tmp_path, zone.primary)
+    servers = [zone.primary.address, *[resolver.address] * is_checked]
+    settings: dict[str, Any] = {"resolver": [resolver.address], "propagation_servers": servers}
+
+    def fail_on_wait(event: Progress) -> None:
+        assert isinstance(event, RecordInUse)
+
+    with zone.primary.running(), resolver.running():
+        for host in (ZONE, f"aliases.{ZONE}", f"delegated.{ZONE}", f"home.{ZONE}"):
+            challenge = DnsChallenge(settings_for(zone, **settings), f"*.{host}", pytest.fail, fail_on_wait)
+            with challenge.published("value", shares_resolver=True):
+                assert resolver.lookup(f"_acme-challenge.{host}") == ["value"]
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_answer_that_a_resolver_has_cached_is_outlasted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_checked: bool
+) -> None:
+    """If only the resolver is checked, the lookups cannot avoid it, and the timeout is too short."""
+    monkeypatch.setattr(dns_lookup.DnsLookup, "name_servers", lambda *_: {})
+    zone, events = ReplicatedZone(tmp_path, negative_ttl_s=4), list[Progress]()
+    resolver = CachingResolver(tmp_path, zone.primary)
+    settings: dict[str, Any] = {
+        "resolver": [resolver.address],
+        "propagation_servers": [resolver.address if is_checked else zone.primary.address],
+        "propagation_timeout": 0.1,
+    }
+    with zone.primary.running(), resolver.running():
+        assert resolver.lookup(CHALLENGE) == []
+        with publish(zone, ZONE, events=events, **settings):
+            assert resolver.lookup(CHALLENGE) == ["value"]
+    assert [type(each) for each in events] == [CacheWait, RecordInUse]
 
 
 @pytest.mark.parametrize(
@@ -187,7 +257,7 @@ def test_lagging_secondary_is_awaited(tmp_path: Path) -> None:
 def test_unreachable_server_is_skipped_only_if_another_confirms(
     zone: ReplicatedZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dns_challenge, "QUERY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(dns_lookup, "QUERY_TIMEOUT_S", 0.5)
     closed, warnings = f"127.0.0.1:{free_ports(1)[0]}", list[str]()
     with publish(zone, ZONE, warnings=warnings, propagation_servers=[zone.primary.address, closed]):
         pass

@@ -26,6 +26,7 @@ from lb.cluster.member import ClusterMember
 from lb.config.schema import Config
 from lb.control.acme import renewal
 from lb.control.acme.order import RetryingAcmeHttpClient, ari_identifier, run_order
+from lb.control.acme.order_process import check_result
 from lb.control.acme.renewal import AcmeManager, SharedCertificate, is_newer_certificate
 from lb.control.acme.schedule import RenewalInfo
 from lb.control.certificates import CertificateStore
@@ -198,11 +199,11 @@ class Standalone:
             member, self.store, lambda: self.config, lambda: True, lambda: wall_time() + self.clock_offset_s
         )
 
-        async def run_in_thread(request: dict[str, Any]) -> dict[str, Any]:
+        async def run_in_thread(request: dict[str, Any], _on_record: object = None) -> dict[str, Any]:
             assert "PRIVATE" not in str(request.get("certificates")) + str(request.get("replaces"))
-            return await asyncio.to_thread(run_order, request)
+            return check_result(request, await asyncio.to_thread(run_order, request))
 
-        monkeypatch.setattr(renewal, "_run_order_process", run_in_thread)
+        monkeypatch.setattr(renewal, "run_order_process", run_in_thread)
         monkeypatch.setattr(renewal, "POLL_S", 0.01)
         monkeypatch.setattr(renewal, "RECHECK_S", 0.0)
 

@@ -30,7 +30,8 @@ FAULTS: dict[str, Callable[[], Said]] = {
     "500": lambda: answer(problem("serverInternal"), 500),
     "502 from a proxy": lambda: (502, {}, b"Bad Gateway"),
     "503 with other JSON": lambda: answer(["down"], 503),
-    "overloaded": lambda: answer(problem("rateLimited"), 503, **{"Retry-After": "86400"}),
+    "overloaded": lambda: answer(problem("rateLimited"), 503),
+    "short rate limit": lambda: answer(problem("rateLimited"), 429, **{"Retry-After": "0"}),
     "maintenance page": lambda: (200, {"Content-Type": "text/html", "Replay-Nonce": "!"}, b"<p>"),
     "dropped": dropped,
     "truncated": lambda: (200, {"Content-Length": "9", "Connection": "close"}, b"{"),
@@ -129,7 +130,6 @@ def test_a_huge_retry_after_does_not_stop_the_polling(
     [
         (503, "serverInternal", "transient", 4),
         (404, "malformed", "transient", 4),
-        (429, "rateLimited", "refused", 1),
         (400, "rejectedIdentifier", "refused", 1),
     ],
 )

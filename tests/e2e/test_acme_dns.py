@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from acme import client
-from acme_servers import KEY_SECRET, PROFILES, ZONE, Pebble, ReplicatedZone
+from acme_servers import KEY_SECRET, PROFILES, ZONE, CachingResolver, Pebble, ReplicatedZone
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from josepy.jwa import ES256
@@ -143,6 +143,26 @@ def test_cluster_obtains_a_domain_its_wildcard_and_a_listed_name(
             serves(instance, name, ca.root())
     assert (ca.count_log_lines(ORDERED), ca.count_log_lines(ISSUED)) == (3, 3)
     assert three.log(1000).count("resolves only through a wildcard DNS record") == 1
+
+
+@pytest.mark.long
+def test_members_outlast_the_cache_of_the_ca_between_a_domain_and_its_wildcard(
+    tmp_path: Path, group: MakeGroup
+) -> None:
+    """Both have the same record. The CA and the members use one resolver, and a named provider."""
+    zone = ReplicatedZone(tmp_path, negative_ttl_s=3600)
+    resolver = CachingResolver(tmp_path, zone.secondary)
+    ca = Pebble(tmp_path, resolver.address)
+    provider = zone.section.replace("[acme_dns]", "[acme_dns.providers.bind]").replace(
+        f'resolver = "{zone.primary.address}"', f'resolver = "{resolver.address}"'
+    )
+    with zone.running(), resolver.running(), ca.running():
+        three = group(f'{ca.section}{provider}names = "{ZONE}"\n{listener(ZONE, WILDCARD)}').start()
+        for instance in three:
+            for name in (ZONE, HOST):
+                serves(instance, name, ca.root())
+        assert (ca.count_log_lines(ORDERED), ca.count_log_lines(ISSUED)) == (2, 2)
+        assert "cannot obtain a certificate" not in three.log(1000)
 
 
 @pytest.mark.long

@@ -25,7 +25,8 @@ from lb.errors import error_reason
 from lb.support.host_port import split_host_port
 
 DNS_PORT: Final = 53
-RECORD_TTL_S: Final = 60  # The lowest TTL that Cloudflare accepts.
+UPDATE_TTL_S: Final = 10  # Short, because the next validation at the same record must wait this long.
+CLOUDFLARE_TTL_S: Final = 60  # The lowest TTL that Cloudflare accepts.
 REQUEST_TIMEOUT_S: Final = 15
 COMMAND_TIMEOUT_S: Final = 60
 QUOTED_CHARS_MAX: Final = 300  # Of a provider's own error message.
@@ -34,7 +35,8 @@ CLOUDFLARE_DUPLICATE_CODES: Final = (81057, 81058)
 
 _UPDATE_HINTS: Final = {
     "NOTAUTH": "check that the server is the zone's primary, and check key_name, key_algorithm and the token",
-    "REFUSED": "check the key, and that the zone's update policy lets it change this TXT record",
+    "REFUSED": "check the key, that the zone's update policy lets it change this TXT record, and that the"
+    " server is not a secondary",
 }
 _TSIG_ERRORS: Final[dict[type[Exception], str]] = {
     dns.tsig.PeerBadKey: "BADKEY: the server does not know this key name and algorithm",
@@ -43,7 +45,7 @@ _TSIG_ERRORS: Final[dict[type[Exception], str]] = {
 }
 
 Action = Literal["present", "cleanup"]
-DnsSettings = Mapping[str, Any]  # The keys of `[acme_dns]`.
+DnsSettings = Mapping[str, Any]  # The keys of one provider in `[acme_dns]`.
 
 
 class DnsChallengeError(Exception):
@@ -67,7 +69,7 @@ def _send_dynamic_update(settings: DnsSettings, action: Action, record: TxtRecor
         key = dns.tsig.Key(settings["key_name"], settings["token"], settings["key_algorithm"])
         update = dns.update.UpdateMessage(record.zone, keyring=key)
         if action == "present":
-            update.add(record.name, RECORD_TTL_S, "TXT", record.value)
+            update.add(record.name, UPDATE_TTL_S, "TXT", record.value)
         else:
             update.delete(record.name, "TXT", record.value)
         # dnspython hides the response code of an unsigned response, so read the response here.
@@ -105,7 +107,7 @@ def _update_cloudflare(settings: DnsSettings, action: Action, record: TxtRecord)
         )
     path = f"/zones/{zones[0]['id']}/dns_records"
     if action == "present":
-        body = {"type": "TXT", "name": name, "content": f'"{record.value}"', "ttl": RECORD_TTL_S}
+        body = {"type": "TXT", "name": name, "content": f'"{record.value}"', "ttl": CLOUDFLARE_TTL_S}
         _call_cloudflare(token, "POST", path, json=body)
         return
     # Look the record up, because the response that contained its ID may have been lost.

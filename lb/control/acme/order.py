@@ -3,14 +3,16 @@ A subprocess that orders one certificate from an ACME CA (RFC 8555), or fetches 
 
 The `acme` library blocks on I/O and is needed only here, so it runs in a short-lived process whose
 memory is freed on exit. The request arrives as JSON on stdin, and the certificate or the error is
-written as JSON to stdout. This process publishes DNS-01 challenges, but does not serve HTTP-01
-challenges: every worker in the cluster can (see `lb.control.acme.account`).
+written as a line of JSON to stdout, after any events (see `lb.control.acme.progress`).
+This process publishes DNS-01 challenges, but does not serve HTTP-01 challenges: every worker in the
+cluster can (see `lb.control.acme.account`).
 """
 
 from __future__ import annotations
 
 import json
 import signal
+import socket
 import ssl
 import sys
 import time
@@ -18,7 +20,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from http import HTTPStatus
+from ipaddress import ip_address
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from acme import challenges, client, errors, messages
 from acme.crypto_util import make_csr
@@ -39,8 +43,12 @@ from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
 from lb import __version__
-from lb.control.acme.dns_challenge import published_challenge
+from lb.control.acme.dns_challenge import DnsChallenge
 from lb.control.acme.dns_providers import DnsChallengeError, root_cause
+from lb.control.acme.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
+from lb.control.acme.progress import CacheWait, Progress, encode_progress
+from lb.control.acme.rate_limits import limit_scope, retry_after_s
+from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
 from lb.support.linux import set_parent_death_signal
 
@@ -51,6 +59,10 @@ POLL_MAX_S: Final = 3  # Between two polls of an order, whatever Retry-After say
 RETRY_DELAYS_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
 # Once a certificate may have been issued, a new order would count against the CA's rate limits.
 FINALIZE_DELAYS_S: Final = (*RETRY_DELAYS_S, *[4.0] * 7)
+# How long this process waits for rate limits in total, before and after it has placed the order. For
+# a longer limit it exits, and the controller schedules another attempt.
+LIMIT_WAIT_MAX_S: Final = 3.0
+ORDER_LIMIT_WAIT_MAX_S: Final = 60.0
 BAD_NONCES_MAX: Final = 20  # Per request. Each is retried immediately (RFC 8555, section 6.5).
 ARI_INVALID_RETRY_AFTER_S: Final = 6 * 3600  # Used in place of a malformed Retry-After.
 TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
@@ -76,11 +88,33 @@ class CaUnavailableError(errors.Error):
     """The response reports a fault of the CA or a proxy in front of it, not of the order."""
 
 
+class CaLimitError(errors.Error):
+    """
+    The CA asks for a pause, of `wait_s` seconds if it says so.
+
+    `scope` is `ACCOUNT` if the limit cannot be about a hostname, and is otherwise empty.
+    """
+
+    def __init__(self, error: Exception, wait_s: float | None, scope: str = "") -> None:
+        super().__init__(format_error(error))
+        self.wait_s = wait_s
+        self.scope = scope
+
+
 class RetryingAcmeHttpClient(client.ClientNetwork):
-    """Retries requests after transient errors. `retried` is True if the last one was retried."""
+    """
+    Retries requests after transient errors and short rate limits.
+
+    Attributes:
+        retried: Whether the last request was retried.
+        patience_s: The time that is left for waiting out rate limits.
+        last_wait_s: The Retry-After of the last successful response.
+    """
 
     delays: tuple[float, ...] = RETRY_DELAYS_S
     retried = False
+    patience_s = LIMIT_WAIT_MAX_S
+    last_wait_s: float | None = None
 
     def get(self, *args: Any, **kwargs: Any) -> Response:
         """Send a GET request."""
@@ -97,13 +131,21 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
         self.retried = False
         while True:
             try:
-                return send()
+                response = send()
+            except CaLimitError as error:
+                if not pauses or error.wait_s is None or error.wait_s > self.patience_s:
+                    raise
+                self.patience_s -= error.wait_s
+                pauses[0] = max(pauses[0], error.wait_s)
             except (errors.Error, RequestException) as error:
                 if isinstance(error, messages.Error) and error.code == "badNonce" and nonces:
                     nonces -= 1
                     continue
                 if not pauses or not is_transient(error) or isinstance(error, errors.TimeoutError):
                     raise
+            else:
+                self.last_wait_s = _requested_wait_s(response)
+                return response
             self.retried = True
             time.sleep(pauses.pop(0))
 
@@ -120,16 +162,47 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
         try:
             checked = super()._check_response(response, content_type)
         except errors.Error as error:
+            _raise_if_limited(response, error)
             if transient or response.ok:
                 raise CaUnavailableError(format_error(error)) from None
             raise
         except (AttributeError, TypeError):  # The body is JSON, but not a problem document.
+            _raise_if_limited(response, errors.ClientError(response))
             kind = CaUnavailableError if transient else errors.Error
             raise kind(format_error(errors.ClientError(response))) from None
         is_page = response.headers.get("Content-Type", "").startswith("text/html")
         if is_page and response.content.lstrip().startswith(b"<"):
             raise CaUnavailableError("the CA returned a web page instead of an ACME response")
         return checked
+
+
+def _requested_wait_s(response: Response) -> float | None:
+    return retry_after_s(response.headers, datetime.now().timestamp())
+
+
+def _raise_if_limited(response: Response, error: errors.Error) -> None:
+    """Raise CaLimitError if an error response asks for a pause."""
+    status, wait_s = response.status_code, _requested_wait_s(response)
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        if wait_s is not None:
+            # An overloaded CA is not about a hostname, and maintenance may end sooner than announced.
+            wait_s = wait_s if _is_rate_limit(error) else min(wait_s, ACCOUNT_HOLD_MAX_S)
+            raise CaLimitError(error, wait_s, ACCOUNT) from None
+    elif _is_rate_limit(error) or status == HTTPStatus.TOO_MANY_REQUESTS:
+        is_from_ca = isinstance(error, messages.Error) and error.code  # Otherwise, from a proxy before it.
+        raise CaLimitError(error, wait_s, "" if is_from_ca else ACCOUNT) from None
+
+
+def _is_rate_limit(error: Exception) -> bool:
+    match error:
+        case errors.IssuanceError():
+            return _is_rate_limit(error.error)
+        case errors.ValidationError():
+            return any(map(_is_rate_limit, _challenge_errors(error)))
+        case messages.Error():
+            return error.code == "rateLimited" or any(map(_is_rate_limit, error.subproblems or ()))
+        case _:
+            return False
 
 
 class ReplacingOrder(messages.NewOrder):
@@ -147,7 +220,7 @@ class AcmeClient(client.ClientV2):
         if self.replaces and isinstance(order := args[1], messages.NewOrder):
             try:
                 return super()._post(args[0], ReplacingOrder(**order, replaces=self.replaces), **kwargs)
-            except errors.TimeoutError:
+            except (errors.TimeoutError, CaLimitError):
                 raise
             except errors.Error:
                 # CAs use different statuses if the certificate is already replaced (409), belongs
@@ -209,46 +282,79 @@ def _connect(
     return AcmeClient(AcmeClient.get_directory(request["directory"], net), net), net
 
 
-def order_certificate(request: dict[str, Any], warn: Callable[[str], None]) -> dict[str, str]:
+def order_certificate(
+    request: dict[str, Any], warn: Callable[[str], None], report: Callable[[Progress], None] = lambda _: None
+) -> dict[str, str]:
     """
     Place the order, and return the certificate, its chain and its key under `pem`.
 
-    `warn` receives problems that do not prevent the order.
+    If the challenge record is one of the request's `cached_records`, place no order, and return the
+    record's name under `deferred`. `warn` receives problems that do not prevent the order, and
+    `report` receives events.
     """
+    dns = DnsChallenge(request["dns"], request["name"], warn, report) if request.get("dns") else None
+    if dns and dns.record_name in request["cached_records"]:
+        return {"deferred": dns.record_name}
     signer = JWKEC(key=load_pem_private_key(request["account"].encode(), None))
-    ca, net = _connect(request, signer)
-    profile, offered = request.get("profile"), ca.directory.meta.profiles or {}
-    if profile and profile not in offered:
-        choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
-        raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
-    _register_account(ca, signer, request)
+    try:
+        ca, net = _connect(request, signer)
+        profile, offered = request.get("profile"), ca.directory.meta.profiles or {}
+        if profile and profile not in offered:
+            choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
+            raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
+        _register_account(ca, signer, request)
+    except CaLimitError as error:
+        error.scope = ACCOUNT  # The CA has not seen the hostname yet.
+        raise
     if request.get("replaces") and hasattr(ca.directory, "renewalInfo"):
         ca.replaces = ari_identifier(request["replaces"])
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
     )
     placed = ca.new_order(make_csr(key, [request["name"]]), profile)
-    dns = request.get("dns")
-    kind = challenges.DNS01 if dns else challenges.HTTP01
-    with ExitStack() as records:
-        for each in placed.authorizations:
-            if each.body.status != messages.STATUS_PENDING:
-                continue
+    net.patience_s = ORDER_LIMIT_WAIT_MAX_S
+    try:
+        with ExitStack() as records:
+            for challenge in _pending_challenges(placed, challenges.DNS01 if dns else challenges.HTTP01):
+                if dns:
+                    value = challenge.validation(signer)
+                    records.enter_context(dns.published(value, shares_resolver=_is_private_ca(request)))
+                with _ignore_order_state_errors(net):
+                    ca.answer_challenge(challenge, challenge.response(signer))
+            until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
+            placed = ca.poll_authorizations(placed, until)
+        net.delays = FINALIZE_DELAYS_S
+        with _ignore_order_state_errors(net):
+            ca.begin_finalization(placed)
+        done = ca.poll_finalization(placed, until)
+    except (errors.IssuanceError, errors.ValidationError) as error:
+        if _is_rate_limit(error):
+            raise CaLimitError(error, net.last_wait_s) from None
+        raise
+    return {"pem": f"{_validate_chain(done.fullchain_pem, key, request['name'])}{key.decode()}"}
+
+
+def _pending_challenges(
+    placed: messages.OrderResource, kind: type[challenges.KeyAuthorizationChallenge]
+) -> Iterator[messages.ChallengeBody]:
+    """Yield the challenge of the given type for each authorization that is not valid yet."""
+    for each in placed.authorizations:
+        if each.body.status == messages.STATUS_PENDING:
             challenge = next((one for one in each.body.challenges if isinstance(one.chall, kind)), None)
             if challenge is None:
                 raise errors.Error(f"the CA does not offer the {kind.typ.upper()} challenge for this name")
-            if dns:
-                value = challenge.validation(signer)
-                records.enter_context(published_challenge(dns, request["name"], value, warn))
-            with _ignore_order_state_errors(net):
-                ca.answer_challenge(challenge, challenge.response(signer))
-        until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
-        placed = ca.poll_authorizations(placed, until)
-    net.delays = FINALIZE_DELAYS_S
-    with _ignore_order_state_errors(net):
-        ca.begin_finalization(placed)
-    done = ca.poll_finalization(placed, until)
-    return {"pem": f"{_validate_chain(done.fullchain_pem, key, request['name'])}{key.decode()}"}
+            yield challenge
+
+
+def _is_private_ca(request: dict[str, Any]) -> bool:
+    """Return whether the CA may be in this instance's network, and so may use the same resolver."""
+    if request["ca"]:
+        return True
+    try:
+        found = socket.getaddrinfo(urlsplit(request["directory"]).hostname, None)
+    except OSError:  # The CA is reached through a proxy.
+        return False
+    return not all(ip_address(each[4][0]).is_global for each in found)
 
 
 def ari_identifier(pem: str) -> str:
@@ -268,7 +374,8 @@ def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
 
     Under `renewal_info`, return for each hostname the `window` (two Unix times) and the seconds
     until the next query as `interval_s`, or an `error`. All are omitted if the CA has no advice.
-    If the process runs out of time, the hostnames that it has not queried are left out.
+    If the process runs out of time or the CA asks for a pause, the hostnames that it has not queried
+    are left out. The seconds of such a pause are under `wait_s`.
     """
     ca, net = _connect(request)
     found: dict[str, dict[str, Any]] = {}
@@ -290,6 +397,9 @@ def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
         except errors.TimeoutError:
             found[name] = {"error": "the CA did not respond in time"}
             break
+        except CaLimitError as error:
+            found[name] = {"error": format_error(error)}
+            return {"renewal_info": found, "wait_s": error.wait_s or ARI_ERROR_INTERVAL_S}
         except (errors.Error, RequestException) as error:
             found[name]["error"] = format_error(error)
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError):
@@ -347,7 +457,9 @@ def format_error(error: Exception) -> str:
         case errors.ValidationError():
             return "; ".join(map(format_error, _challenge_errors(error)))
         case messages.Error():
-            return f"{error.detail or error.description} ({error.code or error.typ})"
+            subject = f"{error.identifier.value}: " if error.identifier else ""
+            own = f"{subject}{error.detail or error.description} ({error.code or error.typ})"
+            return "; ".join([own, *map(format_error, error.subproblems or ())])
         case RequestException():
             return f"cannot reach the CA: {error_reason(root_cause(error))}"
         case errors.ClientError(args=[Response() as response, *_]):
@@ -363,18 +475,22 @@ def _challenge_errors(error: errors.ValidationError) -> list[messages.Error]:
     return [one.error for body in bodies for one in body.challenges if one.error]
 
 
-def run_order(request: dict[str, Any]) -> dict[str, Any]:
+def run_order(request: dict[str, Any], report: Callable[[Progress], None] = lambda _: None) -> dict[str, Any]:
     """
     Place an order, or fetch renewal information if the request lists `certificates`.
 
-    Return the result, or the reason for the failure as `transient`, `refused` or `error`. In both
-    cases, there may also be a list of `warnings`.
+    Return the result, or the reason for the failure as `transient`, `refused`, `error` or `limited`.
+    A limit also has its `wait_s` and `scope`. In all cases, there may be a list of `warnings`.
     """
     warnings: list[str] = []
+    outcome: dict[str, Any]
     try:
         if "certificates" in request:
             return fetch_renewal_info(request)
-        outcome = order_certificate(request, warnings.append)
+        outcome = order_certificate(request, warnings.append, report)
+    except CaLimitError as error:
+        scope = error.scope or limit_scope(str(error), request.get("name", ""))
+        outcome = {"limited": str(error), "wait_s": error.wait_s, "scope": scope}
     except (errors.Error, DnsChallengeError, DeserializationError, ValueError, OSError) as error:
         kind = "refused" if isinstance(error, errors.Error) else "error"
         outcome = {"transient" if is_transient(error) else kind: format_error(error)}
@@ -390,6 +506,12 @@ def _exit_after_cleanup(*_: object) -> None:
     sys.exit("terminated")
 
 
+def _report_progress(event: Progress) -> None:
+    if isinstance(event, CacheWait):
+        signal.alarm(signal.alarm(0) + int(event.wait_s) + 1)
+    print(encode_progress(event), flush=True)  # noqa: T201  # The controller reads stdout.
+
+
 def main() -> int:
     """Read one request from stdin, run the order, and print the outcome."""
     signal.signal(signal.SIGALRM, _raise_timeout)
@@ -398,7 +520,7 @@ def main() -> int:
     set_parent_death_signal(signal.SIGTERM)
     request = json.load(sys.stdin)
     signal.alarm(ORDER_TIMEOUT_S + 10 + int(request.get("dns_time_s", 0)))  # Some CAs stall for hours.
-    print(json.dumps(run_order(request)))  # noqa: T201  # The controller reads stdout.
+    print(json.dumps(run_order(request, _report_progress)))  # noqa: T201  # The controller reads stdout.
     return 0
 
 

@@ -4,7 +4,7 @@ Schedules ACME certificate orders and renewals, and coordinates them across the 
 One order serves all members, so an instance whose certificate is missing or due for renewal first
 queries the other members. If none has a newer certificate, the instance takes the cluster lock for
 that hostname, queries them again, and places the order. Members also share the CA's refusals,
-because the CA counts failures towards its rate limits.
+because the CA counts failures towards its rate limits, and their `holds`.
 
 `schedule` decides when a certificate is due, `order` talks to the CA and to the DNS provider, the
 workers serve HTTP-01 challenges, and `certificates` loads the files that this module writes.
@@ -15,9 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import sys
-from asyncio.subprocess import PIPE
-from collections.abc import Callable, Collection, Container, Mapping
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,10 +30,28 @@ from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.cluster.transport.rpc import Call
-from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
+from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns, DnsProvider
 from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount
+from lb.control.acme.holds import (
+    ACCOUNT,
+    CACHE_MARGIN_S,
+    CACHE_WAIT_MAX_S,
+    RENEWAL_INFO,
+    Hold,
+    Holds,
+    name_subject,
+    record_subject,
+)
+from lb.control.acme.order_process import (
+    ORDER_TIMEOUT_S,
+    CaRefusedError,
+    RateLimitedError,
+    TransientError,
+    run_order_process,
+)
+from lb.control.acme.progress import RecordInUse
 from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo, needs_renewal
 from lb.control.certificates import CertificateStore
 from lb.errors import OperatorError, error_reason
@@ -58,11 +74,13 @@ NAMES_PER_POLL: Final = 256  # With more hostnames, an idle instance checks them
 RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
 BACKOFF_RECHECK_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
 PEER_TIMEOUT_S: Final = 3.0
-ORDER_TIMEOUT_S: Final = 180.0
 DNS_UPDATES_S: Final = 150.0  # Further time for adding and removing a DNS-01 record, without propagation.
-CLEANUP_S: Final = 2.0  # How long a cancelled order may take to remove its DNS-01 record.
+VALIDATION_S: Final = 30.0  # Assumed duration of a validation whose end this instance does not see.
+# The lock for all DNS-01 orders. Any two hostnames may turn out to have the same challenge record.
+DNS_LOCK: Final = acme_lock_name("_acme-challenge")
 LOCK_TTL_S: Final = 30.0  # The holder renews the lock. If it dies, another member may try after this time.
-LOCK_HELD_MAX_S: Final = ORDER_TIMEOUT_S + DNS_UPDATES_S + PROPAGATION_TIMEOUT_MAX_S + LOCK_TTL_S
+DNS_WAITS_MAX_S: Final = 3 * PROPAGATION_TIMEOUT_MAX_S + 2 * CACHE_WAIT_MAX_S
+LOCK_HELD_MAX_S: Final = ORDER_TIMEOUT_S + DNS_UPDATES_S + DNS_WAITS_MAX_S + LOCK_TTL_S
 ARI_POLL_S: Final = 3.0
 ARI_BATCH_MAX: Final = 100  # Certificates that one process asks the CA about.
 ARI_BATCH_FRACTION: Final = 0.9  # A query joins a batch after this fraction of its interval.
@@ -82,6 +100,7 @@ EXPIRING_BACKOFF_MIN_S: Final = 60.0  # Before an expiry, a pause is at most hal
 # After an expiry, a pause is at most a quarter of the time since then. Names that have moved
 # elsewhere expire too, so it has to grow again and stay within five failures an hour.
 EXPIRED_BACKOFF_MIN_S: Final = 900.0
+UNTIMED_LIMIT_MAX_S: Final = 3600.0  # The longest hold for a rate limit without a Retry-After.
 RELOAD_FAILURES_MAX: Final = 4  # A reload caps the failure count at this value: a backoff of one hour.
 
 RESERVED_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
@@ -139,6 +158,7 @@ class SharedCertificate:
     not_before: float = 0.0
     not_after: float = 0.0
     encrypted_pem: str = ""
+    holds: tuple[Hold, ...] = ()
 
 
 class GetCertificate(Call[SharedCertificate], method="certificate"):
@@ -152,6 +172,7 @@ def most_urgent_hostname(
     failures: Mapping[str, OrderFailure],
     now: float,
     early: Container[str] = (),
+    held: Mapping[str, float] | None = None,
 ) -> str | None:
     """
     Return the hostname whose certificate to obtain next, or None if none is due.
@@ -159,15 +180,18 @@ def most_urgent_hostname(
     Missing certificates come first, then those that expire soonest. Hostnames that have failed come
     after all others, in order of failure count: an order can take minutes, and hundreds of
     hostnames may point elsewhere by now. `now` is Unix time. The hostnames in `early` are due
-    regardless of their remaining lifetime.
+    regardless of their remaining lifetime. Those in `held` can only be copied from another member,
+    so they come last, and take turns: `held` has the time of each one's last turn.
     """
 
-    def priority(name: str) -> tuple[bool, int, float]:
+    def priority(name: str) -> tuple[int, float, float]:
         failure, pair = failures.get(name), pairs[name]
         ends = pair.not_after if pair else 0.0
+        if held and name in held:
+            return 2, held[name], ends
         if failure is None:
-            return False, 0, ends
-        return failure.in_backoff(now, pair), failure.count + failure.transient, ends
+            return 0, 0, ends
+        return int(failure.in_backoff(now, pair)), failure.count + failure.transient, ends
 
     due = (name for name, pair in pairs.items() if name in early or needs_renewal(pair, now))
     return min(due, key=priority, default=None)
@@ -187,20 +211,12 @@ def is_newer_certificate(response: SharedCertificate, ours: CertKeyPair | None, 
 
 def challenge_type(name: str, dns: AcmeDns | None, acme_names: Collection[str]) -> str:
     """Return `DNS_01` or `HTTP_01` for a hostname. `acme_names` are all names that listeners request."""
-    return DNS_01 if dns is not None and dns.validates(name, acme_names) else HTTP_01
+    return DNS_01 if dns is not None and dns.provider_for(name, acme_names) else HTTP_01
 
 
 def is_locked_for_order(lock: Lock | None, now: float) -> bool:
     """Return whether a member holds the lock for a current order, rather than an API client."""
     return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_HELD_MAX_S
-
-
-class CaRefusedError(OperatorError):
-    """The CA itself rejected the order."""
-
-
-class TransientError(OperatorError):
-    """The CA was unreachable or had an internal error, so the same order may soon succeed."""
 
 
 class AcmeManager:
@@ -227,6 +243,9 @@ class AcmeManager:
         self._files_config: Config | None = None
         self._files_cache: dict[str, tuple[str, str]] = {}
         self._failures: dict[str, OrderFailure] = {}
+        self._holds = Holds()
+        self._deferred: dict[str, str] = {}  # The challenge record that each hostname has had to wait for.
+        self._last_check: dict[str, float] = {}  # When each hostname was last checked (loop clock).
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
         self._waiting_since: dict[str, float] = {}  # When each hostname began to wait for other members.
         self._renewal_info: dict[str, RenewalInfo] = {}
@@ -249,6 +268,8 @@ class AcmeManager:
         previous, config = self._order_settings, self._config()
         self._order_settings = config.acme.profile, config.acme_dns
         previous_names, self._names_at_reload = self._names_at_reload, self._cert_paths()
+        self._deferred.clear()
+        self._last_check.clear()
         if previous is not None:
             # The CA has not counted local errors, such as a wrong DNS key, so retry them now. A
             # refusal may have been for the previous profile or challenge type.
@@ -280,6 +301,7 @@ class AcmeManager:
             not_before=pair.not_before if pair else 0.0,
             not_after=pair.not_after if pair else 0.0,
             encrypted_pem=account.encrypt(pair.pem, name) if pair else "",
+            holds=self._holds.for_peer(name),
         )
 
     async def run(self) -> None:
@@ -287,22 +309,40 @@ class AcmeManager:
         idle = False
         while True:
             await (self._pause_while_idle(POLL_S) if idle else sleep_aligned(POLL_S))
+            await self._load_holds()
             now = self._clock()
             self._next_check = {name: until for name, until in self._next_check.items() if until > now}
-            pairs = {
-                name: self._usable_cert(name) for name in self._cert_paths() if name not in self._next_check
-            }
-            failures = {name: known for name in pairs if (known := self._last_failure(name))}
-            early = {name for name, pair in pairs.items() if pair and self._is_due_early(name, pair)}
-            name = most_urgent_hostname(pairs, failures, self._wall_clock(), early)
+            name = self._next_hostname()
             idle = name is None
             if name is not None and self._certificates.account is not None:
                 self._next_check[name] = now + self._next_check_delay(name)
+                self._last_check[name] = now
                 ca = self._config().acme.directory
                 try:
                     await self._obtain_certificate(name, self._certificates.account)
                 except WRITE_ERRORS as error:
                     self._record_failure(name, ca, error)
+                await self._holds.save()
+
+    def _next_hostname(self) -> str | None:
+        """Return the most urgent hostname that has not been checked recently, or None if none is due."""
+        now = self._wall_clock()
+        pairs = {name: self._usable_cert(name) for name in self._cert_paths() if name not in self._next_check}
+        early = {name for name, pair in pairs.items() if pair and self._is_due_early(name, pair)}
+        due = {name: pair for name, pair in pairs.items() if name in early or needs_renewal(pair, now)}
+        failures = {name: known for name in due if (known := self._last_failure(name))}
+        held = {name: self._last_check.get(name, 0.0) for name in due if self._hold_on(name)}
+        return most_urgent_hostname(due, failures, now, early, held)
+
+    async def _load_holds(self) -> None:
+        """Read the holds of the previous process, once the config has an ACME hostname."""
+        if files := next(iter(self._cert_paths().values()), None):
+            await self._holds.load(os.path.dirname(files[0]), self._wall_clock())
+
+    def _hold_on(self, name: str) -> Hold | None:
+        """Return the hold that prevents an order for the hostname, if any."""
+        subjects = ACCOUNT, name_subject(name), record_subject(self._deferred.get(name, ""))
+        return self._holds.longest(self._config().acme.directory, subjects, self._wall_clock())
 
     async def poll_renewal_info(self) -> None:
         """Ask the CA when to renew each certificate (ARI, RFC 9773), until cancelled."""
@@ -321,7 +361,10 @@ class AcmeManager:
 
     async def _refresh_renewal_info(self) -> bool:
         """If any advice is missing or stale, fetch it with all that is nearly stale, and return True."""
+        await self._load_holds()
         now = self._wall_clock()
+        if self._holds.longest(self._config().acme.directory, [RENEWAL_INFO], now):
+            return False
         pairs = {
             name: pair
             for name in self._cert_paths()
@@ -337,9 +380,15 @@ class AcmeManager:
         acme = self._config().acme
         try:
             request = {"directory": acme.directory, "ca": acme.ca, "certificates": chains}
-            results = (await _run_order_process(request))["renewal_info"]
+            outcome = await run_order_process(request)
+            results, wait_s = outcome["renewal_info"], outcome.get("wait_s")
         except OperatorError as error:
             results = {name: {"error": error.message} for name in chains}
+            wait_s = error.wait_s if isinstance(error, RateLimitedError) else None
+        if wait_s:
+            now = self._wall_clock()
+            self._holds.add([Hold(acme.directory, RENEWAL_INFO, now, wait_s)], now)
+            await self._holds.save()
         for name, result in results.items():
             window, interval_s = result.get("window"), result.get("interval_s", ARI_INTERVAL_S)
             if "error" in result:
@@ -348,10 +397,11 @@ class AcmeManager:
         if failed := [name for name, result in results.items() if "error" in result]:
             log.warning(
                 "%s: cannot fetch renewal information from %s, so a revocation would go unnoticed: %s;"
-                " next attempt in an hour",
+                " next attempt at %s",
                 failed[0] + (f" and {len(failed) - 1} more" if failed[1:] else ""),
                 acme.directory,
                 results[failed[0]]["error"],
+                format_utc_minute(now + max(wait_s or 0.0, ARI_ERROR_INTERVAL_S)),
             )
         return True
 
@@ -376,7 +426,12 @@ class AcmeManager:
         if self._config().cluster is None:
             await self._place_order(name, account)
             return
-        lock = acme_lock_name(name)
+        shared = [DNS_LOCK] if self._challenge_type(name) == DNS_01 else []
+        await self._order_with_locks(name, account, [*shared, acme_lock_name(name)])
+
+    async def _order_with_locks(self, name: str, account: AcmeAccount, locks: Sequence[str]) -> None:
+        """Acquire the cluster locks in turn, query the other members again, and place the order."""
+        lock = locks[0]
         by = Actor(member=self._cluster.name, source=SOURCE)
         acquire = AcquireLock(
             lock=lock,
@@ -399,7 +454,9 @@ class AcmeManager:
             return
         renewing = asyncio.get_running_loop().create_task(self._keep_lock(lock, held.token))
         try:
-            if not await self._copy_from_peers_or_defer(name, account):
+            if locks[1:]:
+                await self._order_with_locks(name, account, locks[1:])
+            elif not await self._copy_from_peers_or_defer(name, account):
                 await self._place_order(name, account)
         finally:
             renewing.cancel()
@@ -447,6 +504,8 @@ class AcmeManager:
 
     def _next_check_delay(self, name: str) -> float:
         """Return the seconds until the next check of a hostname, at most the remaining backoff."""
+        if hold := self._hold_on(name):
+            return min(hold.until - self._wall_clock(), RECHECK_S)
         failure = self._last_failure(name)
         if failure is None or not self._in_backoff(name):
             return RECHECK_S
@@ -457,10 +516,12 @@ class AcmeManager:
         """
         Query the other members, and return True if no order should be placed now.
 
-        That is the case if a newer certificate was copied from a member, if a backoff applies, or
-        if a member cannot serve the challenge yet.
+        That is the case if a newer certificate was copied from a member, if a backoff or a hold
+        applies, or if a member cannot serve the challenge yet.
         """
         responses = (await self._cluster.call_all_members(GetCertificate(name), PEER_TIMEOUT_S)).received
+        for response in responses.values():
+            self._holds.add(response.holds, self._wall_clock())
         for member, response in responses.items():
             if is_newer_certificate(response, self._served_cert(name), self._wall_clock()):
                 pem = account.decrypt(response.encrypted_pem, name)
@@ -474,6 +535,9 @@ class AcmeManager:
                     log.info("%s: copied the certificate from member %s", name, member)
                     return True
             self._adopt_refusal(name, response)
+        if hold := self._hold_on(name):
+            self._report_hold(name, hold)
+            return True
         if self._in_backoff(name):
             return True
         if self._challenge_type(name) == DNS_01:
@@ -487,6 +551,13 @@ class AcmeManager:
                 " and ".join(unable),
             )
         return bool(unable) and not self._has_waited_too_long(name)
+
+    def _report_hold(self, name: str, hold: Hold) -> None:
+        """Show a rate limit in the status of a hostname that it delays, unless that has an error already."""
+        if hold.reason and self._last_failure(name) is None:
+            reason = f"{name}: waiting for a rate limit of {hold.ca}: {hold.reason}"
+            self._record_outcome(name, OrderFailure(hold.ca, 0, hold.at, reason, refused=False, transient=1))
+            log.warning("%s; next attempt at %s", reason, format_utc_minute(hold.until))
 
     def _adopt_refusal(self, name: str, response: SharedCertificate) -> None:
         """Apply a member's backoff, unless its order differed from the one that this instance would place."""
@@ -503,12 +574,13 @@ class AcmeManager:
         return challenge_type(name, self._config().acme_dns, self._cert_paths())
 
     def _dns_settings(self, name: str) -> JsonDict | None:
-        """Return the `[acme_dns]` settings, with the token, if the hostname uses DNS-01."""
+        """Return the settings of the hostname's DNS provider, with the token, if it uses DNS-01."""
         config = self._config()
-        dns = config.acme_dns
-        if dns is None or self._challenge_type(name) != DNS_01:
+        dns = config.acme_dns.provider_for(name, self._cert_paths()) if config.acme_dns else None
+        if dns is None:
             return None
-        return dict(dns) | {"resolver": dns.resolver or config.node.resolver}
+        settings = {key: getattr(dns, key) for key in DnsProvider.model_fields}
+        return settings | {"resolver": dns.resolver or config.node.resolver}
 
     async def _place_order(self, name: str, account: AcmeAccount) -> None:
         acme, files = self._config().acme, self._cert_paths().get(name)
@@ -527,14 +599,25 @@ class AcmeManager:
             "profile": acme.profile,
             "replaces": _chain_text(current) if current else None,
             "dns": dns,
-            "dns_time_s": dns["propagation_timeout"] + DNS_UPDATES_S if dns else 0.0,
+            "dns_time_s": _dns_time_s(dns) if dns else 0.0,
+            "cached_records": self._holds.cached_records(acme.directory, self._wall_clock()),
         }
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
+            result = await self._run_order(request)
+            if "deferred" in result:
+                self._deferred[name] = result["deferred"]
+                self._next_check.pop(name, None)
+                log.info(
+                    "%s: delaying the certificate request until the CA's resolver has dropped the"
+                    " previous value of %s",
+                    *(name, result["deferred"]),
+                )
+                return
             pem = _ca_url_comment_line(acme.directory)
             if acme.profile:
                 pem += PROFILE_COMMENT + f"{acme.profile}\n".encode()
-            pem += (await _run_order_process(request))["pem"].encode()
+            pem += result["pem"].encode()
             if await self._install_certificate(name, pem):
                 log.info("%s: obtained a certificate from %s", name, acme.directory)
             elif self._is_configured(name, acme.directory):
@@ -544,13 +627,38 @@ class AcmeManager:
         except (OperatorError, *WRITE_ERRORS) as error:
             self._record_failure(name, acme.directory, error)
 
+    async def _run_order(self, request: JsonDict) -> JsonDict:
+        """Run the order process, and hold the challenge record for as long as the CA may cache it."""
+        used: list[RecordInUse] = []
+
+        def hold_records(margin_s: float) -> None:
+            now, ca = self._wall_clock(), request["directory"]
+            for each in used:
+                wait_s = min(each.ttl_s, CACHE_WAIT_MAX_S) + margin_s
+                self._holds.add([Hold(ca, record_subject(each.record), now, wait_s)], now)
+
+        async def on_record(event: RecordInUse) -> None:
+            used.append(event)
+            hold_records(VALIDATION_S)  # In case this process does not live to see the end.
+            await self._holds.save()
+
+        margin_s = VALIDATION_S  # After an error, the CA may not have looked the record up yet.
+        try:
+            result = await run_order_process(request, on_record)
+            margin_s = CACHE_MARGIN_S
+            return result
+        finally:
+            hold_records(margin_s)
+
     def _record_failure(self, name: str, ca: str, error: Exception) -> None:
         """Record and log a failed order, which starts or extends the backoff."""
         if not self._is_configured(name, ca):
             return
         known = self._last_failure(name)
         times, transient = (known.count, known.transient) if known else (0, 0)
-        if isinstance(error, TransientError):
+        # A rate limit says nothing about the hostname, so with a known end it does not extend the backoff.
+        is_timed_limit = isinstance(error, RateLimitedError) and error.wait_s is not None
+        if isinstance(error, TransientError) or is_timed_limit:
             transient += 1
         else:
             times, transient = times + 1, 0
@@ -558,14 +666,15 @@ class AcmeManager:
         if isinstance(error, WRITE_ERRORS):
             detail = f"cannot write to {os.path.dirname(self._cert_paths()[name][0])}: {detail}"
         reason = f"{name}: cannot obtain a certificate from {ca}: {detail}"
-        refused = isinstance(error, CaRefusedError)
+        refused = isinstance(error, CaRefusedError) and not is_timed_limit
         failure = OrderFailure(ca, times, self._wall_clock(), reason, refused, transient)
         self._record_outcome(name, failure)
-        log.error(
-            "%s; next attempt at %s",
-            reason,
-            format_utc_minute(failure.at + failure.backoff_s(self._usable_cert(name))),
-        )
+        pause_s = failure.backoff_s(self._usable_cert(name))
+        if isinstance(error, RateLimitedError):
+            wait_s = min(pause_s, UNTIMED_LIMIT_MAX_S) if error.wait_s is None else error.wait_s
+            self._holds.add_rate_limit(Hold(ca, name_subject(name), failure.at, wait_s, detail, error.scope))
+            pause_s = max(pause_s, wait_s)
+        log.error("%s; next attempt at %s", reason, format_utc_minute(failure.at + pause_s))
 
     def _is_configured(self, name: str, ca: str) -> bool:
         """Return whether the active config still requests this hostname from this CA."""
@@ -638,46 +747,11 @@ def _chain_text(pair: CertKeyPair) -> str:
     return pair.pem.partition(KEY_MARKER)[0].decode(errors="replace")
 
 
-async def _run_order_process(request: JsonDict) -> JsonDict:
-    """Run a request in a subprocess, log its warnings, and return its result; see `order.run_order`."""
-    timeout_s = ORDER_TIMEOUT_S + request.get("dns_time_s", 0.0)
-    argv = sys.executable, "-m", "lb.control.acme.order"
-    try:
-        process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE)
-    except OSError as error:
-        raise OperatorError(f"cannot start the ACME client process: {error_reason(error)}") from None
-    try:
-        async with asyncio.timeout(timeout_s):
-            response, stderr = await process.communicate(orjson.dumps(request))
-    except TimeoutError:
-        raise TransientError(f"the CA did not respond within {timeout_s:.0f} s") from None
-    finally:
-        if process.returncode is None:
-            await _stop_process(process)
-    if process.returncode:
-        last = stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise OperatorError(f"the ACME client process died: {last or process.returncode}")
-    found: JsonDict = orjson.loads(response)
-    for warning in found.get("warnings", ()):
-        log.warning("%s: %s", request["name"], warning)
-    if "refused" in found:
-        raise CaRefusedError(found["refused"])
-    if "transient" in found:
-        raise TransientError(found["transient"])
-    if "error" in found:
-        raise OperatorError(found["error"])
-    return found
-
-
-async def _stop_process(process: asyncio.subprocess.Process) -> None:
-    """Stop the order process, after giving it a moment to remove its DNS-01 record."""
-    try:
-        process.terminate()
-        await asyncio.wait_for(process.wait(), CLEANUP_S)
-    except (TimeoutError, ProcessLookupError):
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+def _dns_time_s(dns: JsonDict) -> float:
+    """Return the time limit for the DNS steps of an order, without any wait for caches."""
+    # Listed servers may be resolvers, which are checked after the authoritative servers.
+    checks = 2 if dns["propagation_servers"] else 1
+    return float(dns["propagation_delay"] + checks * dns["propagation_timeout"] + DNS_UPDATES_S)
 
 
 def _reserve_disk_space(*files: str) -> None:
