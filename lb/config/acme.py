@@ -333,8 +333,8 @@ class AcmeDns(DnsProvider):
 
     providers: dict[NameStr, DnsProvider] = setting(
         {},
-        "Further DNS providers, by name. Each is used for the host names in its `names` and"
-        " `delegation`, and inherits no settings. The most specific match wins.",
+        "Further DNS providers, each in a table [acme_dns.providers.NAME]. Each is used for the host names"
+        " in its `names` and `delegation`, and inherits no settings. The most specific match wins.",
     )
 
     def _check_provider_keys(self) -> None:

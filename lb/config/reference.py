@@ -38,6 +38,7 @@ def render_page() -> str:
 
 def _page_lines() -> Iterator[str]:
     top = ""
+    named: list[str] = []  # Nested tables such as [acme_dns.providers.NAME].
     for key in list_keys():
         text = describe_key(key)
         description = " ".join(re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M))
@@ -54,6 +55,10 @@ def _page_lines() -> Iterator[str]:
             yield from ("| Key | Description | Type | Default |", "|---|---|---|---|")
         if is_table and not rest:
             continue
+        if text.startswith(f"[{key}.NAME]"):
+            named.append(key)
+        for table in (each for each in named if f"{key}.".startswith(f"{each}.")):
+            rest = f"{table.partition('.')[2]}.NAME{key.removeprefix(table)}"
         kind = "table" if is_table else _to_markdown(_extract_field(text, "type"))
         default = "" if is_table else _extract_field(text, "default")
         cells = (f"`{rest or first}`", _to_markdown(description), kind, default)

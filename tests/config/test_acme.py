@@ -211,7 +211,8 @@ def test_secret_of_a_named_provider_is_masked_and_protected_from_rollouts(
     assert config.acme_dns is not None
     assert config.acme_dns.providers[name].token == TOKEN
     assert secret_file_paths(config) == (str(workdir.path / "dns.token"),)
-    assert TOKEN not in f"{config!r} {config.model_dump_json()}"
+    added = diff(workdir.load(SMALLEST).config, config).changed
+    assert TOKEN not in f"{config!r} {config.model_dump_json()} {added}"
 
     for secret, rollout in (
         ('token_file = "dns.token"', '[acme]\neab_id = "a"\neab_key_file = "./dns.token"'),

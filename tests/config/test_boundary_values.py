@@ -85,6 +85,14 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "acme_dns": {"acme_dns": RFC2136 | {"token": "c2VjcmV0"}},
     "acme_dns.token_file": {"acme_dns": {"provider": "cloudflare"}},
     "acme_dns.command": {"acme_dns": {"provider": "command"}},
+    **{
+        f"acme_dns.providers{key}": {"acme_dns": {"providers": {"x": provider | {"names": "a"}}}}
+        for key, provider in (
+            ("", RFC2136 | {"token": "c2VjcmV0"}),
+            (".token_file", {"provider": "cloudflare"}),
+            (".command", {"provider": "command"}),
+        )
+    },
     "cache": {"route": {"x": {"cache": True}}},
     "listener.tls": {"listener": {"x": {"tls": PAIR}}},
     "listener.tls.acme": {},
@@ -304,6 +312,8 @@ def test_accepted_values_work_in_the_controller_and_a_worker(config_runner: Conf
     parts = key.split(".")
     if parts[0] in ("listener", "route", "upstream"):
         parts.insert(1, "x")
+    elif key.startswith("acme_dns.providers."):
+        parts.insert(2, "x")
     trees = [with_value(merged(BASE, context), parts, value) for value in well_typed(FIELDS[key])]
     if key in ("listener.upstream", "route.upstream", "route.listener"):
         trees.append(with_value(BASE, parts, "x"))

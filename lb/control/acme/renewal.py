@@ -149,7 +149,8 @@ class SharedCertificate:
     A member's certificate for a hostname, and the CA's last refusal with the order's settings.
 
     The reply is empty if the member's config lacks the hostname. The times are Unix times, or 0 if
-    there is no certificate. `encrypted_pem` holds the certificate and its key.
+    there is no certificate. `encrypted_pem` contains the certificate and its key. `holds` are the
+    rate limits and cached challenge records that may delay an order for the hostname.
     """
 
     challenge: str = ""
