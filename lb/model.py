@@ -515,5 +515,6 @@ class WorkerConfig:
     acme_thumbprint: str = ""  # The thumbprint of the ACME account key.
     isolated: bool = False  # This instance reaches no backends while others do; avoid it.
     private: tuple[str, ...] = ()  # Paths that no route may serve files from.
+    protected: tuple[str, ...] = ()  # Paths that plugins must not read under a rollout.
     public_only: tuple[str, ...] = ()  # Files that plugins serve under a rollout.
     cache_memory: int = 0  # Cache size in bytes, for all workers together.

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import os
 import re
 import secrets
 from collections.abc import Awaitable
@@ -28,6 +27,7 @@ from lb.net.admission import AdmissionQueue
 from lb.net.ip import client_network
 from lb.plugin import (
     Duration,
+    File,
     HeaderName,
     Network,
     Networks,
@@ -82,7 +82,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
     class Config:
         """The settings of this plugin."""
 
-        file: str = option("Absolute path of a password file, as written by `htpasswd -B`.", "")
+        file: File = option("Path of a password file, as written by `htpasswd -B`.", "")
         users: dict[str, Secret] = option(
             "User names and their password hashes, as an alternative to `file`.", {}
         )
@@ -102,8 +102,6 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         def __post_init__(self) -> None:
             if bool(self.file) == bool(self.users):
                 raise ValueError("exactly one of `file` and `users` must be set")
-            if self.file and not os.path.isabs(self.file):
-                raise ValueError(f"file must be an absolute path, but is {self.file}")
             if _REALM.fullmatch(self.realm) is None:
                 raise ValueError("realm must have 1 to 255 printable ASCII characters")
             if not 1 <= self.max_concurrent <= 64:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
-import os
 import re
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
@@ -24,7 +23,7 @@ from lb.http.headers import is_valid_header
 from lb.http.name_folding import FoldedFields
 from lb.http.paths import percent_decode_lines
 from lb.net.tls import client_context
-from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Secret, option, reply
+from lb.plugin import Duration, File, HeaderName, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.external import (
     Shared,
     body_of,
@@ -110,8 +109,8 @@ class Jwt(Plugin["Jwt.Config"]):
             "Accepted signature algorithms, such as RS256, ES256, EdDSA or HS256."
         )
         secret: Secret = option("Shared secret for HMAC algorithms such as HS256.", "")
-        key_file: str = option("Absolute path of a public key in PEM format.", "")
-        jwks_file: str = option("Absolute path of a JSON Web Key Set (JWKS).", "")
+        key_file: File = option("Path of a public key in PEM format.", "")
+        jwks_file: File = option("Path of a JSON Web Key Set (JWKS).", "")
         jwks_url: str = option("URL of a JSON Web Key Set (JWKS).", "")
         refresh: Duration = option("How often the keys are fetched from `jwks_url`.", DEFAULT_REFRESH_S)
         issuer: list[str] = option(
@@ -143,9 +142,6 @@ class Jwt(Plugin["Jwt.Config"]):
             if not self.algorithms:
                 raise ValueError("algorithms must list at least one algorithm")
             self._check_algorithms(given[0])
-            for file in (self.key_file, self.jwks_file):
-                if file and not os.path.isabs(file):
-                    raise ValueError(f"the key file must be an absolute path, but is {file}")
             if self.jwks_url:
                 check_url(self.jwks_url, "https://login.example.com/jwks.json")
             if self.refresh < REFETCH_INTERVAL_S:

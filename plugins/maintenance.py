@@ -9,6 +9,7 @@ from typing import Final
 
 from lb.plugin import (
     Duration,
+    File,
     Network,
     Networks,
     Plugin,
@@ -36,13 +37,13 @@ class Maintenance(Plugin["Maintenance.Config"]):
     class Config:
         """The settings of this plugin."""
 
-        flag_file: str | None = option(
-            "Absolute path of a file that turns maintenance mode on while it exists. If"
+        flag_file: File | None = option(
+            "Path of a file that turns maintenance mode on while it exists. If"
             " unset, maintenance mode is always on.",
             None,
         )
         body: PublicText = option("Body of the maintenance response.", DEFAULT_BODY)
-        page: PublicFile | None = option("Absolute path of a file to send instead of `body`.", None)
+        page: PublicFile | None = option("Path of a file to send instead of `body`.", None)
         content_type: PublicText = option(
             "Content-Type of the maintenance response.", "text/plain; charset=utf-8"
         )
@@ -58,9 +59,8 @@ class Maintenance(Plugin["Maintenance.Config"]):
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
                 raise ValueError("status must be between 400 and 599")
-            for name in (self.flag_file, self.page):
-                if name is not None and not os.path.isabs(name):
-                    raise ValueError(f"{name} must be an absolute path")
+            if self.flag_file == "":
+                raise ValueError("flag_file must not be empty; remove it to turn maintenance mode on")
             if self.page is not None and self.body != DEFAULT_BODY:
                 raise ValueError("body has no effect, because page is sent instead; remove one of them")
             self.exempt_paths = [normalise_setting_path("exempt_paths", each) for each in self.exempt_paths]

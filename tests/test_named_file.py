@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from lb.support.linux import create_memfd
-from lb.support.safe_open import open_beneath, read_world_readable_file
+from lb.support.safe_open import open_beneath, read_regular_file
 
 
 def test_a_memory_file_is_not_public() -> None:
     with open(create_memfd("marker"), "wb", buffering=0) as file:
         file.write(b"marker")
         with pytest.raises(PermissionError):
-            read_world_readable_file(f"/proc/self/fd/{file.fileno()}", 10)
+            read_regular_file(f"/proc/self/fd/{file.fileno()}", 10, public=True)
         with pytest.raises(FileNotFoundError):
             open_beneath("/", f"proc/self/fd/{file.fileno()}")
 
@@ -23,13 +23,13 @@ def test_a_memory_file_is_not_public() -> None:
 def test_procfs_is_not_public() -> None:
     """Its modes say that any user may read this, but the kernel checks who is reading."""
     with pytest.raises(PermissionError):
-        read_world_readable_file("/proc/self/maps", 10)
+        read_regular_file("/proc/self/maps", 10, public=True)
     with pytest.raises(FileNotFoundError):
         open_beneath("/proc", "self/maps", links=True)
 
 
 def test_an_ordinary_file_is_public() -> None:
-    assert read_world_readable_file("/etc/passwd", 0)
+    assert read_regular_file("/etc/passwd", 0, public=True)
 
 
 def test_a_private_symlink_is_followed_when_a_file_is_opened(tmp_path: Path) -> None:

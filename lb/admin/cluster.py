@@ -7,7 +7,6 @@ The handlers validate the form of a request. The cluster code makes the change o
 from __future__ import annotations
 
 import asyncio
-import tomllib
 from collections.abc import Awaitable
 from dataclasses import asdict
 from functools import partial
@@ -30,12 +29,12 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import cluster_summary_dict
+from lb.admin.untrusted_writes import check_rollout
 from lb.admin.write_endpoints import WriteHandlers, request_actor
 from lb.cluster.calls import TransferLeadership
 from lb.cluster.migration import EMBEDDED_LOG
 from lb.cluster.status import ClusterStatus
 from lb.config.cluster import MemberAddress
-from lb.config.privileged_settings import find_settings_requiring_token
 from lb.config.value_types import NAME
 from lb.net.ip import parse_client_ip
 from lb.registry import registry_from_dict
@@ -196,9 +195,9 @@ class ClusterHandlers:
                 f"the request body is not a valid backup of the cluster state ({error!r})",
                 "create one with `lb cluster backup`",
             ) from None
-        if is_anonymous(request):  # Restored rollouts take effect without a vote.
-            for rollout in registry.rollouts:
-                await run_in_thread(partial(reject_privileged_rollout_settings, rollout.config))
+        for rollout in registry.rollouts:  # Restored rollouts take effect without a vote.
+            name = f"rollout {rollout.id} in the backup"
+            await run_in_thread(partial(check_rollout, rollout.config, name, anonymous=is_anonymous(request)))
         return await self._writes.restore(request, content)
 
     async def _await_with_timeout_and_respond(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
@@ -214,18 +213,6 @@ class ClusterHandlers:
 
     def _actor(self, request: web.Request) -> Any:
         return request_actor(request, self._instance)
-
-
-def reject_privileged_rollout_settings(text: str) -> None:
-    """Raise ApiProblem unless a caller without a token may roll out this config text."""
-    try:
-        tree = tomllib.loads(text)
-    except (TypeError, ValueError, AttributeError, RecursionError):
-        raise ApiProblem(
-            "config-invalid", "the config file in the rollout is not valid TOML", "see `lb check`"
-        ) from None
-    if setting := next(find_settings_requiring_token(tree), ""):
-        raise token_required_error(f"this rollout could disclose the daemon's secrets ({setting})")
 
 
 def cluster_status_dict(status: ClusterStatus) -> api.ClusterDetails:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,7 +10,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import is_anonymous
-from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S, reject_privileged_rollout_settings
+from lb.admin.cluster import RESTORE_BODY_TIMEOUT_S
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.middleware import (
     JsonResponse,
@@ -23,6 +24,7 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import CHANGES_MAX
+from lb.admin.untrusted_writes import check_rollout
 from lb.admin.write_endpoints import request_actor
 from lb.config.rollout import strip_local_sections
 from lb.config.toml_positions import ScanError
@@ -83,8 +85,7 @@ class RolloutHandlers:
         if not isinstance(name, str):
             raise ApiProblem("bad-request", '"name" must be a string: the name of the config file')
         text, own = _strip_instance_sections(body.get("config"), name)
-        if is_anonymous(request):
-            await run_in_thread(lambda: reject_privileged_rollout_settings(text))
+        await run_in_thread(lambda: check_rollout(text, name, anonymous=is_anonymous(request)))
         command = ProposeRollout(
             by=request_actor(request, self._instance),
             at=wall_time(),
@@ -174,6 +175,7 @@ def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]
         raise ApiProblem("bad-request", '"config" must be a string with the contents of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
+        tomllib.loads(text)  # Stripping could turn an invalid file into a valid one.
         return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:
         raise ApiProblem("config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`") from None

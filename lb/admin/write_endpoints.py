@@ -14,7 +14,7 @@ from typing import Any
 from aiohttp import web
 
 from lb.admin import api_types as api
-from lb.admin.access import CALLER, caller_name
+from lb.admin.access import CALLER, caller_name, is_anonymous
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.middleware import (
     JsonResponse,
@@ -47,6 +47,7 @@ from lb.admin.register_token import (
     is_lease_renewal,
     registration_dict,
 )
+from lb.admin.untrusted_writes import check_anonymous_write
 from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
@@ -193,6 +194,8 @@ class WriteHandlers:
         if wait not in (None, "all"):
             raise ApiProblem("bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all")
         await self._wait_for_upstream_in_registry(command.upstream)
+        if is_anonymous(request):
+            check_anonymous_write(instance.store.registry, command)
         reply = await propose_command(instance, await self._force_if_deregistration(command))
         raise_if_refused(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)

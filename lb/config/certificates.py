@@ -20,12 +20,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
+from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.schema import ClusterTls, Config
 from lb.config.toml_positions import Path
 from lb.errors import OperatorError
 from lb.net.tls import load_cert_and_key
 from lb.support.lazy_import import LazyModule
-from lb.support.safe_open import describe_read_error, read_regular_file
+from lb.support.safe_open import ProtectedFiles, describe_read_error, protect, read_regular_file
 
 if TYPE_CHECKING:
     from cryptography import exceptions, x509
@@ -99,14 +100,34 @@ CheckedPairs = dict[str, _PairFields]  # Valid pairs by digest, in a form that c
 PairReader = Callable[[str, str], CertKeyPair]
 
 
-def read_cert_and_key(cert: str, key: str, checked: CheckedPairs | None = None) -> CertKeyPair:
+def protected_from_certificates(config: Config) -> ProtectedFiles | None:
+    """
+    Return the files that the certificate settings of a rollout must not lead to.
+
+    The files of the local sections and of ACME certificates are exempt under their own names. The
+    loader rejects a rollout that uses one of those names for a protected file.
+    """
+    if not config.node.protected:
+        return None
+    acme = (pair for each in config.listener.values() for pair in each.tls if pair.acme)
+    own = [name for pair in acme for files in pair.file_pairs() for name in files]
+    for path, cert, key, _, ca in _non_listener_cert_files(config):
+        if path[0] in LOCAL_SECTIONS:
+            own += filter(None, (cert, key, ca))
+    return protect(config.node.protected, own)
+
+
+def read_cert_and_key(
+    cert: str, key: str, checked: CheckedPairs | None = None, protected: ProtectedFiles | None = None
+) -> CertKeyPair:
     """
     Read a certificate chain and its private key. Raises BadCertificateError.
 
     If `checked` is given, a pair that it contains is not checked again, and a new one is added to it.
+    `protected` is the result of `protected_from_certificates`.
     """
-    chain = _read_pem_file(cert, key)
-    secret = chain if key == cert else _read_pem_file(key, key=True)
+    chain = _read_pem_file(cert, protected, key)
+    secret = chain if key == cert else _read_pem_file(key, protected, key=True)
     # If one file holds both, a second copy would become part of the chain that clients receive.
     pem = chain.rstrip() + b"\n" + (b"" if secret == chain else secret)
     digest, checked = _digest(pem), {} if checked is None else checked
@@ -144,9 +165,9 @@ def _check_pair(cert: str, key: str, chain: bytes, secret: bytes, pem: bytes) ->
     return names, not_before, not_after, missing, client_auth
 
 
-def read_ca_bundle(name: str) -> CaBundle:
+def read_ca_bundle(name: str, protected: ProtectedFiles | None = None) -> CaBundle:
     """Read a PEM file of CA certificates. Raises BadCertificateError."""
-    content = _read_pem_file(name)
+    content = _read_pem_file(name, protected)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         found = x509.load_pem_x509_certificates(content)
@@ -186,11 +207,11 @@ def check_certificates(
         at_start: Downgrade errors to warnings, except for `cluster.tls`, so that one bad file does
             not keep unrelated traffic from being served.
     """
-    read = cache(
-        partial(read_cert_and_key, checked=checked)
-    )  # The errors and the warnings are about the same files.
+    protected = protected_from_certificates(config)
+    # The errors and the warnings are about the same files.
+    read = cache(partial(read_cert_and_key, checked=checked, protected=protected))
     if at_start:
-        errors = list(_find_errors(config, tree, read))
+        errors = list(_find_errors(config, tree, read, protected))
         return (
             [ConfigErrorAtKey(path, each.message, each.hint)
              for path, each in errors if path[:2] == ("cluster", "tls")],
@@ -202,7 +223,7 @@ def check_certificates(
     deadline = time.monotonic() + retry_s
     while True:
         findings, retryable = [], False
-        for path, error in _find_errors(config, tree, read):
+        for path, error in _find_errors(config, tree, read, protected):
             findings.append(ConfigErrorAtKey(path, error.message, error.hint))
             retryable |= not error.match
         if not retryable or time.monotonic() >= deadline:
@@ -211,14 +232,14 @@ def check_certificates(
 
 
 def _find_errors(
-    config: Config, tree: Mapping[str, Any], read: PairReader
+    config: Config, tree: Mapping[str, Any], read: PairReader, protected: ProtectedFiles | None
 ) -> Iterator[tuple[Path, BadCertificateError]]:
-    yield from _find_listener_errors(config, tree, read)
-    yield from _find_other_errors(config, read)
+    yield from _find_listener_errors(config, tree, read, protected)
+    yield from _find_other_errors(config, read, protected)
 
 
 def _find_listener_errors(
-    config: Config, tree: Mapping[str, Any], read: PairReader
+    config: Config, tree: Mapping[str, Any], read: PairReader, protected: ProtectedFiles | None
 ) -> Iterator[tuple[Path, BadCertificateError]]:
     for name, listener in config.listener.items():
         is_list = isinstance(tree.get("listener", {}).get(name, {}).get("tls"), list)
@@ -231,12 +252,14 @@ def _find_listener_errors(
                 yield (*key_path, "key" if error.key else "cert"), error
         if listener.client_ca:
             try:
-                read_ca_bundle(listener.client_ca)
+                read_ca_bundle(listener.client_ca, protected)
             except BadCertificateError as error:
                 yield ("listener", name, "client_ca"), error
 
 
-def _find_other_errors(config: Config, read: PairReader) -> Iterator[tuple[Path, BadCertificateError]]:
+def _find_other_errors(
+    config: Config, read: PairReader, protected: ProtectedFiles | None
+) -> Iterator[tuple[Path, BadCertificateError]]:
     for path, cert, secret, ca_setting, ca in _non_listener_cert_files(config):
         key = "cert"
         try:
@@ -244,7 +267,7 @@ def _find_other_errors(config: Config, read: PairReader) -> Iterator[tuple[Path,
                 read(cert, secret)
             key = ca_setting
             if ca:
-                read_ca_bundle(ca)
+                read_ca_bundle(ca, protected)
         except BadCertificateError as error:
             yield (*path, "key" if error.key else key), error
 
@@ -314,10 +337,10 @@ def _find_warnings(config: Config, read: PairReader) -> Iterator[str]:
             )
 
 
-def _read_pem_file(name: str, *related: str, key: bool = False) -> bytes:
+def _read_pem_file(name: str, protected: ProtectedFiles | None, *related: str, key: bool = False) -> bytes:
     """Return a file's content. `related` are related files to include in a permissions hint."""
     try:
-        content = read_regular_file(name, BYTES_MAX)
+        content = read_regular_file(name, BYTES_MAX, protected=protected)
     except OSError as error:
         raise BadCertificateError(
             f"{name}: {describe_read_error(error)}", permission_hint(error, name, *related), key=key

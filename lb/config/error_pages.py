@@ -9,7 +9,7 @@ from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.schema import Config
 from lb.config.toml_positions import Path
 from lb.plugin.loader import source_digest
-from lb.support.safe_open import read_regular_file, read_world_readable_file
+from lb.support.safe_open import protect, read_regular_file
 
 PAGE_BYTES_MAX: Final = 64 * 1024
 
@@ -30,14 +30,14 @@ def read_error_pages(config: Config, *, rolled_out: bool = False) -> ErrorPagesR
     Any authorised admin API client can send a rollout, so a rollout may only name world-readable
     files.
     """
-    read_file = read_world_readable_file if rolled_out else read_regular_file
+    protected = protect(config.node.protected)
     result = ErrorPagesResult(config)
     listeners = {}
     for name, listener in config.listener.items():
         pages = {}
         for status, file in listener.error_pages.items():
             try:
-                page = read_file(file, PAGE_BYTES_MAX)
+                page = read_regular_file(file, PAGE_BYTES_MAX, protected=protected, public=rolled_out)
                 if len(page) > PAGE_BYTES_MAX:
                     raise ValueError(f"the error page is larger than {PAGE_BYTES_MAX // 1024} KiB")
                 pages[status] = {"digest": source_digest(page), "text": page.decode()}

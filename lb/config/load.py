@@ -5,27 +5,33 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from typing import Any
 
 from lb.config.certificates import CheckedPairs, check_certificates
-from lb.config.cross_checks import collect_warnings
+from lb.config.cross_checks import ConfigErrorAtKey, collect_warnings
 from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.error_pages import read_error_pages
 from lb.config.find_file import find_config, state_directory
-from lb.config.plugins import validate_plugins
+from lb.config.plugins import validate_plugins, validate_plugins_of_invalid_config
 from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_digest
+from lb.config.rollout_policy import (
+    files_named_by_rollout,
+    find_protected_files,
+    find_variable_leaks,
+    protected_paths,
+)
 from lb.config.schema import Config, Node
-from lb.config.secret_files import find_dns_token_leaks, read_secrets
+from lb.config.secret_files import SecretsResult, read_secrets
 from lb.config.sources import CandidateFile, ConfigFiles
 from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_never_served_paths
 from lb.config.validate import (
     build_config_errors,
     find_referenced_files,
-    find_secrets,
-    find_variable_leaks,
     validate_config,
 )
+from lb.support.safe_open import ProtectedFiles
 
 __all__ = ["ConfigErrors", "LoadedConfig", "Problem", "find_config", "load"]
 
@@ -81,30 +87,25 @@ def load(
     directory = os.path.dirname(os.path.abspath(path))
     data_dir = _resolve_data_dir(files.tree, directory, environ)
     stored = rolled_out(data_dir)
-    local_secrets = frozenset(find_secrets(files.tree) if stored else ())
     replaced = tuple(find_referenced_files(files.tree, directory)) if stored else ()
     rollout = _apply_rollout(files, stored)
-    config = _with_data_dir(validate_config(files, directory), data_dir)
-    secrets = read_secrets(config, files.tree)
+    # The plugins of a rollout run only once its policy has been checked, which needs a valid config.
+    find_more = list if rollout else partial(_find_plugin_errors, files, directory)
+    config = _with_data_dir(validate_config(files, directory, find_more), data_dir)
+    secrets = _check_rollout_and_read_secrets(config, files) if rollout else read_secrets(config, files.tree)
     checked: CheckedPairs = {}
     findings, cert_warnings = check_certificates(
         secrets.config, files.tree, retry_s, checked, at_start=at_start
     )
     pages = read_error_pages(secrets.config, rolled_out=rollout is not None)
-    substituted = files.rollout_variables if rollout else None
-    plugins = validate_plugins(pages.config, substituted)
+    plugins = validate_plugins(pages.config, directory, files.rollout_variables if rollout else None)
     files.problems += plugins.problems
-    findings += [
-        *secrets.findings,
-        *pages.findings,
-        *plugins.findings,
-        *find_variable_leaks(files, local_secrets),
-        *(find_dns_token_leaks(config, files.tree, directory) if rollout else ()),
-    ]
+    files.plugin_sections = plugins.sections
+    findings += [*secrets.findings, *pages.findings, *plugins.findings]
     if findings or files.problems:
         raise build_config_errors(files, findings)
     digest = _digest_with_sources_and_secrets(
-        files, [*pages.files.values(), *plugins.sources], list(secrets.texts)
+        files, [*pages.files.values(), *plugins.sources], list(secrets.texts.values())
     )
     all_warnings = (
         *files.warnings,
@@ -119,7 +120,11 @@ def load(
     keys = (os.path.join(state_directory(environ), each) for each in ("acme/", "self-signed/"))
     # Lazy, because the list is needed only if a route serves files.
     referenced = chain(
-        files.names, files.patterns, plugins.files, find_referenced_files(files.tree, directory)
+        files.names,
+        files.patterns,
+        plugins.files,
+        plugins.private_files,
+        find_referenced_files(files.tree, directory),
     )
     served = with_never_served_paths(
         plugins.config, chain(referenced, replaced, keys), rolled_out=bool(rollout)
@@ -173,6 +178,32 @@ def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedR
     differs = digest != files.rollout_digest
     edited_since = differs and stored.replaced_digest not in ("", digest)
     return AppliedRollout(stored.id, stored.name, digest, edited_since, differs)
+
+
+def _check_rollout_and_read_secrets(config: Config, files: ConfigFiles) -> SecretsResult:
+    """
+    Raise ConfigErrors if a rollout uses a protected file or variable, and otherwise read the secrets.
+
+    The resulting config lists the protected paths, for every process that opens one of its files later.
+    """
+    paths = protected_paths(config, files.names)
+    if findings := list(find_protected_files(files_named_by_rollout(config), ProtectedFiles(paths))):
+        raise build_config_errors(files, findings)
+    node = config.node.model_copy(update={"protected": paths})
+    secrets = read_secrets(config.model_copy(update={"node": node}), files.tree)
+    if findings := list(find_variable_leaks(files, secrets.config, secrets.texts)):
+        raise build_config_errors(files, findings)
+    return secrets
+
+
+def _find_plugin_errors(files: ConfigFiles, directory: str) -> list[ConfigErrorAtKey]:
+    """Validate the plugin entries of a config that has other errors."""
+    if files.problems:  # A plugin directory or a setting may be in a file or variable that is missing.
+        return []
+    plugins = validate_plugins_of_invalid_config(files.tree, directory)
+    files.problems += plugins.problems
+    files.plugin_sections = plugins.sections
+    return plugins.findings
 
 
 def _resolve_data_dir(tree: Mapping[str, Any], directory: str, environ: Mapping[str, str]) -> str:

@@ -27,6 +27,7 @@ from lb.config.value_types import (
     AcceptScalarAsList,
     Choice,
     Duration,
+    FileName,
     Flag,
     Integer,
     Percentage,
@@ -58,7 +59,8 @@ VALUE_TYPES: Final[dict[str, ValueType]] = {
     "rate": Rate(),
     "secret": UnhashedSecret(SECRET_CHARS_MAX),
     "served": PublicText(multiline=True, allow_empty=True),
-    "served_file": Text(),
+    "file": FileName(allow_empty=True),
+    "served_file": FileName(),
     "header_name": HeaderName(allow_star=True),
     "network": Network(),
     "url_path": UrlPath(),
@@ -92,15 +94,18 @@ def build_settings_section(cls: type[Plugin[Any]]) -> type[Section]:
     return _section_from_dataclass(cls.Config, f"plugin {cls.name}")
 
 
-def check_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[str, Any] | list[ErrorDetails]:
+def check_settings(
+    cls: type[Plugin[Any]], raw: Mapping[str, Any], directory: str = ""
+) -> dict[str, Any] | list[ErrorDetails]:
     """
     Return a plugin's settings as plain values with defaults, or a list of validation errors.
 
+    Relative file names are resolved against `directory`.
     The values include secrets. A ValueError from the plugin's `__post_init__` becomes an error for
     the whole table. Raises PluginError if the `Config` class itself is faulty.
     """
     try:
-        return _validate_settings(cls, raw)
+        return _validate_settings(cls, raw, directory)
     except PluginError:
         raise
     except PLUGIN_FAILURES as error:  # such as unresolvable types, or defaults that raise
@@ -112,10 +117,12 @@ def check_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[str, 
         ) from None
 
 
-def _validate_settings(cls: type[Plugin[Any]], raw: Mapping[str, Any]) -> dict[str, Any] | list[ErrorDetails]:
+def _validate_settings(
+    cls: type[Plugin[Any]], raw: Mapping[str, Any], directory: str
+) -> dict[str, Any] | list[ErrorDetails]:
     section = build_settings_section(cls)
     try:
-        parsed = section.model_validate(dict(raw))
+        parsed = section.model_validate(dict(raw), context={"folder": directory})
     except ValidationError as error:
         return error.errors(include_url=False, include_input=False)
     values = parsed.model_dump(context=DUMP_PLAINTEXT)

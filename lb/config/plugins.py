@@ -14,37 +14,37 @@ from __future__ import annotations
 import ast
 import os
 import stat
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import Any, Final
 
-from pydantic_core import ErrorDetails
+from pydantic import ValidationError
 
 from lb.balance import POLICIES
-from lb.config.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey
+from lb.config.cross_checks import ConfigErrorAtKey
 from lb.config.diagnostics import Problem, trim_source_line
 from lb.config.migration_hints import BALANCE_HINTS
-from lb.config.plugin_sections import PluginEntry, iter_plugin_entries, key_paths_overlap, strings_at
-from lb.config.plugin_settings import (
-    annotated_setting_paths,
-    build_settings_section,
-    check_settings,
-    secret_setting_paths,
-)
+from lb.config.plugin_entry_check import EntryCheck, RolloutLimits
+from lb.config.plugin_sections import PluginEntry, Plugins, iter_plugin_entries
+from lb.config.plugin_settings import build_settings_section
 from lb.config.schema import Config
-from lb.config.secrets import redact_text
+from lb.config.section import Section
 from lb.config.toml_positions import Path as KeyPath
-from lb.config.value_types import NAME, NAME_MAX, did_you_mean, quote_value, redact_password
-from lb.errors import error_reason
-from lb.plugin import Plugin
-from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, dry_run_plugin, load_plugin_class, source_digest
-from lb.support.safe_open import read_regular_file, read_world_readable_file
+from lb.config.value_types import NAME, NAME_MAX, did_you_mean, quote_value
+from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, load_plugin_class, source_digest
+from lb.support.safe_open import (
+    PluginFileRules,
+    ProtectedFiles,
+    protect,
+    read_regular_file,
+    set_plugin_file_rules,
+)
 
 FILES_MAX: Final = 1000  # Maximum files in all plugin directories together.
-PUBLIC_SETTING_TYPES: Final = ("served", "header_name", "url_path")  # setting types that clients can see
 ENTRY_POINT_GROUP: Final = "accord_lb.plugins"  # the entry point group
 _PACKAGE = Path(__file__).parent.parent
 _BUNDLED_DIRS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")
@@ -106,7 +106,7 @@ class PluginCatalogue:
         return None if found is None else found.to_dict()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PluginValidationResult:
     """The result of `validate_plugins`. Without errors, `config` includes code and settings."""
 
@@ -116,20 +116,27 @@ class PluginValidationResult:
     files: list[str] = field(default_factory=list)  # the files in `plugins.dirs`
     sources: list[bytes] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    private_files: list[str] = field(default_factory=list)  # the values of `File` settings
+    public_files: list[str] = field(default_factory=list)  # the values of `PublicFile` settings
+    sections: dict[str, type[Section]] = field(default_factory=dict)  # the settings of each plugin in use
+    code: dict[str, dict[str, str]] = field(default_factory=dict)
+    entries: dict[KeyPath, PluginEntry] = field(default_factory=dict)  # with complete settings
 
 
-def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalogue:
+def discover_plugins(
+    directories: list[str], enable: list[str], protected: ProtectedFiles | None = None
+) -> PluginCatalogue:
     """Discover the bundled plugins, those in `directories`, and the entry points in `enable`."""
     known = PluginCatalogue()
     for directory in _BUNDLED_DIRS:
         if directory.is_dir():
-            _scan_directory(directory, known, bundled=True)
+            _scan_directory(directory, known, None, bundled=True)
             break
     for index, name in enumerate(directories):
         at: KeyPath = ("plugins", "dirs", index)
         try:
             _check_directory_ownership(name)
-            _scan_directory(Path(name), known, bundled=False)
+            _scan_directory(Path(name), known, protected, bundled=False)
         except PluginError as error:
             known.findings.append(ConfigErrorAtKey(at, error.message, error.hint))
     _add_entry_points(enable, known)
@@ -137,144 +144,103 @@ def discover_plugins(directories: list[str], enable: list[str]) -> PluginCatalog
 
 
 def validate_plugins(
-    config: Config, substituted: Collection[KeyPath] | None = None
+    config: Config, directory: str, substituted: Collection[KeyPath] | None = None
 ) -> PluginValidationResult:
     """
     Validate every plugin entry of an otherwise valid config.
 
-    For a rollout, `substituted` holds the key paths of the values that contained variables.
+    Relative file names are resolved against `directory`. For a rollout, `substituted` holds the key
+    paths of the values that contained variables.
     """
     uses = list(iter_plugin_entries(config.plugins, config.listener, config.route))
     others = _custom_balancers_and_health_checks(config)
     if not uses and not others and not config.plugins.dirs and not config.plugins.enable:
         return PluginValidationResult(config)
-    known = discover_plugins(config.plugins.dirs, config.plugins.enable)
-    findings, problems = list(known.findings), list(known.problems)
-    code: dict[str, dict[str, str]] = {}
-    checked: dict[KeyPath, PluginEntry] = {}
-    served: list[str] = []
-    for key_path, use in uses:
-        entry = known.get_load_spec("plugin", use.use)
-        if entry is None:
-            if not known.may_be_in_broken_file(use.use):
-                findings.append(
-                    _unknown_name_finding((*key_path, "use"), use.use, known.names("plugin"), "plugin")
-                )
-            continue
-        code[use.use] = entry
-        result = _validate_entry(key_path, use, entry, problems, known.warnings)
-        if substituted is not None and isinstance(result, PluginEntry):
-            cls = load_plugin_class(entry, use.use)
-            served += (name for _, name in _public_file_settings(cls, use))
-            result = list(_find_rollout_leaks(cls, key_path, use, substituted)) or result
-        if isinstance(result, PluginEntry):
-            checked[key_path] = result
-        else:
-            findings += result
+    protected = protect(config.node.protected)
+    known = discover_plugins(config.plugins.dirs, config.plugins.enable, protected)
+    rollout = None if substituted is None or protected is None else RolloutLimits(protected, substituted)
+    previous = set_plugin_file_rules(PluginFileRules(tuple(config.node.protected)))
+    try:
+        result = _validate_entries(config, known, uses, directory, rollout)
+    finally:
+        set_plugin_file_rules(previous)
     for key_path, kind, name in others:
         entry = known.get_load_spec(kind, name)
         if entry is None:
             noun = kind.replace("_", " ")
-            findings.append(_unknown_name_finding(key_path, name, known.names(kind), noun))
+            result.findings.append(_unknown_name_finding(key_path, name, known.names(kind), noun))
         else:
-            code[f"{kind}:{name}"] = entry
-    if not findings and not problems:
-        config = _embed_plugin_code_and_settings(config, checked, code, served)
+            result.code[f"{kind}:{name}"] = entry
+    if not result.findings and not result.problems:
+        served = result.public_files if rollout else []
+        result.config = _embed_plugin_code_and_settings(config, result.entries, result.code, served)
     # Only used plugins count, so that an upgrade of an unused one leaves the config digest alone.
-    sources = [entry["source"].encode() for entry in code.values() if "source" in entry]
-    return PluginValidationResult(config, findings, problems, known.paths_read, sources, known.warnings)
+    result.sources = [entry["source"].encode() for entry in result.code.values() if "source" in entry]
+    return result
 
 
-def _validate_entry(
-    key_path: KeyPath,
-    use: PluginEntry,
-    entry: Mapping[str, str],
-    problems: list[Problem],
-    warnings: list[str],
-) -> PluginEntry | list[ConfigErrorAtKey]:
-    """Return an entry with complete settings, or its errors. Adds to `problems`, `warnings`."""
+def validate_plugins_of_invalid_config(tree: Mapping[str, Any], directory: str) -> PluginValidationResult:
+    """Validate the well-formed plugin entries of a config as written, so that one run reports all errors."""
+    table, context = tree.get("plugins", {}), {"folder": directory}
     try:
-        cls = load_plugin_class(entry, use.use)
-        values = check_settings(cls, use.settings)
-    except PluginError as error:
-        error.file = error.file or entry["file"]
-        problem = plugin_error_to_diagnostic(error)
-        if problem not in problems:
-            problems.append(problem)
-        return []
-    if isinstance(values, list):
-        return [_convert_error(key_path, cls, use, each) for each in values]
-    try:
-        messages = dry_run_plugin(cls, values, entry["file"])
-    except PluginError as error:
-        where = f" ({error.location})" if error.line else ""
-        message = _redact_secrets(f"{error.message}{where}", cls, use)
-        return [ConfigErrorAtKey((*key_path, "use"), message, error.hint)]
-    where = ".".join(map(str, key_path[:2]))
-    warnings += [f"{where}: {_redact_secrets(each, cls, use)}" for each in messages]
-    return use.model_copy(update={"values": values, "secrets": secret_setting_paths(cls)})
+        plugins = Plugins.model_validate({**table, "use": []}, context=context)
+    except (TypeError, ValidationError):
+        return PluginValidationResult(Config())  # It is not known which plugins exist.
+    lists: list[tuple[KeyPath, object]] = [(("plugins", "use"), table.get("use", []))]
+    for kind in ("listener", "route"):
+        named = tree[kind].items() if isinstance(tree.get(kind), dict) else ()
+        lists += [
+            ((kind, name, "plugins"), each.get("plugins", []))
+            for name, each in named
+            if isinstance(each, dict)
+        ]
+    uses = []
+    for key_path, written in lists:
+        for index, each in enumerate(written if isinstance(written, list) else [written]):
+            with suppress(ValidationError):  # The schema reports a malformed entry.
+                uses.append(((*key_path, index), PluginEntry.model_validate(each, context=context)))
+    if not uses:
+        return PluginValidationResult(Config())
+    return _validate_entries(Config(), discover_plugins(plugins.dirs, plugins.enable), uses, directory, None)
 
 
-def _find_rollout_leaks(
-    cls: type[Plugin[Any]], key_path: KeyPath, use: PluginEntry, substituted: Collection[KeyPath]
-) -> Iterator[ConfigErrorAtKey]:
-    """Find settings through which a rollout would expose variables or private files."""
-    served = [each.split(".") for each in annotated_setting_paths(cls, *PUBLIC_SETTING_TYPES)]
-    for path in substituted:
-        # A single entry written in place of a list has no index.
-        at = key_path if path[: len(key_path)] == key_path else key_path[:-1]
-        location = path[len(at) :]
-        is_here = path[: len(at)] == at and location and not isinstance(location[0], int)
-        if is_here and any(key_paths_overlap(location, each) for each in served):
-            yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
-    for setting, name in _public_file_settings(cls, use):
+def _validate_entries(
+    config: Config,
+    known: PluginCatalogue,
+    uses: Iterable[tuple[KeyPath, PluginEntry]],
+    directory: str,
+    rollout: RolloutLimits | None,
+) -> PluginValidationResult:
+    result = PluginValidationResult(
+        config, list(known.findings), list(known.problems), known.paths_read, warnings=known.warnings
+    )
+    for key_path, use in uses:
+        code = known.get_load_spec("plugin", use.use)
+        if code is None:
+            if not known.may_be_in_broken_file(use.use):
+                result.findings.append(
+                    _unknown_name_finding((*key_path, "use"), use.use, known.names("plugin"), "plugin")
+                )
+            continue
+        result.code[use.use] = code
         try:
-            read_world_readable_file(name, 0)
-        except OSError as error:
-            yield ConfigErrorAtKey((*key_path, *setting), f"{name}: {error_reason(error)}")
-
-
-def _public_file_settings(cls: type[Plugin[Any]], use: PluginEntry) -> Iterator[tuple[list[str], str]]:
-    """Yield the key path and the file name of each `PublicFile` setting."""
-    for each in annotated_setting_paths(cls, "served_file"):
-        for name in strings_at(use.settings, each.split(".")):
-            yield each.split("."), name
-
-
-def _redact_secrets(message: str, cls: type[Plugin[Any]], use: PluginEntry) -> str:
-    """Redact secrets from a plugin's message, which may quote an invalid value."""
-    message = redact_password(message)
-    for path in secret_setting_paths(cls):
-        for text in strings_at(use.settings, path.split(".")):
-            message = redact_text(message, text)
-    return message
-
-
-def _convert_error(
-    key_path: KeyPath, cls: type[Plugin[Any]], use: PluginEntry, error: ErrorDetails
-) -> ConfigErrorAtKey:
-    """Convert a pydantic error for a plugin setting, as `validate` does for other keys."""
-    context = error.get("ctx", {})
-    location = tuple(part for part in error["loc"] if part != "[key]")
-    path = (*key_path, *location, *context.get("at", ()))
-    match error["type"]:
-        case "accord":
-            at_key = not location or error["loc"][-1] == "[key]"
-            message = _redact_secrets(context["message"], cls, use)
-            secret = any(key_paths_overlap(location, path.split(".")) for path in secret_setting_paths(cls))
-            return ConfigErrorAtKey(path, message, context["hint"], at_key=at_key, secret=secret)
-        case "extra_forbidden":
-            key = str(location[-1])
-            hint = did_you_mean(key, [*build_settings_section(cls).model_fields, "use", "on_error"])
-            return ConfigErrorAtKey(path, f'unknown key "{key}" in plugin {cls.name}', hint, at_key=True)
-        case "missing":
-            return ConfigErrorAtKey(
-                key_path, f"plugin {cls.name} requires {location[-1]}", "add it", at_key=True
-            )
-        case "model_type" | "dict_type" | "model_attributes_type":
-            return ConfigErrorAtKey(path, "this value must be a table", f"write {location[-1]} = {{ ... }}")
-        case _:
-            return ConfigErrorAtKey(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
+            cls = load_plugin_class(code, use.use)
+            check = EntryCheck(cls, code["file"], key_path, use, directory)
+            checked = check.run(rollout)
+        except PluginError as error:
+            error.file = error.file or code["file"]
+            if (problem := plugin_error_to_diagnostic(error)) not in result.problems:
+                result.problems.append(problem)
+            continue
+        result.sections[use.use] = build_settings_section(cls)
+        result.warnings += check.warnings
+        if isinstance(checked, list):
+            result.findings += checked
+        else:
+            result.entries[key_path] = checked
+            result.private_files += (name for _, name in check.file_settings(checked.values, "file"))
+            result.public_files += (name for _, name in check.file_settings(checked.values, "served_file"))
+    return result
 
 
 def _unknown_name_finding(key_path: KeyPath, name: str, names: list[str], noun: str) -> ConfigErrorAtKey:
@@ -324,7 +290,9 @@ def _embed_plugin_code_and_settings(
 # Plugin directories.
 
 
-def _scan_directory(directory: Path, known: PluginCatalogue, *, bundled: bool) -> None:
+def _scan_directory(
+    directory: Path, known: PluginCatalogue, protected: ProtectedFiles | None, *, bundled: bool
+) -> None:
     try:
         names = sorted(each.name for each in os.scandir(directory) if each.name.endswith(".py"))
     except OSError as error:
@@ -338,7 +306,7 @@ def _scan_directory(directory: Path, known: PluginCatalogue, *, bundled: bool) -
         if not bundled:
             known.paths_read.append(file)
         try:
-            found = read_plugin_file(file, bundled=bundled)
+            found = read_plugin_file(file, bundled=bundled, protected=protected)
         except PluginError as error:
             known.problems.append(plugin_error_to_diagnostic(error))
             continue
@@ -355,12 +323,13 @@ def _scan_directory(directory: Path, known: PluginCatalogue, *, bundled: bool) -
                 known.files[each] = found
 
 
-def read_plugin_file(file: str, *, bundled: bool = False) -> PluginFile:
+def read_plugin_file(
+    file: str, *, bundled: bool = False, protected: ProtectedFiles | None = None
+) -> PluginFile:
     """Read a plugin file and find its names without executing it. Raises PluginError."""
     try:
-        source = read_regular_file(
-            file, SOURCE_BYTES_MAX, None if bundled else partial(_check_ownership, file, "file")
-        )
+        validate = None if bundled else partial(_check_ownership, file, "file")
+        source = read_regular_file(file, SOURCE_BYTES_MAX, validate, protected=protected)
         if len(source) > SOURCE_BYTES_MAX:
             raise PluginError(f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file)
         source.decode()

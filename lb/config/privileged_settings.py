@@ -1,11 +1,12 @@
 """
-What a rollout may contain when its sender presented no token.
+What a caller without a token may put in a rollout, a backend or a backup.
 
 Any local program can reach an admin API on loopback, so such a rollout must be self-contained: it
 may not make the daemon read a file or an environment variable, load code, open a Unix socket, or
 relay TCP connections.
 The rule covers every use, not only serving, because error messages, TLS handshakes and requests
 to backends also disclose what the daemon has read. The check needs only the text of the rollout.
+A backend that such a caller adds or restores follows the same rule as one in its rollout.
 """
 
 from __future__ import annotations
@@ -15,14 +16,16 @@ from typing import Any, Final
 
 from lb.config.environment import has_variables
 from lb.config.plugin_sections import INTERNAL_PREFIX
-from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.toml_positions import PATH_PARTS_MAX, Path
 from lb.config.validate import is_file_setting, is_plugin_file_setting
 
+# The sections whose keys the rules below understand. Any other section requires a token.
+_CHECKED_SECTIONS: Final = (
+    *("serial", "acme", "plugins", "cache"),
+    *("listener", "route", "upstream", "upstream_defaults"),
+)
 # Keys that reach outside the text although their type is not a file name.
 _PRIVILEGED: Final[dict[Path, str]] = {
-    **{(section,): "belongs to each instance's own config file" for section in LOCAL_SECTIONS},
-    ("include",): "names a file",
     ("plugins", "enable"): "loads installed code",
     # The ACME account key is derived from the cluster secret, so a CA could test guesses at it.
     ("acme", "directory"): "chooses the CA that sees the ACME account key",
@@ -49,9 +52,17 @@ def find_settings_requiring_token(value: Any, path: Path = ()) -> Iterator[str]:
             yield from find_settings_requiring_token(inner, (*path, key))
 
 
+def reason_address_requires_token(address: str) -> str:
+    """Return a phrase such as "names a Unix socket" if only a caller with a token may use an address."""
+    # The socket's file mode admits the daemon, but may not admit the caller.
+    return "names a Unix socket" if "unix:/" in address else ""
+
+
 def _reason_token_is_required(value: Any, path: Path) -> str:
     if len(path) > PATH_PARTS_MAX:
         return "is nested too deeply"
+    if len(path) == 1 and path[0] not in _CHECKED_SECTIONS:
+        return "is not a section that every caller may set"
     if path and str(path[-1]).startswith(INTERNAL_PREFIX):
         return "is an internal key"
     if path in _PRIVILEGED and value != []:
@@ -68,4 +79,4 @@ def _reason_string_requires_token(text: str, path: Path) -> str:
         return "uses an environment variable"
     if is_file_setting(path) or is_plugin_file_setting(path, served=True):
         return "names a file or directory"
-    return "names a Unix socket" if "unix:/" in text else ""
+    return reason_address_requires_token(text)

@@ -11,7 +11,7 @@ numbers of up to six characters are never masked.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from types import UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
@@ -40,25 +40,50 @@ _STRING: Final = re.compile(
 _REST_OF_LINE: Final = re.compile(r"[^\n]*")
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
+_SECRET_FILE_KEY: Final = re.compile(r"(?:secret|token|password|credential|_key)\w*_file$")
 _URL_USER: Final = re.compile(r"://[^/:@]*@")
 
 
-def value_if_safe_to_show(path: Path, literal: str) -> str | None:
+def value_if_safe_to_show(
+    path: Path, literal: str, tree: Mapping[str, Any], plugins: Mapping[str, type[Section]]
+) -> str | None:
     """
     Return a value as an error may quote it, or None if it must stay masked.
 
     `path` is the key path of the value, and `literal` is its TOML text, including any quotes.
+    `tree` is the parsed file, and `plugins` has the settings of the loaded plugins, by name.
     Credentials in a URL are replaced with stars, so the result has the length of `literal`.
     """
     if literal.startswith(("[", "{", '"""', "'''")):
         return None  # The items of a list or table are considered separately.
-    if path[:1] != ("include",) and not _is_non_secret_key_path(Config, path, literal):
+    if not (
+        path[:1] == ("include",)
+        or _is_non_secret_key_path(Config, path, literal)
+        or _is_non_secret_plugin_setting(path, literal, tree, plugins)
+    ):
         return None
     redacted = redact_password(literal, lambda password: "*" * len(password))
     # These may be credentials in a form that `redact_password` does not recognise.
     has_escapes = literal.startswith('"') and "\\" in literal and literal[1] != "~"
     has_userinfo = ":" in redacted.rpartition("@")[0] and "*@" not in redacted
     return None if has_escapes or has_userinfo or _URL_USER.search(redacted) else redacted
+
+
+def _is_non_secret_plugin_setting(
+    path: Path, literal: str, tree: Any, plugins: Mapping[str, type[Section]]
+) -> bool:
+    """Whether `path` leads to a setting that its plugin declares, and not as a secret."""
+    depth = 2 if path[:2] == ("plugins", "use") else 3 if path[2:3] == ("plugins",) else 0
+    if not depth or len(path) <= depth:
+        return False
+    depth += isinstance(path[depth], int)  # A single entry may be written in place of a list.
+    try:
+        for part in (*path[:depth], "use"):
+            tree = tree[part]
+        section = plugins[tree]
+    except (LookupError, TypeError):
+        return False
+    return _is_non_secret_key(section, path[depth:], literal)
 
 
 def _is_non_secret_key_path(annotation: Any, path: Path, literal: str) -> bool:
@@ -86,7 +111,7 @@ def _is_non_secret_key(section: type[Section], path: Path, literal: str) -> bool
         # Only the plugin knows which of its settings are secrets, but "100/s" is not one.
         return section is PluginEntry and _QUANTITY.fullmatch(literal) is not None
     # A secret is sometimes pasted in place of the name of its file.
-    if key.endswith("_file") or _has_secret_annotation(field.metadata):
+    if _SECRET_FILE_KEY.search(key) or _has_secret_annotation(field.metadata):
         return False
     return _is_non_secret_key_path(field.annotation, path[1:], literal)
 

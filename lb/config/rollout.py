@@ -13,18 +13,21 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 from lb.config.toml_positions import ScanError, scan_positions
+from lb.config.value_types import did_you_mean, quote_value
 
 ROLLOUT_FILE = "rollout.toml"
 CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote
 # The instance-local sections. `acme_dns` can run a program, and says where the DNS credentials are sent.
 LOCAL_SECTIONS = ("node", "cluster", "admin", "kubernetes", "acme_dns", "log", "access_log")
+# The only top-level keys that a rollout may have. A new section is refused until it is listed here.
+SHARED_SECTIONS = ("serial", "acme", "plugins", "cache", "listener", "route", "upstream", "upstream_defaults")
 DIGEST_LENGTH = 16
 HEADER_PREFIX = "# Rolled out by `lb rollout`, which replaces this file: "
 
@@ -96,6 +99,22 @@ def shared_sections_digest(tree: Mapping[str, Any]) -> str:
     shared = {key: value for key, value in tree.items() if key not in LOCAL_SECTIONS}
     text = json.dumps(shared, sort_keys=True, default=str)
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:DIGEST_LENGTH]
+
+
+def find_forbidden_sections(keys: Iterable[str]) -> Iterator[tuple[str, str, str]]:
+    """Yield (key, message, hint) for each top-level key that a rollout must not have."""
+    for key in keys:
+        if key == "include":
+            yield (
+                key,
+                "a rollout must be a single file and cannot use include",
+                "copy the included files into it",
+            )
+        elif key in LOCAL_SECTIONS:
+            yield key, f"a rollout must not set [{key}]", "put it in each local config file"
+        elif key not in SHARED_SECTIONS:
+            hint = did_you_mean(key, [*SHARED_SECTIONS, *LOCAL_SECTIONS]) or "remove it"
+            yield key, f"unknown key {quote_value(key)} in the config file", hint
 
 
 def inline_includes(path: str, ancestors: tuple[str, ...] = ()) -> str:

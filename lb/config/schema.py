@@ -168,6 +168,7 @@ class Node(SectionWithInternalFields):
     )
     watch: Bool = setting(False, "Reload automatically when a config file changes.")
     private: list[str] = internal_field([], "*private")  # See `with_never_served_paths`.
+    protected: list[str] = internal_field([], "*protected")  # See `rollout_policy.protected_paths`.
     public_files: bool = internal_field(False, "*public_files")
     # configured path -> real path
     served_directories: dict[str, str] = internal_field({}, "*served_directories")

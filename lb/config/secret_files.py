@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -28,9 +28,8 @@ from lb.config.secrets import (
 )
 from lb.config.section import Section
 from lb.config.toml_positions import Path
-from lb.config.validate import find_referenced_files
 from lb.config.value_types import ValueType
-from lb.support.safe_open import describe_read_error
+from lb.support.safe_open import describe_read_error, protect
 
 S = TypeVar("S", bound=Section)
 P = TypeVar("P", bound=DnsProvider)
@@ -43,7 +42,7 @@ class SecretsResult:
     config: Config
     findings: list[ConfigErrorAtKey] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    texts: list[str] = field(default_factory=list)
+    texts: dict[str, str] = field(default_factory=dict)  # File contents, by the dotted name of the setting.
 
 
 def secret_file_paths(config: Config) -> tuple[str, ...]:
@@ -68,22 +67,7 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
         update["cluster"] = reader.load_cluster_secrets()
     resolved = config.model_copy(update=update)
     warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
-    texts = list(reader.texts.values())
-    return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], texts)
-
-
-def find_dns_token_leaks(
-    config: Config, tree: Mapping[str, Any], directory: str
-) -> Iterator[ConfigErrorAtKey]:
-    """Find the sections of a rollout that refer to the file with the DNS credentials."""
-    for path, provider in config.acme_dns.by_path().items() if config.acme_dns else ():
-        if provider.token_file is None:
-            continue
-        token_file = os.path.realpath(provider.token_file)
-        for key in tree.keys() - LOCAL_SECTIONS:
-            if token_file in map(os.path.realpath, find_referenced_files({key: tree[key]}, directory)):
-                message = f"a rollout must not refer to the file in {'.'.join(path)}.token_file"
-                yield ConfigErrorAtKey((key,), message, "use a different file", at_key=True)
+    return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], reader.texts)
 
 
 class _SecretReader:
@@ -170,8 +154,9 @@ class _SecretReader:
     def _read_file(self, path: Path, name: str, label: str) -> str:
         """Return a file's content, or record an error and return an empty string."""
         reason = hint = ""
+        protected = None if path[0] in LOCAL_SECTIONS else protect(self._config.node.protected)
         try:
-            text = self.texts[label] = read_secret_file(name)
+            text = self.texts[label] = read_secret_file(name, protected)
         except FileNotFoundError as error:
             base = os.path.basename(name)
             if len(base) >= WEAK_LENGTH and "." not in base:  # more like a secret than a file name

@@ -19,7 +19,7 @@ from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
 from lb.config.value_types import REDACTED, ValueType, is_number, redact_password, value_error
-from lb.support.safe_open import read_regular_file
+from lb.support.safe_open import ProtectedFiles, read_regular_file
 
 DUMP_PLAINTEXT: Final = {"secrets": "plain"}  # `model_dump` context: include secrets
 DUMP_DIGESTS: Final = {"secrets": "marked"}  # `model_dump` context: keyed digests, for diffs
@@ -240,9 +240,9 @@ def weak_secret_warnings(tree: Mapping[str, Any], texts: Mapping[str, str]) -> I
             yield f"{label} is shorter than {WEAK_LENGTH} characters and could be guessed"
 
 
-def read_secret_file(name: str) -> str:
+def read_secret_file(name: str, protected: ProtectedFiles | None = None) -> str:
     """Read a secret file. Raises OSError, UnicodeDecodeError, or ValueError if too large."""
-    content = read_regular_file(name, FILE_BYTES_MAX)
+    content = read_regular_file(name, FILE_BYTES_MAX, protected=protected)
     if len(content) > FILE_BYTES_MAX:
         raise ValueError("the file is too large for a secret")
     return content.decode()

@@ -23,8 +23,9 @@ from typing import Any, NamedTuple
 from lb.config import environment
 from lb.config.diagnostics import SOURCE_COLUMNS_MAX, Problem, trim_source_line
 from lb.config.redact import mask_values, value_if_safe_to_show
-from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, shared_sections_digest
+from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, find_forbidden_sections, shared_sections_digest
 from lb.config.secrets import redact_text
+from lb.config.section import Section
 from lb.config.toml_positions import (
     PATH_PARTS_MAX,
     Path,
@@ -62,6 +63,8 @@ class SourceFile:
     lines: list[str] = field(default_factory=list)  # computed on first use
     # The lines with values masked, computed on first use.
     masked_lines: list[str] = field(default_factory=list)
+    # The settings of the plugins that have been loaded, by name. They show which values are secrets.
+    plugin_sections: Mapping[str, type[Section]] = field(default_factory=dict)
     # Positions are computed on first use, because scanning is the slowest step.
     _positions: Positions | None = None
 
@@ -110,7 +113,7 @@ class SourceFile:
             # Values further away are outside the excerpt anyway.
             if number == position.line and abs(column - position.column) <= SOURCE_COLUMNS_MAX:
                 start, end = column - 1, column - 1 + width
-                if value := value_if_safe_to_show(path, line[start:end]):
+                if value := value_if_safe_to_show(path, line[start:end], self.tree, self.plugin_sections):
                     masked = masked[:start] + value + masked[end:]
         return masked
 
@@ -147,6 +150,7 @@ class ConfigFiles:
         self.unresolved: set[Path] = set()  # Values with a variable that could not be replaced.
         self.rollout_digest = ""  # the rollout's `rollout.shared_sections_digest`
         self.rollout_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
+        self.plugin_sections: Mapping[str, type[Section]] = {}  # See `SourceFile`.
         self._environ = environ
         self._candidate = draft
         self._digest = sha256()
@@ -179,16 +183,11 @@ class ConfigFiles:
         self._file_read_order(rollout.name)
         if not _parse_source(source, self.problems):
             return
+        # The admin API checks this too, but a rollout may also come from a store or from the disk.
+        for key, message, hint in find_forbidden_sections(list(source.tree)):
+            del source.tree[key]
+            self.problems.append(source.make_problem(source.positions.keys.get((key,)), message, hint))
         self.rollout_variables = self._expand_variables(source)
-        if "include" in source.tree:
-            position = source.positions.keys.get(("include",))
-            message = "a rollout must be a single file and cannot use include"
-            self.problems.append(source.make_problem(position, message, "copy the included files into it"))
-        # The admin API removes this section, but a restored backup could still contain it.
-        if source.tree.pop("acme_dns", None) is not None:
-            position = source.positions.keys.get(("acme_dns",))
-            message = "a rollout must not set [acme_dns]"
-            self.problems.append(source.make_problem(position, message, "put it in each local config file"))
         self.rollout_digest = shared_sections_digest(source.tree)
         self._merge_source(source)
 
@@ -201,6 +200,7 @@ class ConfigFiles:
     ) -> Problem:
         """Create an error about a value or its key; see `SourceFile.make_problem`."""
         source, position = self._find_position(path, at_key)
+        source.plugin_sections = self.plugin_sections
         return source.make_problem(position, message, hint, quoted=quoted)
 
     def redact_variables(self, problem: Problem) -> Problem:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any, get_args, get_origin
@@ -17,7 +17,7 @@ from typing import Any, get_args, get_origin
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from lb.config.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey, cross_check, find_undefined_names
+from lb.config.cross_checks import ConfigErrorAtKey, cross_check, find_undefined_names
 from lb.config.diagnostics import PROBLEMS_MAX, ConfigErrors, Problem
 from lb.config.migration_hints import KEY_HINTS, TABLE_EXAMPLES
 from lb.config.schema import Config, Section
@@ -33,11 +33,14 @@ SALVAGE_ROUNDS_MAX = 4
 SERVED_PLUGIN_FILES = ("page",)
 
 
-def validate_config(files: ConfigFiles, directory: str) -> Config:
+def validate_config(
+    files: ConfigFiles, directory: str, find_more: Callable[[], list[ConfigErrorAtKey]] = list
+) -> Config:
     """
     Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
-    Relative file names in the config are resolved against `directory`.
+    Relative file names in the config are resolved against `directory`. If the config is invalid,
+    `find_more` adds the errors that the caller would otherwise find only in a later run.
     """
     findings = list(find_undefined_names(files.tree))
     config: Config | None = None
@@ -55,7 +58,7 @@ def validate_config(files: ConfigFiles, directory: str) -> Config:
     if rest is not None:
         findings += cross_check(rest, files.tree, error_free=error_free)
     if findings or files.problems:
-        raise build_config_errors(files, findings, omitted)
+        raise build_config_errors(files, findings + find_more(), omitted)
     assert config is not None, "internal error: the config failed to load without an error"
     return config
 
@@ -148,20 +151,33 @@ def is_plugin_file_setting(path: Path, *, served: bool = False) -> bool:
     return key == "file" or key.endswith("_file") or (served and key in SERVED_PLUGIN_FILES)
 
 
-def find_variable_leaks(files: ConfigFiles, local_secrets: Set[str]) -> Iterator[ConfigErrorAtKey]:
-    """
-    Find variables through which a rollout would leak values. `local_secrets` are local secrets.
-    """
-    for path, values in files.rollout_variables.items():
-        if _has_annotation(path, lambda kind: isinstance(kind, ValueType) and kind.sent_to_clients):
-            yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
-        elif not local_secrets.isdisjoint(values):
-            yield ConfigErrorAtKey(
-                path,
-                "this environment variable contains one of the instance's own secrets, which a"
-                " rollout must not use",
-                "use a different variable",
-            )
+def is_sent_to_clients(path: Path) -> bool:
+    """Whether the schema declares that clients can see the value at `path`."""
+    return _has_annotation(path, lambda kind: isinstance(kind, ValueType) and kind.sent_to_clients)
+
+
+def iter_file_settings(value: object, path: Path, *, is_file: bool = False) -> Iterator[tuple[Path, str]]:
+    """Yield the key path and absolute name of each file in a validated section, including defaults."""
+    if isinstance(value, Section):
+        for key, names_files in _fields_that_may_name_files(type(value)):
+            yield from iter_file_settings(getattr(value, key), (*path, key), is_file=names_files)
+    elif isinstance(value, dict | list | tuple):
+        for part, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from iter_file_settings(inner, (*path, part), is_file=is_file)
+    elif is_file and isinstance(value, str) and os.path.isabs(value):  # Otherwise it is a keyword.
+        yield path, value
+
+
+@cache
+def _fields_that_may_name_files(section: type[Section]) -> list[tuple[str, bool]]:
+    """Return the keys that are file names (True) or nested sections (False)."""
+    found = []
+    for key in section.model_fields:
+        metadata, inner, _ = _lookup_field(section, key)
+        is_file = any(isinstance(kind, FileName) for kind in metadata)
+        if is_file or inner is not None:
+            found.append((key, is_file))
+    return found
 
 
 def _has_annotation(path: Path, predicate: Callable[[object], bool]) -> bool:

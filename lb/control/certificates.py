@@ -19,6 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from itertools import chain, cycle, islice
 from math import inf
 from typing import Any, Final
@@ -33,6 +34,7 @@ from lb.config.certificates import (
     CheckedPairs,
     cluster_tls,
     format_utc_minute,
+    protected_from_certificates,
     read_ca_bundle,
     read_cert_and_key,
 )
@@ -46,6 +48,7 @@ from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.log_throttle import LogThrottle
 from lb.support.path_watcher import PathWatcher
+from lb.support.safe_open import ProtectedFiles
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +110,7 @@ class CertificateStore:
         self._prepared: dict[Key, _CertEntry] = {}
         self._previous: dict[Key, _CertEntry] = {}  # From the previous config, in case it is restored.
         self._users: dict[Key, list[str]] = {}
+        self._config: Config | None = None
         self._contexts: dict[tuple[object, ...], ssl.SSLContext] = {}
         self.current = NO_CERTIFICATES
         self.account: AcmeAccount | None = None  # The ACME account, if the config uses ACME.
@@ -165,6 +169,7 @@ class CertificateStore:
         """Return the entries for `config`, reading only the files that differ from `known`."""
         acme_account_for(config)
         ordered = set(acme_cert_paths(config).values())
+        protected = protected_from_certificates(config)
         entries = {}
         for key in _cert_files_with_users(config):
             entry, stamp = known.get(key) or _CertEntry(None), file_stamps(key)
@@ -172,7 +177,7 @@ class CertificateStore:
                 entries[key] = entry
                 continue
             try:
-                entries[key] = self._load_entry(key, entry, checked)
+                entries[key] = self._load_entry(key, entry, protected, checked)
             except CertValidityError:
                 entries[key] = entry  # The next `poll_files` detects and reports this.
             except BadCertificateError as error:
@@ -188,6 +193,7 @@ class CertificateStore:
     def activate(self, config: Config) -> None:
         """Switch to `config`, which must have been passed to `preload` or be the previous one."""
         wanted = _cert_files_with_users(config)
+        self._config = config
         self._users, self.account = wanted, acme_account_for(config)
         known = {**self._previous, **self._entries, **self._prepared}
         self._previous, self._prepared = self._entries, {}
@@ -240,12 +246,14 @@ class CertificateStore:
         changed, known = False, [(key, self._entries[key]) for key in keys if key in self._entries]
         # Use one thread call: with 1,000 hostnames, a call for each would cost a seventh of a core.
         stamps = await asyncio.to_thread(lambda: [file_stamps(key) for key, _ in known]) if known else []
+        config = self._config  # The protected paths are resolved only if a file has changed.
+        protected = cache(lambda: protected_from_certificates(config) if config else None)
         for (key, entry), stamp in zip(known, stamps, strict=True):
             self._warn_if_expiring(key, entry)
             now = self._wall_clock()
             if stamp == entry.stamp and entry.bad_since is None and now < entry.retry_at:
                 continue
-            changed |= await self._reload_entry(key, entry, stamp)
+            changed |= await self._reload_entry(key, entry, stamp, protected)
             self._unsettled.add(key)
         self._unsettled = {
             key
@@ -271,9 +279,11 @@ class CertificateStore:
         self._steady = start, min((at for at in times if at > now), default=inf)
         self._version += 1
 
-    async def _reload_entry(self, key: Key, entry: _CertEntry, stamp: FileStamps) -> bool:
+    async def _reload_entry(
+        self, key: Key, entry: _CertEntry, stamp: FileStamps, protected: Callable[[], ProtectedFiles | None]
+    ) -> bool:
         try:
-            found = await asyncio.to_thread(self._load_entry, key, entry)
+            found = await asyncio.to_thread(lambda: self._load_entry(key, entry, protected()))
         except BadCertificateError as error:
             self._record_load_error(key, entry, stamp, error)
             return False
@@ -306,11 +316,17 @@ class CertificateStore:
             entry.error = error.message
             self._steady = (inf, -inf)  # The status has changed, and the retry must be scheduled.
 
-    def _load_entry(self, key: Key, before: _CertEntry, checked: CheckedPairs | None = None) -> _CertEntry:
+    def _load_entry(
+        self,
+        key: Key,
+        before: _CertEntry,
+        protected: ProtectedFiles | None,
+        checked: CheckedPairs | None = None,
+    ) -> _CertEntry:
         stamp = file_stamps(key)  # Stat before reading, so that a later change is detected.
         if len(key) == 1:
-            return _CertEntry(read_ca_bundle(key[0]), stamp)
-        found, now = read_cert_and_key(key[0], key[1], checked), self._wall_clock()
+            return _CertEntry(read_ca_bundle(key[0], protected), stamp)
+        found, now = read_cert_and_key(key[0], key[1], checked, protected), self._wall_clock()
         if isinstance(before.value, CertKeyPair) and _is_in_validity_period(before.value, now):
             if found.not_after <= now:
                 raise CertValidityError(

@@ -97,6 +97,7 @@ def build_config_without_routes(
         acme_thumbprint=certificates.thumbprint,
         isolated=isolated,
         private=tuple(config.node.private),
+        protected=tuple(config.node.protected),
         public_only=tuple(config.plugins.public_only),
         cache_memory=config.cache.memory if any(each.cache for each in config.route.values()) else 0,
     )

@@ -19,6 +19,7 @@ from lb.plugin.api import (
 )
 from lb.plugin.config_types import (
     Duration,
+    File,
     HeaderName,
     Network,
     PublicFile,
@@ -39,6 +40,7 @@ __all__ = [
     "Candidate",
     "Context",
     "Duration",
+    "File",
     "HeaderName",
     "Headers",
     "Network",

@@ -30,8 +30,10 @@ Secret = Annotated[str, ParserTag("secret")]
 """A string that is masked in `lb config show` and in logs."""
 PublicText = Annotated[str, ParserTag("served")]
 """A string that is sent to clients. A rollout cannot use `${VARIABLE}` in it."""
+File = Annotated[str, ParserTag("file")]
+"""The absolute path of a file. In the config, it may be relative to the config file."""
 PublicFile = Annotated[str, ParserTag("served_file")]
-"""The path of a file that is sent to clients. In a rollout, the file must be world-readable."""
+"""A `File` that is sent to clients. In a rollout, the file must be world-readable."""
 HeaderName = Annotated[str, ParserTag("header_name")]
 """A header name, converted to lower case."""
 Network = Annotated[str, ParserTag("network")]

@@ -23,7 +23,7 @@ from lb.http.headers import FRAMING_HEADERS, Headers, is_valid_header
 from lb.http.paths import normalise_path
 from lb.net.tls import client_context
 from lb.support.file_stamp import file_stamp
-from lb.support.safe_open import read_regular_file
+from lb.support.safe_open import read_file_for_plugin
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse, ClientSession
@@ -255,9 +255,13 @@ def missing_package_error(package: str) -> ValueError:
 
 
 def read_file(file: str, bytes_max: int) -> bytes:
-    """Read a file without blocking on a special file such as a FIFO. May raise ValueError."""
+    """
+    Read a file without blocking on a special file such as a FIFO. May raise ValueError.
+
+    Under a config rollout, this refuses the instance's own secrets and its data directory.
+    """
     try:
-        content = read_regular_file(file, bytes_max)
+        content = read_file_for_plugin(file, bytes_max)
     except OSError as error:
         raise ValueError(f"{file} cannot be read: {error.strerror}") from None
     if len(content) > bytes_max:

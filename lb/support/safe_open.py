@@ -7,7 +7,9 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -20,31 +22,140 @@ _ROTATION: Final = re.compile(r"[._-][0-9]")
 
 FileId = tuple[int, int]  # device and inode
 
-_public_only: set[str] = set()  # See `require_world_readable_files`.
+PROTECTED_ENTRIES_MAX: Final = 200_000  # Entries of protected directories to search for a hard link.
+PROTECTED_REASON: Final = (
+    "a rollout must not use this instance's secrets, config files, logs or data directory"
+)
 
 
-def require_world_readable_files(names: Iterable[str]) -> None:
+class ProtectedFileError(PermissionError):
+    """A rollout refers to a file that it must not use."""
+
+    def __init__(self, reason: str = PROTECTED_REASON) -> None:
+        super().__init__(errno.EACCES, reason)
+
+
+class ProtectedFiles:
     """
-    Make `read_regular_file` refuse these files, in this process, whenever they are not public.
+    The files and directories that a rollout must not use, under any name.
 
-    Plugins reread the files that they serve, so checking a rollout's files once is not enough:
-    a symlink to a key could replace one later. Each call replaces the previous names.
+    The paths are resolved when the object is created, so create one for each batch of reads.
+
+    Args:
+        paths: Absolute paths. They need not exist.
+        own: Names that the instance itself chose, and that `read_regular_file` does not check.
     """
-    _public_only.clear()
-    _public_only.update(names)
+
+    def __init__(self, paths: Iterable[str], own: Iterable[str] = ()) -> None:
+        self.own = frozenset(own)
+        self._paths = {os.path.realpath(each) for each in paths}
+        self._ids = {_file_id(each) for each in self._paths} - {None}
+        self._contents: set[FileId] | None = None  # Listed on first use.
+
+    def check_path(self, name: str) -> None:
+        """Raise ProtectedFileError if `name`, which need not exist, leads to a protected path."""
+        try:
+            fd = os.open(name, os.O_PATH)
+        except OSError:
+            self._check_location(os.path.realpath(name))
+            return
+        try:
+            self.check_open_file(fd)
+        finally:
+            os.close(fd)
+
+    def check_open_file(self, fd: int) -> None:
+        """Raise ProtectedFileError if an open file is protected, or may hold the daemon's memory."""
+        info, real_path = os.fstat(fd), fd_path(fd)
+        identity, is_regular = (info.st_dev, info.st_ino), stat.S_ISREG(info.st_mode)
+        # Through /proc, the daemon can read its environment, and the memory files with its keys.
+        if _file_id(real_path) != identity or (is_regular and _is_procfs_or_sysfs_file(fd, info)):
+            raise ProtectedFileError("a rollout must not use a file that has no path or is in /proc or /sys")
+        self._check_location(real_path)
+        if identity in self._ids or (is_regular and info.st_nlink > 1 and identity in self._list_contents()):
+            raise ProtectedFileError
+
+    def _check_location(self, real_path: str) -> None:
+        for each in (real_path, *map(str, Path(real_path).parents)):
+            if each in self._paths or _file_id(each) in self._ids:
+                raise ProtectedFileError
+
+    def _list_contents(self) -> set[FileId]:
+        """Return the files in the protected directories, which a hard link reaches from outside."""
+        if self._contents is None:
+            names = (
+                os.path.join(directory, name)
+                for top in self._paths
+                for directory, _, files in os.walk(top)
+                for name in files
+            )
+            listed = list(islice(names, PROTECTED_ENTRIES_MAX + 1))
+            if len(listed) > PROTECTED_ENTRIES_MAX:
+                raise ProtectedFileError("the data directory is too large to rule out a hard link into it")
+            self._contents = set(filter(None, map(_file_id, listed)))
+        return self._contents
+
+
+@dataclass(frozen=True, slots=True)
+class PluginFileRules:
+    """
+    What plugins may read under a rollout. The default allows every file.
+
+    `protected` lists the paths for `ProtectedFiles`, and `public` the files that must be world-readable.
+    """
+
+    protected: tuple[str, ...] = ()
+    public: tuple[str, ...] = ()
+
+
+_plugin_rules = [PluginFileRules()]  # One item. Plugins read files through a function without a context.
+
+
+def set_plugin_file_rules(rules: PluginFileRules) -> PluginFileRules:
+    """
+    Apply `rules` to `read_file_for_plugin` in this process, and return the previous rules.
+
+    Plugins reread their files, so checking a rollout's files once is not enough: a symlink to a key
+    could replace one later.
+    """
+    previous, _plugin_rules[0] = _plugin_rules[0], rules
+    return previous
+
+
+def read_file_for_plugin(name: str, bytes_max: int) -> bytes:
+    """Read a file like `read_regular_file`, subject to the rules of `set_plugin_file_rules`."""
+    rules = _plugin_rules[0]
+    return read_regular_file(
+        name, bytes_max, protected=protect(rules.protected), public=os.fspath(name) in rules.public
+    )
+
+
+def protect(paths: Sequence[str], own: Iterable[str] = ()) -> ProtectedFiles | None:
+    """Return `ProtectedFiles`, or None if there are no paths, as in a config without a rollout."""
+    return ProtectedFiles(paths, own) if paths else None
 
 
 def read_regular_file(
-    name: str | os.PathLike[str], bytes_max: int, validate: Callable[[os.stat_result], None] | None = None
+    name: str | os.PathLike[str],
+    bytes_max: int,
+    validate: Callable[[os.stat_result], None] | None = None,
+    *,
+    protected: ProtectedFiles | None = None,
+    public: bool = False,
 ) -> bytes:
     """
     Read up to `bytes_max + 1` bytes of a file, so that the caller can detect an oversized one.
 
-    `validate` is called with the status of the opened file, and may raise to reject it.
+    All checks use the opened file, because the path may refer to another file by then.
+
+    Args:
+        validate: Called with the status of the opened file. It may raise to reject the file.
+        protected: The files to refuse. It must be given for every file that a rollout names.
+        public: Require the file to be world-readable.
 
     Raises:
-        OSError: The file is unreadable or not a regular file. A FIFO would block until it is
-            written to, and some devices never end.
+        OSError: The file is refused, unreadable or not a regular file. A FIFO would block until it
+            is written to, and some devices never end.
     """
     mode = os.stat(name).st_mode
     if stat.S_ISDIR(mode):
@@ -52,19 +163,12 @@ def read_regular_file(
     if not stat.S_ISREG(mode):
         raise OSError(errno.EINVAL, "is not a regular file")
     with open(name, "rb", opener=_open_nonblocking) as file:
-        if validate is not None:  # Check the opened file, because the path may have changed.
+        if protected is not None and os.fspath(name) not in protected.own:
+            protected.check_open_file(file.fileno())
+        if validate is not None:
             validate(os.fstat(file.fileno()))
-        if os.fspath(name) in _public_only:
+        if public:
             check_world_readable(file.fileno())
-        return file.read(bytes_max + 1)
-
-
-def read_world_readable_file(name: str | os.PathLike[str], bytes_max: int) -> bytes:
-    """
-    Read a file like `read_regular_file`, but raise PermissionError unless it is world-readable.
-    """
-    with open(name, "rb", opener=_open_nonblocking) as file:
-        check_world_readable(file.fileno())
         return file.read(bytes_max + 1)
 
 
@@ -229,6 +333,8 @@ def _file_id(path: str | os.PathLike[str]) -> FileId | None:
 def describe_read_error(error: OSError) -> str:
     """Describe why a file cannot be read, for an error message."""
     match error:
+        case ProtectedFileError():
+            return str(error.strerror)
         case FileNotFoundError():
             return "no such file"
         case PermissionError():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,11 +11,14 @@ from admin_harness import AdminHarness
 from click.testing import CliRunner
 
 from admin.conftest import admin_with_tokens, bearer
+from lb.admin.problem_details import ApiProblem
+from lb.admin.untrusted_writes import check_anonymous_write
 from lb.cli.root import lb
-from lb.config.plugin_settings import build_settings_section
+from lb.config.plugin_settings import annotated_setting_paths
 from lb.config.plugins import discover_plugins
 from lb.config.privileged_settings import find_settings_requiring_token
 from lb.plugin.loader import load_plugin_class
+from lb.registry import Actor, BackendFields, PatchBackend
 
 MARKER = "marker-0123456789"
 WITH_SECRET = f'plugins.use = {{ use = "sticky", secret = "{MARKER}" }}'
@@ -35,7 +37,6 @@ PRIVILEGED = [
     'acme.secret_file = "a"',
     'acme.eab_key_file = "a"',
     'acme.directory = "https://a.example/"',
-    'include = "a.toml"',
     'listener.a.protocol = "tcp"',
     "route.a.passthrough = true",
     'route.a.passthrough = "true"',
@@ -49,7 +50,7 @@ PRIVILEGED = [
     'route.plugins.plugins = { use = "maintenance", flag_file = "/a" }',
     'listener.a.address = "${WHERE}:80"',
     'upstream.a.keepalive.idle = "${IDLE}"',
-    'version = "${PIN:-1}"',
+    'serial = "${PIN:-1}"',
     'upstream.a.backends = ["${KEY}:80"]',
     'route.a.path = "/\\u0024{KEY}"',
     'route.a.path = """/$\\\n  {KEY}"""',
@@ -91,14 +92,13 @@ def test_the_unix_socket_and_a_token_are_trusted(trusted: AdminHarness, tmp_path
 
 
 def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
-    """Plugins declare file names as plain strings, so this test uses their descriptions."""
+    """The check has only the rollout's text, so it relies on the names of the settings."""
     known, checked = discover_plugins([], []), []
     for name in known.names("plugin"):
-        section = build_settings_section(load_plugin_class(known.get_load_spec("plugin", name) or {}, name))
-        for key, field in section.model_fields.items():
-            if re.search(r"^(Absolute path|Path) of\b", field.description or ""):
-                checked.append(key)
-                assert any(find_settings_requiring_token({"plugins": {"use": {key: "/a"}}})), (name, key)
+        cls = load_plugin_class(known.get_load_spec("plugin", name) or {}, name)
+        for key in annotated_setting_paths(cls, "file", "served_file"):
+            checked.append(key)
+            assert any(find_settings_requiring_token({"plugins": {"use": {key: "/a"}}})), (name, key)
     assert "jwks_file" in checked
 
 
@@ -111,11 +111,10 @@ def test_registry_backup_is_denied(admin_api: AdminHarness) -> None:
     assert not admin_api.instance.cluster.called
 
 
-@pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
-def test_restore_cannot_inject_a_rollout(admin_api: AdminHarness, trusted: AdminHarness, text: str) -> None:
+def test_restore_cannot_inject_a_rollout(admin_api: AdminHarness, trusted: AdminHarness) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain
-    backup["rollouts"][0]["config"] = text
+    backup["rollouts"][0]["config"] = PRIVILEGED[0]
     assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 403
     assert admin_api.instance.store.registry.rollouts == ()
     backup["rollouts"][0]["config"] = WITH_SECRET
@@ -134,3 +133,63 @@ def test_a_halted_member_is_backed_up_without_secrets(
     backup = json.loads(result.stdout)
     assert backup["upstreams"]["app"]["backends"]
     assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 200
+
+
+def test_a_section_that_the_rules_do_not_know_needs_a_token() -> None:
+    assert any(find_settings_requiring_token({"future": {"root": "/etc"}}))
+
+
+@pytest.mark.parametrize("section", ["group", "clusters", "Admin", "include"])
+def test_a_rollout_with_an_unknown_section_is_not_proposed(trusted: AdminHarness, section: str) -> None:
+    response = trusted.ask("POST", "/v1/rollouts", {"config": f'[{section}]\nsecret = "{MARKER}"'})
+    assert response.status == 422
+    assert section in response.plain["detail"]
+    assert trusted.instance.store.registry.rollouts == ()
+
+
+@pytest.mark.parametrize("text", ['access_log.output = "/a"', 'kubernetes.token_file = "/a"', "x = 1", "["])
+def test_no_caller_can_restore_a_rollout_with_a_local_section(trusted: AdminHarness, text: str) -> None:
+    trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
+    backup = trusted.get("/v1/cluster/backup").plain
+    backup["rollouts"][0]["config"] = text
+    assert trusted.ask("POST", "/v1/cluster/restore", backup).status == 422
+
+
+BACKENDS = "/v1/upstreams/app/backends"
+SOCKET = "unix:/run/a.sock"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("PUT", f"{BACKENDS}/unix:%2Frun%2Fa.sock", {}),
+        ("PUT", f"{BACKENDS}/new", {"address": SOCKET}),
+        ("PATCH", f"{BACKENDS}/named", {"address": SOCKET}),
+        ("PATCH", "/v1/upstreams/app", {"backends": {"named": {"address": SOCKET}}}),
+        ("PATCH", "/v1/upstreams/app", {"backends": [{"name": "named", "address": SOCKET}]}),
+    ],
+)
+def test_a_unix_socket_backend_needs_a_token(
+    admin_api: AdminHarness, trusted: AdminHarness, method: str, path: str, body: dict[str, object]
+) -> None:
+    for each in (admin_api, trusted):
+        assert each.ask("PUT", f"{BACKENDS}/named", {"address": "10.0.0.9:80"}).status == 201
+    assert admin_api.ask(method, path, body).status == 403
+    assert trusted.ask(method, path, body).status in (200, 201)
+
+
+def test_restoring_a_unix_socket_backend_needs_a_token(
+    admin_api: AdminHarness, trusted: AdminHarness
+) -> None:
+    assert trusted.ask("PUT", f"{BACKENDS}/local", {"address": SOCKET}).status == 201
+    backup = trusted.get("/v1/cluster/backup").plain
+    assert admin_api.ask("POST", "/v1/cluster/restore", backup).status == 403
+
+
+def test_an_existing_unix_socket_backend_can_be_changed_without_a_token(trusted: AdminHarness) -> None:
+    assert trusted.ask("PUT", f"{BACKENDS}/unix:%2Frun%2Fa.sock", {}).status == 201
+    registry = trusted.instance.store.registry
+    command = PatchBackend(upstream="app", key=SOCKET, fields=BackendFields(weight=0), by=Actor(), at=0.0)
+    check_anonymous_write(registry, command)
+    with pytest.raises(ApiProblem):
+        check_anonymous_write(registry, replace(command, upstream="other"))

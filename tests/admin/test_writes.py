@@ -185,12 +185,12 @@ def test_write_reports_when_not_all_workers_applied_it(admin_api: AdminHarness) 
 
 
 @pytest.mark.parametrize("spelling", ["unix:%2Frun%2Fapp.sock", "unix:/run/app.sock"])
-def test_address_with_slashes_can_be_used_in_the_path(admin_api: AdminHarness, spelling: str) -> None:
+def test_address_with_slashes_can_be_used_in_the_path(trusted: AdminHarness, spelling: str) -> None:
     path = f"{APP}/backends/{spelling}"
 
-    assert admin_api.ask("PUT", path, {}).status == 201
-    assert admin_api.get(path).plain["address"] == "unix:/run/app.sock"
-    assert admin_api.ask("DELETE", path).status == 200
+    assert trusted.ask("PUT", path, {}).status == 201
+    assert trusted.get(path).plain["address"] == "unix:/run/app.sock"
+    assert trusted.ask("DELETE", path).status == 200
 
 
 def test_address_is_normalized(admin_api: AdminHarness) -> None:

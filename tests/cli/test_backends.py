@@ -36,14 +36,14 @@ def test_unknown_resource_is_exit_status_1(admin_api: AdminHarness) -> None:
 
 
 def test_export_is_valid_config(admin_api: AdminHarness) -> None:
-    run("backend", "add", "images", "unix:/run/x.sock", "--weight", "3", "--backup", admin_api=admin_api)
+    run("backend", "add", "images", "127.0.0.1:9004", "--weight", "3", "--backup", admin_api=admin_api)
     run("backend", "drain", "images", "one", admin_api=admin_api)
 
     result = run("upstream", "export", "images", admin_api=admin_api)
 
     assert tomllib.loads(result.stdout)["upstream"]["images"]["backends"] == [
         {"address": "127.0.0.1:9003", "name": "one", "weight": 3},
-        {"address": "unix:/run/x.sock", "weight": 3, "backup": True},
+        {"address": "127.0.0.1:9004", "weight": 3, "backup": True},
     ]
     assert "one is draining" in result.stderr
 

@@ -242,7 +242,7 @@ def load_rollout(text: str) -> LoadedConfig:
         (
             f'{RFC2136}token_file = "dns.token"',
             '[acme]\neab_id = "a"\neab_key_file = "./dns.token"',
-            "must not refer to the file in acme_dns.token_file",
+            "must not use this instance's secrets",
         ),
     ],
 )

@@ -129,7 +129,7 @@ def test_sample_comments_are_accurate(workdir: ConfigDir) -> None:
         update={"backends": None}
     )
     assert config.log == plain.log
-    ours = {"name": "", "private": [], "served_directories": {}}
+    ours = {"name": "", "private": [], "protected": [], "served_directories": {}}
     assert config.node.model_copy(update=ours) == plain.node.model_copy(update=ours)
 
 

@@ -129,7 +129,7 @@ def test_setting_without_effect_is_rejected(workdir: ConfigDir, settings: str, m
         (JWT + ", refresh = '1h'", "refresh has no effect"),
         (JWT + ", header = 'proxy-authorization'", "plugins cannot read"),
         (JWT + ", cookie = 'a=b'", "not a valid cookie name"),
-        ("use = 'maintenance', page = '/a', body = 'a'", "body has no effect"),
+        ("use = 'maintenance', page = 'lb.toml', body = 'a'", "body has no effect"),
         ("use = 'maintenance', exempt_paths = '/api/*'", "not a wildcard"),
         (OIDC + ", logout = '/-/login'", "must be different"),
         (OIDC + ", callback = '/a//b'", 'write "/a/b"'),

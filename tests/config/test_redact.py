@@ -114,7 +114,7 @@ def test_only_possible_secrets_are_masked(workdir: ConfigDir, table: str, line: 
 
 @pytest.mark.parametrize("url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"])
 def test_unusual_credentials_stay_masked(url: str) -> None:
-    assert value_if_safe_to_show(("acme", "directory"), f'"{url.format(MARK)}"') is None
+    assert value_if_safe_to_show(("acme", "directory"), f'"{url.format(MARK)}"', {}, {}) is None
 
 
 def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:

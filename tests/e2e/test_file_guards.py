@@ -175,3 +175,17 @@ def test_a_rolled_out_page_cannot_be_swapped_for_a_private_file(daemon: Make) ->
         (directory / "next").rename(directory / "page")
         until(lambda: "maintenance: reload failed, still using the previous page" in one.log(), one.log)
         assert one.ask().text == "back soon"
+
+
+def test_a_rolled_out_password_file_cannot_be_swapped_for_the_data_directory(
+    daemon: Make, tmp_path: Path
+) -> None:
+    one = daemon(f"{LISTENER}[route.a]\nrespond.status = 404\n", workers=1, token=TOKEN).start()
+    write(tmp_path, ("users",), f"a:{HASH}")
+    config = one.config.replace("{port}", str(one.port))
+    config += f'plugins = {{ use = "basic_auth", file = "{tmp_path}/users" }}\n'
+    assert one.admin("/v1/rollouts", "POST", body={"config": config}).status == 201
+    [stored] = tmp_path.rglob("rollout.toml")
+    os.link(stored, tmp_path / "next")
+    (tmp_path / "next").rename(tmp_path / "users")
+    until(lambda: "users cannot be read: a rollout must not use" in one.log(), one.log)

@@ -408,7 +408,6 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCapt
         ({}, "exactly one of `file` and `users`"),
         ({"users": {}}, "exactly one of `file` and `users`"),
         ({"users": USERS, "file": "/x"}, "exactly one of `file` and `users`"),
-        ({"file": "users"}, "must be an absolute path"),
         ({"users": {"a": "secret"}}, "users.a: the hash is neither bcrypt nor argon2"),
         ({"users": {"a": "$apr1$x$y"}}, "htpasswd -B"),
         ({"users": {"a": bcrypted("x").replace("$04$", "$20$")}}, "cost"),

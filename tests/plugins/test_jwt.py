@@ -285,7 +285,6 @@ HS: dict[str, Any] = {"algorithms": ["HS256"], "secret": SECRET}
         ({"algorithms": ["HS512"], "secret": "s" * 63}, "at least 64"),
         ({"algorithms": ["RS256"], "secret": SECRET}, "RS256 signatures cannot be verified with secret"),
         ({"algorithms": ["RS256", "HS256"], "key_file": "/x"}, "HS256 signatures cannot be"),
-        ({"algorithms": ["RS256"], "key_file": "x.pem"}, "must be an absolute path"),
         ({"algorithms": ["RS256"], "jwks_url": "login.example.com"}, "is not a valid URL"),
         ({"algorithms": ["RS256"], "jwks_url": "ftp://a/b"}, "is not a valid URL"),
         ({"algorithms": ["RS256"], "jwks_url": "http://[::1"}, "is not a valid URL"),

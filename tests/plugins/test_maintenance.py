@@ -105,7 +105,7 @@ def test_permission_change_counts_as_a_file_change(tmp_path: Path) -> None:
     ("config", "says"),
     [
         ({"status": 200}, "between 400"),
-        ({"flag_file": "x"}, "must be an absolute path"),
+        ({"flag_file": ""}, "flag_file must not be empty"),
         ({"page": "/not/there"}, "/not/there cannot be read: No such"),
         ({"allow": "10.0.0.1/8"}, "not a network"),
         ({"exempt_paths": "x"}, "not a path"),

@@ -33,7 +33,7 @@ from lb.plugin.loader import (
 )
 from lb.proxy.plugins.chain import DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, LoadedPlugin, PluginChain
 from lb.proxy.sockets.deadlines import NEVER
-from lb.support.safe_open import require_world_readable_files
+from lb.support.safe_open import PluginFileRules, set_plugin_file_rules
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
 
@@ -186,7 +186,7 @@ class PluginHost:
         according to `on_error` until a retry succeeds.
         """
         self._config = config
-        require_world_readable_files(config.public_only)
+        set_plugin_file_rules(PluginFileRules(config.protected, config.public_only))
         self.node = config.node
         self.instances = config.instances
         self._code = {each.name: each for each in config.code}

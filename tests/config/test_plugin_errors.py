@@ -1,0 +1,72 @@
+"""Errors in plugin settings name their key, mask only secrets, and are all reported in one run."""
+
+from __future__ import annotations
+
+import pytest
+
+from config.harness import SMALLEST, ConfigDir
+from lb.config.load import load
+
+SECRET = "marker-0123456789-abcdef-0123456789"
+
+
+def route(entry: str) -> str:
+    return f'[route.a]\nupstream = "app"\nplugins = {entry}\n{SMALLEST}'
+
+
+def test_file_settings_are_relative_to_the_config_file(workdir: ConfigDir) -> None:
+    workdir.write("Back soon", "conf/down.html")
+    workdir.write("", "conf/users")
+    entries = '{ use = "maintenance", flag_file = "down", page = "down.html" }'
+    entries += ', { use = "basic_auth", file = "users" }'
+    config = load(workdir.write(route(f"[{entries}]"), "conf/lb.toml"), {}).config
+    maintenance, auth = (each.values or {} for each in config.route["a"].plugins)
+    names = [maintenance["flag_file"], maintenance["page"], auth["file"]]
+    assert names == [str(workdir.path / "conf" / each) for each in ("down", "down.html", "users")]
+
+
+@pytest.mark.parametrize(
+    ("entry", "key", "value"),
+    [
+        ('{ use = "maintenance", flag_file = "down", page = "gone.html" }', "page", '"gone.html"'),
+        ('[{ use = "basic_auth", file = "gone" }]', "file", '"gone"'),
+        ('{ use = "maintenance", status = 200 }', "status", "200"),
+        ('{ use = "jwt", algorithms = "RS256", jwks_url = "a.example" }', "jwks_url", '"a.example"'),
+    ],
+)
+def test_an_error_names_its_key_and_points_at_the_value(
+    workdir: ConfigDir, entry: str, key: str, value: str
+) -> None:
+    [problem] = workdir.errors(route(entry))
+    assert problem.message.startswith(key)
+    assert problem.source_line == f"plugins = {entry}"
+    assert problem.source_line[problem.column - 1 :][: problem.width] == value
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        '{ use = "jwt", algorithms = "HS256", secret = "SECRET", refresh = "1s" }',
+        '{ use = "jwt", algorithms = "HS256", secrte = "SECRET" }',
+        '{ use = "basic_auth", users = { a = "SECRET" } }',
+        '{ use = "basic_auth", users = "SECRET" }',
+        '{ use = "headers", request.set.A = "SECRET", x = 1 }',
+        '{ use = "sticky", secret = ["SECRET"], same_site = "x" }',
+        '{ use = "unknown", key = "SECRET" }',
+        '[{ use = "redirect", to = "/a", x = 1 }, { use = "unknown", to = "SECRET" }]',
+    ],
+)
+def test_secrets_and_unknown_settings_stay_masked(workdir: ConfigDir, entry: str) -> None:
+    assert SECRET[:8] not in "".join(map(str, workdir.errors(route(entry.replace("SECRET", SECRET)))))
+
+
+def test_all_errors_are_reported_in_one_run(workdir: ConfigDir) -> None:
+    entry = '{ use = "maintenance", retry_after = "x", status = 200, content_type = "", page = "gone" }'
+    problems = workdir.errors('cache.memory = "x"\n' + route(f"[{entry}, {{ use = 1 }}, {entry}]"))
+    assert [each.line for each in problems] == [1] + [4] * 9
+    assert [each.message.split()[0] for each in problems[2:5]] == ["status", "content_type", "page:"]
+
+
+def test_removing_a_faulty_setting_causes_no_further_error(workdir: ConfigDir) -> None:
+    entry = '{ use = "jwt", algorithms = "RS256", jwks_url = "a.example", refresh = "1h" }'
+    assert len(workdir.errors(route(entry))) == 1
