@@ -80,13 +80,8 @@ def backend_status(
     forced = instance.forced().get(upstream, {}).get(backend.key)
     barred = instance.barred_endpoints(upstream, backend)
     unusable = ""
-    if forced == DOWN:
-        unusable = "forced down on this instance only"
-    elif backend.state is not State.ACTIVE and forced != UP:
-        note = backend.changed.by.note
-        unusable = f"{backend.state.value}: {note}" if note else backend.state.value
-    elif not backend.weight:
-        unusable = "its weight is 0"
+    if excluded := _reason_excluded_by_operator(instance, upstream, backend, forced):
+        unusable = excluded
     elif not endpoints:
         unusable = instance.dns_problem(address) or "its host name has not been resolved yet"
     elif barred.all:
@@ -116,6 +111,20 @@ def backend_status(
         max([each.since for each in checks if each.since and each.health == health], default=None),
         min([each.down_s for each in checks], default=0.0),
     )
+
+
+def _reason_excluded_by_operator(
+    instance: ControllerApi, upstream: str, backend: BackendEntry, forced: str | None
+) -> str:
+    """Return why the config or an operator's command keeps traffic from a backend, or ""."""
+    if forced == DOWN:
+        return "forced down on this instance only"
+    if backend.state is not State.ACTIVE and forced != UP:
+        note = backend.changed.by.note
+        return f"{backend.state.value}: {note}" if note else backend.state.value
+    if upstream not in instance.config.upstream:  # The registry retains it for the other members.
+        return "its upstream is not in this instance's config"
+    return "" if backend.weight else "its weight is 0"
 
 
 def _append_dns_problem(reason: str, dns_problem: str | None) -> str:

@@ -223,7 +223,7 @@ class OverviewHandlers:
         status = instance.status()
         backends = 0
         unusable: dict[str, str] = {}
-        for name in upstream_names(instance):
+        for name in instance.config.upstream:
             for key, backend in upstream_entry(instance, name).backends.items():
                 state = backend_status(instance, name, backend)
                 backends += 1

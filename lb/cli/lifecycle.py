@@ -362,6 +362,13 @@ def _print_traffic(traffic: api.TrafficTotals) -> None:
 
 def _print_upstream(upstream: api.Upstream) -> None:
     backends = upstream["backends"]
+    if not upstream["configured"]:
+        name = upstream["name"]
+        echo(
+            f"upstream   {name}: not in this instance's config, so it receives no traffic here;"
+            f" if no member uses it, run `lb upstream remove {name}`"
+        )
+        return
     usable = sum(backend["usable"] for backend in backends)
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
     echo(line + (", panic mode: health status is ignored" if upstream["panic"] else ""))

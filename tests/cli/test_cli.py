@@ -222,6 +222,20 @@ def test_status_reports_the_instance_state(admin_api: AdminHarness) -> None:
     assert "\x1b" not in result.stdout
 
 
+def test_an_upstream_that_a_reload_removed_is_not_usable(admin_api: AdminHarness) -> None:
+    instance = admin_api.instance
+    instance.config = instance.config.model_copy(
+        update={"upstream": {"app": instance.config.upstream["app"]}}
+    )
+
+    text = run("status", admin_api=admin_api).stdout
+
+    assert "app: 2 of 2 backends usable" in text
+    assert "images: not in this instance's config" in text
+    [backend] = admin_api.get("/v1/upstreams/images").plain["backends"]
+    assert not backend["usable"]
+
+
 def test_the_instance_may_be_named_before_the_command(admin_api: AdminHarness) -> None:
     for words in (["status"], ["upstream", "list"], ["backend", "list", "app"]):
         first = run("--admin", admin_api.address, *words)

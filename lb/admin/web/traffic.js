@@ -182,8 +182,9 @@ export function drawTraffic(overview) {
 
 function drawTiles({ traffic, upstreams }) {
   const total = sumOf(traffic);
-  const usable = upstreams.reduce((sum, each) => sum + each.usable, 0);
-  const all = upstreams.reduce((sum, each) => sum + each.total, 0);
+  const configured = upstreams.filter((each) => each.configured);
+  const usable = configured.reduce((sum, each) => sum + each.usable, 0);
+  const all = configured.reduce((sum, each) => sum + each.total, 0);
   const share = total ? (100 * traffic["5xx"]) / total : 0;
   const tone = usable === all ? "good" : usable ? "warn" : "bad";
   tile("Requests per second", number(total), "", points.map(sumOf));

@@ -94,10 +94,11 @@ function addPanel(name) {
 }
 
 export function isInOrder(upstream) {
-  return upstream.usable === upstream.total && !upstream.panic;
+  return !upstream.configured || (upstream.usable === upstream.total && !upstream.panic);
 }
 
 export function toneOf(upstream) {
+  if (!upstream.configured) return "";  // It receives no traffic here, so it is not a fault.
   if (upstream.usable === upstream.total && upstream.total) return "good";
   return upstream.usable ? "warn" : "bad";
 }
