@@ -186,3 +186,11 @@ async def test_a_certificate_that_appears_as_a_link_to_a_secret_is_refused(insta
     for _ in range(2):  # The first poll starts the grace period.
         await store.poll_files()
     assert REFUSED in (store.status()[0]["error"] or "")
+
+
+def test_the_secrets_of_named_dns_providers_are_protected(workdir: ConfigDir) -> None:
+    workdir.write(SECRET, "dns.token")
+    provider = 'provider = "cloudflare"\ntoken_file = "dns.token"\nnames = "a.example"\n'
+    workdir.write(f"{SMALLEST}[acme_dns.providers.files]\n{provider}")
+    assert REFUSED in errors_of('acme.secret_file = "dns.token"')
+    assert "the instance's own secrets" in errors_of('acme.email = "${X}"', {"X": f"{SECRET}@a.example"})
