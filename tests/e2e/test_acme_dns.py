@@ -70,7 +70,7 @@ def test_three_instances_serve_a_wildcard_from_one_order(
     rollout = f'{ca.section}[acme_dns]\nprovider = "command"\ncommand = "/bin/false"\n{listener(WILDCARD)}'
     body = {"config": rollout.replace("{port}", "${PORT}")}
     response = three["a"].admin("/v1/rollouts", "POST", body=body)
-    assert (response.status, response.json()["left_out"]) == (201, ["acme_dns"])
+    assert (response.status, response.json()["skipped_sections"]) == (201, ["acme_dns"])
 
     until(lambda: zone.primary.lookup(CHALLENGE), three.log)
     zone.catch_up()
