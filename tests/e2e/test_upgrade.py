@@ -264,7 +264,7 @@ def test_changes_during_an_upgrade_reach_the_new_workers(
     one = daemon(config_of(backends), environ=of(package)).start()
     hold.touch()  # Delay the new controller.
     one.send(signal.SIGUSR2)
-    until(lambda: "in-progress" in one.log(), "the upgrade is in progress")
+    until(lambda: "taking over" in one.log(), "the upgrade is in progress")
 
     def serving() -> bool:
         [new] = [pid for pid in supervisors(one) if pid != one.supervisor]
@@ -319,7 +319,7 @@ def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
 def test_reloads_and_drains_continue_during_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.send(signal.SIGUSR2)
-    until(lambda: "in-progress" in one.log(), "the request is in flight")
+    until(lambda: "taking over" in one.log(), "the request is in flight")
     one.write(config_of(backends))
     one.send(signal.SIGHUP)  # Whichever process owns the config at that moment handles it.
     one.wait_upgraded()
@@ -512,7 +512,7 @@ def test_signals_in_any_order(daemon: Make, plain: str) -> None:
 def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     one.send(signal.SIGUSR2)
-    until(lambda: "serving on" in one.log().partition("in-progress")[2], "the new one serves")
+    until(lambda: "serving on" in one.log().partition("taking over")[2], "the new one serves")
     one.send(signal.SIGKILL)
     one.wait()
     one.wait_upgraded()
