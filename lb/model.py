@@ -517,4 +517,5 @@ class WorkerConfig:
     private: tuple[str, ...] = ()  # Paths that no route may serve files from.
     protected: tuple[str, ...] = ()  # Paths that plugins must not read under a rollout.
     public_only: tuple[str, ...] = ()  # Files that plugins serve under a rollout.
+    control_addresses: tuple[str, ...] = ()  # Listen addresses that no relayed connection may reach.
     cache_memory: int = 0  # Cache size in bytes, for all workers together.

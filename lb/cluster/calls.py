@@ -78,6 +78,7 @@ class InstanceReport:
     upstreams: tuple[str, ...] = ()
     alarms: dict[str, str] = field(default_factory=dict)
     admin_addresses: tuple[str, ...] = ()
+    relay_addresses: tuple[str, ...] = ()
     can_reach_backends: bool = False
 
 

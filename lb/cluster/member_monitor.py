@@ -85,6 +85,7 @@ class MemberMonitor:
     def __init__(self, cluster: MonitorHost) -> None:
         self.reports: dict[str, StatusReport] = {}  # From the members that responded, by name.
         self.admin_addresses: dict[str, tuple[str, ...]] = {}  # From `reports`, and replaced with it.
+        self.relay_addresses: dict[str, tuple[str, ...]] = {}  # Likewise.
         self.divergence = DivergenceCheck()
         self.mismatch = ""  # Describes a divergence in which no registry has a majority.
         self.clock_skew = ""  # Describes any wall-clock skew between members.
@@ -130,6 +131,7 @@ class MemberMonitor:
         """Refresh `reports` from all other members."""
         self.reports = (await self._cluster.call_all_members(GetStatus(), POLL_INTERVAL_S)).received
         self.admin_addresses = {name: each.instance.admin_addresses for name, each in self.reports.items()}
+        self.relay_addresses = {name: each.instance.relay_addresses for name, each in self.reports.items()}
 
     def _has_learner_without_report(self) -> bool:
         """

@@ -127,6 +127,11 @@ class Admin(Section):
         None, "Additional plain HTTP address that serves only /livez, /readyz and /metrics.", "0.0.0.0:9902"
     )
 
+    @property
+    def trusts_local_callers(self) -> bool:
+        """Whether a caller on this machine needs no token, unless its request is marked as proxied."""
+        return not self.tokens or self.address.startswith("unix:")
+
     @field_validator("tokens", mode="after")
     @classmethod
     def _check_token_names(cls, tokens: list[Token]) -> list[Token]:

@@ -65,12 +65,6 @@ def tcp_warnings(config: Config) -> Iterator[str]:
                 f"HTTP plugins ({', '.join(uses)}) do not run for the TCP connections of {place}, so they"
                 f" do not protect them; {_USE_ALLOW} there"
             )
-    for name in sorted(config.upstreams_by_use()[0]) if not config.admin.tokens else ():
-        if _find_local_backend(config.upstream[name], [config.admin.address]) is not None:
-            yield (
-                f"upstream.{name} relays TCP connections to the admin API, which treats their clients as"
-                " local users and requires no token from them; add admin.tokens"
-            )
 
 
 def _at(prefix: tuple[str, str], found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
@@ -188,7 +182,7 @@ def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[IneffectiveSet
 
 
 def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:
-    """Find listeners that relay to themselves. Unlike a request, a connection cannot reveal that."""
+    """Find listeners that evidently relay to themselves or to the admin API, which the workers refuse."""
     relaying = [route for route in config.route.values() if config.relays_tcp(route)]
     for name, listener in config.listener.items():
         routes = (route for route in relaying if name in route.listener)
@@ -196,12 +190,21 @@ def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:
         for upstream in dict.fromkeys(
             [*upstreams, *(each for one in routes for each in one.upstream_names())]
         ):
-            index = _find_local_backend(config.upstream[upstream], listener.address) if upstream else None
-            if upstream and index is not None:
+            if not upstream:
+                continue
+            index = _find_local_backend(config.upstream[upstream], listener.address)
+            if index is not None:
                 yield IneffectiveSetting(
                     ("upstream", upstream, "backends", index),
                     f"this is the address of listener {quote_value(name)}, so each connection would loop",
                     "use different ports for the listener and the backend",
+                )
+            index = _find_local_backend(config.upstream[upstream], [config.admin.address])
+            if index is not None and config.admin.trusts_local_callers:
+                yield IneffectiveSetting(
+                    ("upstream", upstream, "backends", index),
+                    f"this is the admin API, which would trust every client of listener {quote_value(name)}",
+                    "set admin.tokens, and use an HTTP route if admin.address is a Unix socket",
                 )
 
 

@@ -421,7 +421,8 @@ class Upstream(Section):
     via: Bool = setting(
         True,
         "Add a Via header to forwarded requests. By default, nginx and IIS do not compress"
-        " responses to requests that have this header.",
+        " responses to requests that have this header. A request to one of this instance's own listeners"
+        " always gets it, so that a loop is detected.",
     )
     underscores_in_headers: Bool = setting(
         False,

@@ -231,6 +231,7 @@ class Controller:
                 upstreams=tuple(self.config.upstream),
                 alarms=admin.alarms.for_peers,
                 admin_addresses=tuple(self._admins.own_admin_addresses()),
+                relay_addresses=self._admins.own_relay_addresses(),
                 can_reach_backends=self._isolation.can_reach,
             )
 
@@ -266,8 +267,9 @@ class Controller:
         self._cluster = ClusterMember(directory, self.name, lambda: self.config.cluster, wall_time)
         self.cluster = ClusterOperations(self._cluster)
         member = self._cluster
+        monitor = member.monitor
         self._admins = AdminEndpointTracker(
-            lambda: (self.config, member.monitor.admin_addresses, member.registry.members)
+            lambda: (self.config, monitor.admin_addresses, monitor.relay_addresses, member.registry.members)
         )
         self._closers.append(self._cluster.close)
         await self._cluster.open(DISK_FAILED if disk_failed else "", serving=serving)
@@ -472,6 +474,7 @@ class Controller:
             instances=self._cluster.connected_instances,
             isolated=bool(self._isolation.reason),
             admins=self._admins.current,
+            control_addresses=self._admins.current.control_addresses,
             tickets=self._tickets.current,
         )
 

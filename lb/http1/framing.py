@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 CHUNK_LINE_MAX: Final = 256  # Size and extensions. Extensions are dropped (RFC 9112 7.1.1).
+# Bytes of size lines beyond `_PLAIN_LINE_BYTES` and twice the content, summed over a body.
+CHUNK_OVERHEAD_MAX: Final = 16 * 1024
+_PLAIN_LINE_BYTES: Final = 16
 TRAILERS_BYTES_MAX: Final = 8 * 1024
 TRAILER_FIELDS_MAX: Final = 128
 
@@ -119,12 +122,13 @@ class ChunkedDecoder:
     end.
     """
 
-    __slots__ = ("_partial", "_remaining", "_state", "_trailer_count", "trailers")
+    __slots__ = ("_overhead", "_partial", "_remaining", "_state", "_trailer_count", "trailers")
     until_close = False
 
     def __init__(self) -> None:
         self._partial = b""  # an incomplete line
         self._remaining = 0  # bytes remaining in the current chunk
+        self._overhead = 0  # counts towards `CHUNK_OVERHEAD_MAX`
         self._state = _SIZE
         self._trailer_count = 0  # lines in `trailers`
         self.trailers = b""
@@ -175,6 +179,7 @@ class ChunkedDecoder:
         clone = ChunkedDecoder()
         clone._partial, clone._remaining, clone._state = self._partial, self._remaining, self._state
         clone._trailer_count, clone.trailers = self._trailer_count, self.trailers
+        clone._overhead = self._overhead
         return clone.feed(data)[1] is not None
 
     def _parse_chunk_size(self, line: bytes) -> None:
@@ -182,6 +187,9 @@ class ChunkedDecoder:
         if match is None:
             raise FramingError("malformed chunk size")
         self._remaining = int(match[1], 16)
+        self._overhead = max(0, self._overhead + len(line) - _PLAIN_LINE_BYTES - 2 * self._remaining)
+        if self._overhead > CHUNK_OVERHEAD_MAX:
+            raise FramingError("the chunk extensions are much larger than the content")
         self._state = _DATA if self._remaining else _TRAILERS
 
     def _parse_trailer(self, line: bytes) -> None:

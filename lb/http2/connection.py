@@ -27,7 +27,7 @@ from lb.http2.events import (
     TrailersReceived,
 )
 from lb.http2.fields import Headers
-from lb.http2.flow_control import WindowBudget
+from lb.http2.flow_control import INITIAL_WINDOW, WindowBudget
 from lb.http2.hpack import Decoder, HpackError
 from lb.http2.sender import (
     ACK,
@@ -256,7 +256,7 @@ class Connection(Sender):
             )
         stream = self.find_stream(stream_id)
         if stream is None or stream.remote_closed:
-            self._on_data_for_closed_stream(stream_id, stream, empty=not payload)
+            self._on_data_for_closed_stream(stream_id, stream, len(payload))
             self.update_connection_window()
             return
         stream.recv_window -= len(payload)
@@ -298,7 +298,7 @@ class Connection(Sender):
         else:
             self._events.append(DataReceived(stream.id, payload, stream.remote_closed))
 
-    def _on_data_for_closed_stream(self, stream_id: int, stream: Stream | None, *, empty: bool) -> None:
+    def _on_data_for_closed_stream(self, stream_id: int, stream: Stream | None, size: int) -> None:
         """Handle DATA on a stream that is idle, half-closed (remote) or closed."""
         if stream is not None:
             self._fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
@@ -309,7 +309,9 @@ class Connection(Sender):
         elif not self._closed_streams.get(stream_id, True):
             self._count_no_progress_frame()
             self._write_frame(RST_STREAM, 0, stream_id, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
-        elif empty:
+        elif 0 < size <= self._discard_credit:
+            self._discard_credit -= size
+        else:
             self._count_no_progress_frame()
 
     def _is_idle_stream(self, stream_id: int) -> bool:
@@ -425,6 +427,7 @@ class Connection(Sender):
     def _reject_new_stream(self, stream_id: int, code: int) -> None:
         """Reset a new stream without reporting it to the owner."""
         self._count_no_progress_frame()
+        self._discard_credit += INITIAL_WINDOW
         self._remember_closed_stream(stream_id, aborted=True)
         self._write_frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
@@ -546,6 +549,10 @@ class Connection(Sender):
             if not flags & ACK:
                 self._events.append(PingReceived())
                 self._send_ack(PING, payload)
+            elif self._pings:
+                self._pings -= 1
+            else:
+                self._count_no_progress_frame()
         elif kind == GOAWAY:
             self._on_goaway(payload)
         elif kind == RST_STREAM:

@@ -63,6 +63,7 @@ class Sender:
         "_charged",
         "_closed",
         "_closed_streams",
+        "_discard_credit",
         "_draining",
         "_encoder",
         "_events",
@@ -75,6 +76,7 @@ class Sender:
         "_out_copied",
         "_out_size",
         "_overhead_frames",
+        "_pings",
         "_queue_memory",
         "_ready",
         "_recent_stream",
@@ -106,6 +108,8 @@ class Sender:
         self._draining = False  # GOAWAY was sent or received: close after the last stream.
         self._closed = False
         self._acks = 0  # unwritten acknowledgements
+        self._pings = 0  # PING frames that the peer has not acknowledged
+        self._discard_credit = 0  # bytes of DATA that may have been in transit for streams that were reset
         self._overhead_frames = 0  # frames that made no progress; see `Connection._count_no_progress_frame`
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
@@ -383,6 +387,8 @@ class Sender:
         if stream.charged:
             self._budget.remaining += stream.charged
             self._charged -= stream.charged
+        if aborted and not stream.remote_closed:
+            self._discard_credit += max(0, stream.recv_window)
         self._remember_closed_stream(stream_id, aborted=aborted)
         self._events.append(StreamClosed(stream_id, code, reason))
         if not self.streams:
@@ -433,6 +439,7 @@ class Sender:
 
     def ping(self) -> None:
         """Send a PING to check that the peer is alive."""
+        self._pings += 1
         self._write_frame(PING, 0, 0, bytes(8))
 
     def _write_goaway(self, last: int, code: int, reason: str = "") -> None:

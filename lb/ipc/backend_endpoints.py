@@ -115,7 +115,7 @@ def explain_endpoint_denial(
     one = next(each for each in endpoints if each not in allowed)
     reason = "outside the networks allowed for the token that registered it"
     if one in admins:
-        reason = "an admin API address, which is allowed as a backend only in a config file"
+        reason = "an admin API address or another member's TCP listener, which only a config file may use"
     return EndpointDenial(f"not used: {one} is {reason}", all=not allowed)
 
 

@@ -146,6 +146,7 @@ class SnapshotInputs:
     instances: int = 1  # Live instances in the cluster.
     isolated: bool = False  # See `lb.control.readiness`.
     admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
+    control_addresses: tuple[str, ...] = ()  # See `WorkerConfig`.
     tickets: TicketSecrets | None = None
 
 
@@ -224,7 +225,7 @@ class SnapshotBuilder:
         config, registry = sources.config, sources.registry
         # Only plugins use the instance count. Without them, membership changes need no new part.
         count = sources.instances if config.plugins.code else 1
-        inputs = sources.certificates, count, registry.splits, sources.isolated
+        inputs = sources.certificates, count, registry.splits, sources.isolated, sources.control_addresses
         last, body = self._config
         if any(map(is_not, last, (config, *inputs))):
             if self._routes[0] is not config or self._routes[1] is not registry.splits:
@@ -232,6 +233,7 @@ class SnapshotBuilder:
             rest = build_config_without_routes(
                 config, self._node, self._via, sources.certificates, count, isolated=sources.isolated
             )
+            rest = replace(rest, control_addresses=sources.control_addresses)
             body = _encode_config(rest, self._routes[2])
             self._config = (config, *inputs), body
         return body

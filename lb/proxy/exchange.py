@@ -540,6 +540,8 @@ class Exchange(FilterExchange):
         via = self.worker.via
         if not upstream.default_headers:
             head, via = self._apply_header_policy(upstream.policy, head, via)
+            if not via and self.worker.own_sockets.may_be_own(endpoint.address):
+                via = self.worker.via  # Nothing else would end a loop.
         connection.send_request(self, head, host, via, body, now)
         if self._client.write_paused:
             self.pause_response()

@@ -14,9 +14,10 @@ from time import monotonic
 from typing import Any, Final
 
 from lb.http.local_reply import Reply
+from lb.proxy.clients.admission import NewClient
 from lb.proxy.clients.drain import ConnectionDrainer
-from lb.proxy.clients.idle_eviction import accept_queue_length, evict_idle_connections
-from lb.proxy.clients.proxy_header import NewClient, ProxyHeaderReader
+from lb.proxy.clients.eviction import accept_queue_length
+from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.server import SERVERS_PER_QUEUE, ProxyServer
 from lb.proxy.sockets.tls import TlsTransport
 
@@ -54,8 +55,8 @@ class Listeners:
         self._view = meters.view
         self._paused_gauge = meters.gauge("lb_worker_accept_paused", worker=str(worker))
         server.on_limit_reached, server.on_client_closed = (self._on_limit_reached, self._schedule_accept)
-        self._backlog_since: dict[str, float] = {}  # listeners with clients in the backlog
-        server.worker.deadlines.every_tick(self._evict_idle_for_backlog)
+        self._backlog_since: dict[AcceptQueue, float] = {}  # queues with waiting clients, and since when
+        server.worker.deadlines.every_tick(self._relieve_backlogs)
         server.worker.deadlines.every_tick(self._process_throttled_queues)
 
     @property
@@ -203,9 +204,7 @@ class Listeners:
         self._process_throttled_queues(monotonic())
 
     def _process_throttled_queues(self, now: float) -> None:
-        """
-        Accept on throttled queues as capacity allows, and reject clients that waited too long.
-        """
+        """Accept on throttled queues as capacity allows."""
         if self._server.fd_budget.capacity <= 0:
             # Without descriptors, a loop server would accept and close clients.
             self._switch_to_throttled_accept()
@@ -214,7 +213,7 @@ class Listeners:
             {self._server.listener_name(address) for address, _ in self._throttled_since}
         )
         paused = 0
-        for queue, since in tuple(self._throttled_since.items()):
+        for queue in tuple(self._throttled_since):
             _, sock = self._servers[queue]
             listener = self._server.listener_name(queue[0])
             capacity = self._server.free_connection_slots(queue[0]) - self._pending[listener]
@@ -233,25 +232,33 @@ class Listeners:
             if queue in self._manual_queues:
                 self._manual_queues.discard(queue)
                 self._loop.remove_reader(sock.fileno())
-            if now - since >= BACKLOG_WAIT_S and self._server.fd_budget.capacity > 0:
-                self._accept_batch(queue[0], sock, REJECT_BATCH)
         self._view[self._paused_gauge] = paused
 
-    def _evict_idle_for_backlog(self, now: float) -> None:
-        """Evict idle connections from listeners whose backlog has waited too long."""
+    def _relieve_backlogs(self, now: float) -> None:
+        """
+        Evict connections for clients that have waited in a backlog, or else accept them over the limit.
+
+        The wait starts when a client is first seen, however long the listener has been full. A client
+        that is accepted over the limit is refused, unless it is entitled to another client's slot.
+        """
         before, self._backlog_since = self._backlog_since, {}
         server = self._server
-        for queue in self._throttled_since:
-            listener, wanted = (server.listener_name(queue[0]), accept_queue_length(self._servers[queue][1]))
+        for queue, accepted_at in tuple(self._throttled_since.items()):
+            address, sock = queue[0], self._servers[queue][1]
+            wanted = accept_queue_length(sock)
             if not wanted:
                 continue
-            since = self._backlog_since[listener] = before.get(listener, now)
-            wanted -= max(0, server.free_connection_slots(queue[0]))
+            since = self._backlog_since[queue] = before.get(queue, now)
+            wanted -= max(0, server.free_connection_slots(address))
             if wanted <= 0 or now - since < BACKLOG_WAIT_S * EVICT_AFTER_FRACTION:
                 continue
-            if evict_idle_connections(server.worker.deadlines.watched, listener, wanted):
-                # Do not reject clients that are about to be accepted.
-                self._throttled_since[queue] = now
+            if server.evictor.evict_for_backlog(server.listener_name(address), wanted, now):
+                continue
+            is_overdue = now - max(since, accepted_at) >= BACKLOG_WAIT_S
+            if is_overdue and server.fd_budget.capacity > 0:
+                limit = min(REJECT_BATCH, server.fd_budget.capacity)
+                if self._accept_batch(address, sock, limit):
+                    del self._backlog_since[queue]
 
     def _has_headroom(self, address: str) -> bool:
         return self._server.has_headroom(address, self._pending[self._server.listener_name(address)])

@@ -127,6 +127,11 @@ class LiveConfig:
         """Whether the listener is configured, or was removed but may still have clients."""
         return listener in self._listeners
 
+    @property
+    def addresses(self) -> Mapping[str, str]:
+        """The name of the listener for each configured address."""
+        return self._configured
+
     def is_address_removed(self, address: str) -> bool:
         """Whether `address` has been removed from the config."""
         return address not in self._configured
@@ -241,6 +246,7 @@ class LiveConfig:
             self._reset_route_cache()
 
     def _install_config(self, tables: PreparedConfig, sources: dict[str, bytes]) -> None:
+        previous = self._config
         config = self._config = tables.config
         self._tables = tables
         self._worker.via = config.via.encode()
@@ -248,6 +254,7 @@ class LiveConfig:
         self.acme_hosts, self.acme_thumbprint = frozenset(config.acme_hosts), config.acme_thumbprint
         names = {upstream.name for upstream in config.upstreams}
         self._install_listeners(config.listeners, names)
+        self._worker.own_sockets.configure(self._configured, config.control_addresses)
         self._install_tls(tables)
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
@@ -275,6 +282,10 @@ class LiveConfig:
             client.set_listener(self.listener_of(client.address) or client.listener)
             if client.listener.protocol == TCP:  # Its remaining HTTP clients have no routes.
                 client.drain()
+        if previous is not None and previous.control_addresses != config.control_addresses:
+            for client in tuple(self._clients):
+                if isinstance(client, TcpConnection):
+                    client.cut_if_forbidden()
         self._configure_access_log(config)
 
     def _install_listeners(self, listeners: Sequence[Listener], upstreams: set[str]) -> None:

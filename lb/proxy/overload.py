@@ -10,6 +10,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
+from lb.proxy.clients.connection_limits import FDS_PER_CLIENT
 from lb.proxy.sockets.deadlines import TICK_S
 from lb.support.log_throttle import LogThrottle
 
@@ -19,7 +20,6 @@ RESERVE_DIVISOR: Final = 4  # A quarter of the descriptor limit is reserved for 
 RESERVE_MAX: Final = 1024  # Upper limit on that reserve.
 HEADROOM_MIN: Final = 4096  # Enough free client slots to accept a full listen backlog.
 RECOUNT_INTERVAL_S: Final = 1.0
-FDS_PER_CLIENT: Final = 2  # Descriptors per client: its own connection, and one to a backend.
 LOG_EVERY_S: Final = 10.0
 FD_DIRECTORY: Final = "/proc/self/fd"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import Final
 
@@ -19,16 +19,23 @@ from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
 from lb.model import Listener
-from lb.net.ip import UNIX
+from lb.net.ip import UNIX, client_network
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
+from lb.proxy.clients.admission import AdmissionServer, NewClient
 from lb.proxy.clients.blocklist import BLOCKED, BLOCKED_MESSAGE, is_blocked
 from lb.proxy.clients.client import Client
-from lb.proxy.clients.connection_limits import ConnectionCounters
+from lb.proxy.clients.connection_limits import (
+    FDS_PER_CLIENT,
+    OUT_OF_DESCRIPTORS,
+    ConnectionCounters,
+    DescriptorShares,
+)
+from lb.proxy.clients.eviction import Evictor
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection
-from lb.proxy.clients.proxy_header import NewClient, ProxyHeaderReader
+from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
 from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_setting
@@ -38,7 +45,7 @@ from lb.proxy.plugins.hooks import run_request_plugins
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
-from lb.proxy.tcp.client import TcpConnection, TcpServer
+from lb.proxy.tcp.client import TcpConnection
 from lb.proxy.worker_state import WorkerState
 from lb.support.linux import malloc_trim
 from lb.telemetry.metrics import MetricsWriter
@@ -50,9 +57,10 @@ BLOCKED_FRACTION: Final = 0.5
 TRIM_AFTER_CLIENTS = 500
 _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
+WORKER_FDS: Final = 32  # About as many descriptors are open in a worker without listeners.
 
 
-class ProxyServer(TcpServer):
+class ProxyServer(AdmissionServer):
     """Owns a worker's client connections and active config, and creates each `Exchange`."""
 
     def __init__(
@@ -80,9 +88,12 @@ class ProxyServer(TcpServer):
         self.on_client_closed: Callable[[], None] = lambda: None  # Set by `Listeners`.
         self._workers = workers
         self._limits: dict[str, ConnectionCounters] = {}
+        self.shares = DescriptorShares(self._limits)
+        self.evictor = Evictor(self.clients)
+        self._shared_addresses: Mapping[str, str] = {}  # The addresses for which `shares` is configured.
         self._shed_gauge = meters.gauge("lb_worker_shed_ratio", worker=str(worker))
         deadlines = self.worker.deadlines
-        for part in (self.worker, self.config, self.proxy_detector):
+        for part in (self.worker, self.config, self.proxy_detector, self.evictor):
             deadlines.every_tick(part.on_tick)
         deadlines.every_tick(self._on_tick)
         deadlines.start()
@@ -104,6 +115,7 @@ class ProxyServer(TcpServer):
         view[self._shed_gauge] = int(self.shedder.shed_ratio * 1e6)
         upstreams = self.config.upstreams.values()
         self.fd_budget.update(now, len(self.clients) + sum(each.connection_count for each in upstreams))
+        self._configure_shares()
         if self.fd_budget.capacity <= 0 or self.shedder.shed_ratio:
             deadlines.wake()  # Only ticks can end these states.
         if self.fd_budget.capacity <= 0:
@@ -113,6 +125,13 @@ class ProxyServer(TcpServer):
             limits.publish_metrics()
             if not (limits.open or limits.rejected or self.config.has_listener(name)):
                 del self._limits[name]  # Its metric slots will soon be reassigned.
+
+    def _configure_shares(self) -> None:
+        """Divide the descriptors that are left for clients among the configured listeners."""
+        budget, addresses = self.fd_budget, self.config.addresses
+        self._shared_addresses = addresses
+        fixed = WORKER_FDS + (SERVERS_PER_QUEUE + 1) * len(addresses)
+        self.shares.configure(budget.limit - budget.reserved - fixed, len(set(addresses.values())))
 
     def _malloc_trim_after_disconnects(self) -> None:
         """Return freed memory to the kernel once half the clients have left (20 us per client)."""
@@ -138,21 +157,40 @@ class ProxyServer(TcpServer):
         limits = listener.limits
         self.fd_budget.capacity -= 1
         limit = self._worker_share(limits.connections)
-        batch = SERVERS_PER_QUEUE * len(listener.addresses)
-        if counts.open + batch >= limit or not self.fd_budget.has_headroom:
+        free = self._free_slots(counts, limit)
+        if free <= SERVERS_PER_QUEUE * len(listener.addresses) or not self.fd_budget.has_headroom:
             self.on_limit_reached(listener.name)
-        if counts.open >= limit:
-            counts.count_over_limit_connection("connections")
-            setting = f"listener.{listener.name}.limits.connections"
-            client.rejection = Reply(503, "resource_limited", f"too many open connections: reached {setting}")
-        else:
+        if free > 0:
             counts.count_accepted()
+        else:
+            counts.rejected += 1
+            client.rejection = _limit_reply(listener, counts, limit)
         self.clients.add(client)
-        if listener.proxy_protocol or limits.connections_per_client:
-            trust = self.config.trusted_proxies.get(listener.name)
-            per_client = self._worker_share(limits.connections_per_client)
-            return ProxyHeaderReader(client, trust, per_client, self._maybe_wrap_tls)
+        if free <= 0 or listener.proxy_protocol or limits.connections_per_client:
+            return ProxyHeaderReader(client, self.config.trusted_proxies.get(listener.name), self)
         return self._maybe_wrap_tls(client)
+
+    def admit(self, client: NewClient, address: str, *, is_proxy: bool) -> NewClient | TlsTransport | None:
+        counts, listener = client.connection_limits, client.listener
+        per_client = self._worker_share(listener.limits.connections_per_client)
+        if per_client and not is_proxy and address != UNIX:
+            network = client_network(address)
+            if counts.try_add_network_connection(network, per_client):
+                client.network = network
+            else:
+                _reject_for_client_limit(client)
+                return None if self.has_excess_rejections(client) else self._maybe_wrap_tls(client)
+        if client.rejection is not None:
+            if self.evictor.evict_for_client(counts.listener, address, monotonic()):
+                client.rejection = None
+                counts.rejected -= 1
+                counts.count_accepted()
+            else:
+                counts.count_over_limit_connection("connections")
+        return None if self.has_excess_rejections(client) else self._maybe_wrap_tls(client)
+
+    def has_excess_rejections(self, client: NewClient) -> bool:
+        return client.rejection is not None and client.connection_limits.rejected > self.shares.rejected_max
 
     def _maybe_wrap_tls(self, client: NewClient) -> NewClient | TlsTransport:
         tls = self.tls_of(client.listener)
@@ -184,7 +222,15 @@ class ProxyServer(TcpServer):
         """Return how many more connections `address` can accept. The result may be negative."""
         listener = self._listener_of(address)
         limit = self._worker_share(listener.limits.connections)
-        return min(limit - self._connection_counters_of(listener.name).open, self.fd_budget.capacity)
+        return min(
+            self._free_slots(self._connection_counters_of(listener.name), limit), self.fd_budget.capacity
+        )
+
+    def _free_slots(self, counts: ConnectionCounters, limit: int) -> int:
+        """Return how many more connections a listener's `limit` and its share of descriptors allow."""
+        if self._shared_addresses is not self.config.addresses:
+            self._configure_shares()
+        return min(limit - counts.open, self.shares.available(counts) // FDS_PER_CLIENT)
 
     def tls_of(self, listener: Listener) -> ServerTls | None:
         return self.config.tls.get(listener.name)
@@ -416,6 +462,26 @@ class ProxyServer(TcpServer):
         if self.ready and not self.config.isolated:
             return Reply(200, "ok", body="ready\n")
         return Reply(503, "ok", body="no backend\n" if self.ready else "stopping\n")
+
+
+def _limit_reply(listener: Listener, counts: ConnectionCounters, limit: int) -> Reply:
+    """Return the response for a client of a listener that is full. `limit` is the worker's share."""
+    if counts.open < limit:
+        counts.warn_share_used_up()
+        return OUT_OF_DESCRIPTORS
+    setting = f"listener.{listener.name}.limits.connections"
+    return Reply(503, "resource_limited", f"too many open connections: reached {setting}")
+
+
+def _reject_for_client_limit(client: NewClient) -> None:
+    counts, listener = client.connection_limits, client.listener
+    if client.rejection is None:
+        counts.open -= 1
+        counts.rejected += 1
+    counts.count_over_limit_connection("connections_per_client")
+    setting = f"listener.{listener.name}.limits.connections_per_client"
+    detail = f"too many connections from your address: {setting} is {listener.limits.connections_per_client}"
+    client.rejection = Reply(429, "client_limited", detail)
 
 
 def _to_origin_form(head: RequestHead) -> tuple[RequestHead, bytes]:

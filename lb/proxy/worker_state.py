@@ -12,6 +12,7 @@ from lb.http.local_reply import Reply, render_reply
 from lb.http2.memory_budget import MemoryBudget
 from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
+from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.telemetry.local_counters import CounterSlotsByLabel
@@ -48,6 +49,7 @@ class WorkerState:
         self.rng = rng
         self.worker = worker
         self.deadlines = DeadlineTimer(loop)
+        self.own_sockets = OwnSockets()
         self.via = b"lb"
         self.log: AccessLogWriter | None = None
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
@@ -82,6 +84,7 @@ class WorkerState:
         self.wall_offset = wall - now
         self.date = formatdate(wall, usegmt=True).encode()
         self.budget.enforce_limits(now)
+        self.own_sockets.on_tick()
         self.meters.flush()
         self._failures.clear()  # The slot of a removed series may be reassigned.
         if self.log is not None:

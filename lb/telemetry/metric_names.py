@@ -154,6 +154,9 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_connections_refused_total": _counter(
         "listener reason", "Client connections closed immediately after being accepted, by reason."
     ),
+    "lb_connections_evicted_total": _counter(
+        "listener", "Client connections that a full listener closed to admit other clients."
+    ),
     "lb_limit_rejections_total": _counter(
         "listener limit", "Requests and connections rejected by a limit, by the limit's config key."
     ),

@@ -6,6 +6,7 @@ import pytest
 import trustme
 
 from config.harness import ConfigDir
+from lb.config.diagnostics import ConfigErrors
 
 BASE = """
 upstream.app.backends = "10.0.0.1:80"
@@ -111,9 +112,13 @@ def test_plugins_that_do_not_protect_tcp_connections_are_reported(workdir: Confi
     assert workdir.load(text + 'listener.db.allow = "::1"\nroute.vault.allow = "::1"').warnings == ()
 
 
-def test_relaying_to_an_admin_api_without_tokens_is_reported(workdir: ConfigDir) -> None:
-    [warning] = workdir.load(BASE + 'admin.address = "127.0.0.1:9900"\n'
-                            'route.x = { listener = "db", host = "x", upstream = "x" }\n'
-                            'upstream.x.backends = "127.0.0.1:9900"').warnings  # fmt: skip
+def test_only_an_admin_api_with_tokens_may_be_relayed_to(workdir: ConfigDir) -> None:
+    text = BASE + (
+        'admin.address = "127.0.0.1:9900"\nroute.x = { listener = "db", host = "x", upstream = "x" }\n'
+        'upstream.x.backends = "127.0.0.1:9900"\n'
+    )
+    tokens = f'admin.tokens = [{{ name = "ops", token = "{"0f" * 32}", role = "admin" }}]'
 
-    assert "upstream.x relays TCP connections to the admin API" in warning
+    assert workdir.load(text + tokens).config.admin.tokens
+    with pytest.raises(ConfigErrors, match="this is the admin API"):
+        workdir.load(text)

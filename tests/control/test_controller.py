@@ -14,6 +14,7 @@ from lb.config.load import load
 from lb.config.schema import Config
 from lb.control.controller import Controller
 from lb.control.publisher import SnapshotPublisher
+from lb.discovery.admin_address_guard import AdminEndpoints
 from lb.health.overrides import BackendOverrides
 from lb.health.probe import ProbeTarget
 from lb.health.prober import ProbeTargetCollector
@@ -46,7 +47,7 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     controller._targets = ProbeTargetCollector()
     controller._prober = SimpleNamespace(update=update, statuses={})
     controller._ejections = SimpleNamespace(on_backends_change=list, ejections={})
-    controller._admins = SimpleNamespace(current=())
+    controller._admins = SimpleNamespace(current=AdminEndpoints())
     controller._overrides = BackendOverrides(lambda: None)
     controller._isolation = SimpleNamespace(reason="")
     registry = Registry("x", upstreams={"app": UpstreamEntry(0)})

@@ -14,7 +14,7 @@ import pytest
 from e2e.conftest import Make, config_of
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 from e2e.programs import lb
-from lb.proxy.clients.idle_eviction import NETWORK_IDLE_MIN
+from lb.net.occupancy import NETWORK_CONNECTIONS_MIN
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 BYTES_A_CLIENT_MAX = 20 * 1024
@@ -89,7 +89,7 @@ def test_descriptor_limit_drops_below_the_open_count(backends: list[Backend], da
     (worker,) = one.workers()
     with ExitStack() as stack:
         # Use few clients, or some would be evicted for the waiting ones.
-        inside = [stack.enter_context(connect(one)) for _ in range(NETWORK_IDLE_MIN - 1)]
+        inside = [stack.enter_context(connect(one)) for _ in range(NETWORK_CONNECTIONS_MIN - 1)]
         assert all(served(sock) for sock in inside)
         before = resource.prlimit(worker, resource.RLIMIT_NOFILE)
         few = len(os.listdir(f"/proc/{worker}/fd")) - 10

@@ -116,7 +116,19 @@ def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
     meanwhile: list[Any] = []
     reports = Slow(b=["10.0.0.2:9000"])
     config, members = Config(), dict[int, Member]()
-    known = AdminEndpointTracker(lambda: (config, reports, members))
+    known = AdminEndpointTracker(lambda: (config, reports, reports, members))
 
     assert "10.0.0.2:9000" in known.current
     assert "10.0.0.2:9000" in meanwhile[0]
+
+
+def test_other_members_tcp_listeners_and_admin_sockets_are_recognised() -> None:
+    stamp = ChangeStamp(Actor(), 1, 1.0)
+    members = {2: Member(2, "b", "10.0.0.2:7000", voter=True, changed=stamp)}
+    admins, relays = {"b": ["unix:/run/b.sock"]}, {"b": [":5432", "10.9.0.2:6379", "127.0.0.1:25", "bad"]}
+    config = Config()
+    known = AdminEndpointTracker(lambda: (config, admins, relays, members)).current
+    endpoints = ["10.0.0.2:5432", "https://10.9.0.2:6379", "10.0.0.3:5432", "127.0.0.1:25"]
+
+    assert [each for each in endpoints if each in known] == endpoints[:2]
+    assert set(known.control_addresses) == {config.admin.address, "unix:/run/b.sock"}

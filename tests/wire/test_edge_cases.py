@@ -211,7 +211,7 @@ def test_thousands_of_empty_lines() -> None:
     ):
         before = proxy.call(time.thread_time)
         sock.sendall(b"\r\n" * 500_000 + GET)
-        assert read_response(sock)[1] == b"ok"
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 400 ")
         assert proxy.call(time.thread_time) - before < 0.5, "seconds of work"
 
 

@@ -458,10 +458,12 @@ def test_client_auth_applies_before_a_backend_is_connected() -> None:
         (ListenerLimits(connections_per_client=1), 429, "client_limited"),
     ],
 )
-def test_connection_over_a_limit_is_closed_and_evicts_no_idle_one(
+def test_connection_over_a_limit_is_closed_and_evicts_no_used_one(
     limits: ListenerLimits, status: int, outcome: str
 ) -> None:
     with relayed(listener=replace(TCP, limits=limits)) as (proxy, client, backend):
+        client.sendall(b"hello")
+        assert receive(backend, 5) == b"hello"
         assert proxy.talk(b"") == b""
         assert ending(logged(proxy)[0]) == (status, outcome, "proxy")
         client.sendall(b"still here")

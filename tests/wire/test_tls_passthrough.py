@@ -318,7 +318,8 @@ def test_client_of_a_removed_listener_does_not_reach_the_only_remaining_upstream
 
 def test_terminating_listener_relays_a_cancel_request_unless_it_authenticates_clients() -> None:
     with by_name(listener=replace(TCP, tls=TLS), routes=[]) as proxy:
-        assert relay_once(proxy, CANCEL) == b"d" + CANCEL
+        assert proxy.talk(CANCEL) == b"", "the backend's greeting is not relayed"
+        assert logged(proxy)[0]["bytes_in"] == len(CANCEL)
         assert b"PING" not in relay_once(proxy, b"PING PING\r\n")
     with by_name(listener=replace(TCP, tls=REQUIRE), routes=[]) as proxy:
         assert CANCEL not in relay_once(proxy, CANCEL)

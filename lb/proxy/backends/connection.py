@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from lb.proxy.bodies.request_body import RequestBody
 
+INTERIM_BYTES_MAX: Final = 128 * 1024  # Maximum bytes of 1xx responses that are forwarded for one request.
 LONG_POLL_MAX_S: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
 
 

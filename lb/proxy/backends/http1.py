@@ -31,6 +31,7 @@ from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX, RESPONSE_HEAD_BYTES_MA
 from lb.http1.start_lines import convert_lf_to_crlf, validate_partial_response
 from lb.proxy.backends.connection import (
     DEFAULT_KEY,
+    INTERIM_BYTES_MAX,
     BackendExchange,
     BackendStream,
     PoolKey,
@@ -86,6 +87,7 @@ class BackendConnection(BackendStream):
         "_chunked",
         "_exchange",
         "_head",
+        "_interim_bytes",
         "_paused",
         "_phase",
         "_poll",
@@ -121,6 +123,7 @@ class BackendConnection(BackendStream):
         self._splice: Splice | None = None  # active while the kernel relays the response body
         self._stall_s = 0.0  # the stall timeout of the current response body
         self._unacked = 0  # unacknowledged request bytes at the last check
+        self._interim_bytes = 0  # bytes of 1xx responses to the current request
         self._paused = False  # Reading is paused because the client is slow.
         self._request_done = True  # The complete request has been sent.
         self._written_at = 0.0  # time of the last write
@@ -152,7 +155,7 @@ class BackendConnection(BackendStream):
             self._process_body(data)
         elif phase is _HEAD:
             data = self._buffer + data if self._buffer else data
-            while data and self._phase is _HEAD:  # There may be any number of 1xx responses.
+            while data and self._phase is _HEAD:  # There may be several 1xx responses.
                 data = self._process_head(data)
                 if data:  # Convert once, or each header block with bare LFs would rescan the rest.
                     data = convert_lf_to_crlf(data)
@@ -326,7 +329,7 @@ class BackendConnection(BackendStream):
         self._stall_s = self.pool.stall_timeout
         self._exchange = exchange
         self._phase = _HEAD
-        self._unacked = 0
+        self._unacked = self._interim_bytes = 0
         self.request_count += 1
         self.deadline = now + self.pool.response_timeout if complete else NEVER
         if len(payload) > COPIED_BYTES_MAX:
@@ -522,6 +525,10 @@ class BackendConnection(BackendStream):
         if head.status == 101:
             self._fail_attempt("the backend switched protocols without an Upgrade request")
             return b""
+        self._interim_bytes += len(head.raw)
+        if self._interim_bytes > INTERIM_BYTES_MAX:
+            self._fail_attempt(f"the backend sent more than {INTERIM_BYTES_MAX} bytes of 1xx responses")
+            return b""
         self._reset_response_timer()  # The backend is alive and working on the request.
         exchange.on_interim_response(head)
         return rest
@@ -536,9 +543,9 @@ class BackendConnection(BackendStream):
             self._fail_attempt(str(error))
             return
         now = monotonic()
-        if self.deadline != NEVER:
-            self.deadline = now + self._stall_s
-        if payload:
+        if payload:  # Framing alone is no progress.
+            if self.deadline != NEVER:
+                self.deadline = now + self._stall_s
             exchange.on_response_data(payload)
         if rest is not None:
             self._finish_response(rest, now)

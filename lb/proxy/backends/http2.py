@@ -39,7 +39,12 @@ from lb.http2.translate import (
     trailers_to_lines,
 )
 from lb.net.tls import HTTP2
-from lb.proxy.backends.connection import BackendExchange, BackendStream, grant_streaming_extension
+from lb.proxy.backends.connection import (
+    INTERIM_BYTES_MAX,
+    BackendExchange,
+    BackendStream,
+    grant_streaming_extension,
+)
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.http2_socket import (
     BRIEF_PAUSE_S,
@@ -62,7 +67,6 @@ PING_AFTER_S: Final = 330.0
 # A connection is presumed dead if it has been silent for this long since its first unanswered
 # write, and a request on it has been abandoned. Not Final: tests patch it.
 PRESUMED_DEAD_S = 3.0
-INTERIM_BYTES_MAX: Final = 128 * 1024  # Maximum bytes of 1xx responses that are forwarded for one request.
 COALESCE_BYTES: Final = 4096  # bytes of a response that are queued at a time for a slow client
 HEAD_BYTES_SAFE: Final = 4096  # Request headers up to this many bytes skip the size check.
 HEAD_BYTES_TYPICAL_MAX: Final = 8192  # bytes accepted by most backends that advertise no limit

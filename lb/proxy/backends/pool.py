@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from lb.balance.retry import Failure
 from lb.model import HTTPS, Upstream
+from lb.net.listen_table import ForbiddenBackendError
 from lb.net.tls import CLIENT_CERT_ALERTS, alert_hint
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendExchange, BackendStream, PoolKey
 from lb.proxy.backends.idle_estimator import IdleTimeoutEstimator
@@ -188,7 +189,7 @@ class Pool(ABC):
         return tls.connect_tls(connect, factory, self._context, name, pool_key.proxy_header, self._session)
 
     def classify_connect_error(self, error: BaseException) -> Failure:
-        """Classify a connection error. Log TLS errors and local resource shortages."""
+        """Classify a connection error. Log TLS errors, forbidden backends and local resource shortages."""
         if isinstance(error, tls.TlsError):
             expected = "the name in the Host header" if self.sni_from_host else self._server_name
             self._warn_throttled(
@@ -196,7 +197,9 @@ class Pool(ABC):
                 format_connect_error(error) + alert_hint(error.alert),
             )
             return Failure.TLS
-        if isinstance(error, OSError) and is_local_resource_error(error, self._host):
+        if isinstance(error, ForbiddenBackendError):
+            self._warn_throttled(self._address, f"refused to relay a connection: {error}")
+        elif isinstance(error, OSError) and is_local_resource_error(error, self._host):
             self._warn_throttled(
                 self._address, f"cannot open a connection from this instance: {format_connect_error(error)}"
             )

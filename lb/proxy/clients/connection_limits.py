@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from time import monotonic
 from typing import Final
 
+from lb.http.local_reply import Reply
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
@@ -19,6 +21,12 @@ CLIENT_FAULTS: Final = frozenset(
      "compression_error", "stream_closed"}
 )  # fmt: skip
 REJECTED_MAX: Final = 1024  # over-limit clients that get a response; the rest are just closed
+EVICTED: Final = "resource_limited"  # The outcome of a request whose connection is evicted.
+FDS_PER_CLIENT: Final = 2  # Descriptors per client: its own connection, and one to a backend.
+GUARANTEE_DIVISOR: Final = 4  # A quarter of the descriptors is divided equally among the listeners.
+REJECTED_DIVISOR: Final = 4  # Over-limit clients may hold this fraction of a listener's guarantee.
+UNLIMITED: Final = 1 << 30
+OUT_OF_DESCRIPTORS: Final = Reply(503, "resource_limited", "the listener has used up its file descriptors")
 
 
 class ConnectionCounters:
@@ -32,6 +40,7 @@ class ConnectionCounters:
     __slots__ = (
         "_accepted",
         "_by_network",
+        "_evicted",
         "_gauge",
         "_goaways",
         "_log_throttle",
@@ -39,6 +48,7 @@ class ConnectionCounters:
         "_refused",
         "_resets",
         "_view",
+        "extra_streams",
         "limits",
         "listener",
         "open",
@@ -49,9 +59,11 @@ class ConnectionCounters:
     def __init__(self, meters: MetricsWriter, listener: str) -> None:
         self.open = 0
         self.rejected = 0  # connections over a limit that are still open
+        self.extra_streams = 0  # open HTTP/2 streams, except for one on each connection
         self._newly_accepted = 0  # connections accepted since the last tick
         self._gauge = meters.gauge("lb_connections", listener=listener)
         self._accepted = meters.counter("lb_connections_total", listener=listener)
+        self._evicted = meters.counter("lb_connections_evicted_total", listener=listener)
         self._view = meters.view
         self.listener = listener
         self._by_network: dict[str, int] = {}
@@ -71,6 +83,11 @@ class ConnectionCounters:
             lambda reason: meters.counter("lb_http2_goaways_total", listener=listener, reason=reason)
         )
 
+    @property
+    def descriptors(self) -> int:
+        """The most file descriptors that the listener's connections and their requests can hold."""
+        return FDS_PER_CLIENT * self.open + self.rejected + self.extra_streams
+
     def count_accepted(self) -> None:
         """Count an accepted connection."""
         self.open += 1
@@ -83,10 +100,22 @@ class ConnectionCounters:
         self._newly_accepted = 0
 
     def count_over_limit_connection(self, limit: str) -> None:
-        """Count a refused connection that stays open to receive an error response."""
-        self.rejected += 1
+        """Count a connection that is refused because of `limit`, a config key under `limits`."""
         self._view[self._refused["limit" if limit == "connections" else limit]] += 1
         self.count_limit_hit(limit)
+
+    def count_eviction(self) -> None:
+        """Count a connection that is closed to admit another client."""
+        self._view[self._evicted] += 1
+
+    def warn_share_used_up(self) -> None:
+        """Log, once a minute, that the listener may not use any more file descriptors."""
+        if self._log_throttle.allow(monotonic(), "descriptors"):
+            log.warning(
+                "listener %s: out of file descriptors: the rest are reserved for the other listeners, so new"
+                " clients are refused; raise LimitNOFILE in the systemd unit (or ulimit -n)",
+                self.listener,
+            )
 
     def count_limit_hit(self, limit: str) -> None:
         """Count a rejection by a limit. `limit` is its config key under `limits`."""
@@ -139,3 +168,37 @@ class ConnectionCounters:
             detail,
             f" ({suppressed} similar messages suppressed)" if suppressed else "",
         )
+
+
+class DescriptorShares:
+    """
+    Keeps one listener from using the file descriptors that the others need.
+
+    Each listener has a guaranteed number, and competes with the others for the rest.
+    """
+
+    __slots__ = ("_counters", "_guarantee", "_listeners", "_total", "rejected_max")
+
+    def __init__(self, counters: Mapping[str, ConnectionCounters]) -> None:
+        self._counters = counters
+        self._total = self._listeners = self._guarantee = 0
+        self.rejected_max = REJECTED_MAX  # The over-limit connections that one listener may keep open.
+
+    def configure(self, total: int, listeners: int) -> None:
+        """Divide `total` descriptors among this number of listeners."""
+        self._total, self._listeners = total, listeners
+        self.rejected_max = REJECTED_MAX
+        if listeners > 1:
+            self._guarantee = max(total // (GUARANTEE_DIVISOR * listeners), FDS_PER_CLIENT)
+            self.rejected_max = min(REJECTED_MAX, self._guarantee // REJECTED_DIVISOR)
+
+    def available(self, own: ConnectionCounters) -> int:
+        """Return how many more descriptors a listener may use. The result may be negative."""
+        if self._listeners < 2:
+            return UNLIMITED  # `FdBudget` limits the worker as a whole.
+        guarantee = self._guarantee
+        share = self._total - guarantee * (self._listeners - 1)
+        for other in self._counters.values():
+            if other is not own:
+                share -= max(0, other.descriptors - guarantee)
+        return max(share, guarantee) - own.descriptors

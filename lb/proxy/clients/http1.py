@@ -54,6 +54,7 @@ from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX
 from lb.http1.start_lines import validate_partial_request
 from lb.http2.sender import PREFACE
 from lb.model import Listener
+from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
 from lb.proxy.bodies.splice_upload import UPLOAD_SPLICE_MIN, splice_pending_bytes
@@ -61,7 +62,7 @@ from lb.proxy.bodies.tunnel import set_tcp_keepalive
 from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_client_info, build_proxy_header, peer_address
 from lb.proxy.clients.blocklist import BLOCKED
 from lb.proxy.clients.client import Client, Server
-from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionCounters
+from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
 from lb.proxy.clients.head_reader import SmallFirstReadProtocol
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
@@ -81,6 +82,7 @@ REQUESTS_MAX: Final = 1000  # Maximum requests per connection.
 LINGER_S = 2.0  # a lingering close ends after this long without input
 LINGER_MAX_S = 30.0  # total limit; many clients read only after they have sent everything
 DISCONNECT_POLL_S: Final = 0.5  # interval for polling for a disconnect while reading is paused
+EMPTY_LINE_BYTES_MAX: Final = 128  # Before a request line. Some clients send one after each body.
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
 _LINGER_RST: Final = struct.pack("ii", 1, 0)
 _EMPTY: Final[BytesLike] = b""
@@ -137,6 +139,7 @@ class ClientConnection(Client):
         "_buffer",
         "_chunked",
         "_early_body",
+        "_empty_bytes",
         "_fields_max",
         "_half_closed",
         "_head",
@@ -153,6 +156,7 @@ class ClientConnection(Client):
         "_scanned",
         "_server",
         "_splice_enabled",
+        "_started",
         "_transport",
         "_unacked",
         "_worker",
@@ -177,7 +181,9 @@ class ClientConnection(Client):
         self._phase = _IDLE
         self._buffer = b""
         self._scanned = 0  # buffer bytes already searched for the end of the headers
+        self._started = monotonic()  # See `active_at`.
         self._head_started = 0.0
+        self._empty_bytes = 0  # bytes of empty lines before the next request
         self._body: BodyReader | None = None
         self._early_body: BytesLike = b""  # body bytes that arrived with the headers
         self._half_closed = False
@@ -207,6 +213,8 @@ class ClientConnection(Client):
         """The client's address, which is available even before the TLS handshake completes."""
         if self.info is not _NO_CLIENT_INFO:
             return self.info.address
+        if self.proxy_addresses is not None:
+            return self.proxy_addresses.source[0]
         connected = self._transport is not None and self._transport.get_extra_info("socket")
         return peer_address(self._transport) if connected else UNKNOWN_ADDRESS
 
@@ -228,14 +236,19 @@ class ClientConnection(Client):
         return self._phase is _IDLE
 
     @property
-    def awaiting_request(self) -> bool:
-        """Whether the connection is only waiting for complete request headers."""
-        return self._phase in (_IDLE, _HEAD) and not self.write_paused
+    def activity(self) -> Activity:
+        """What the connection is doing, for eviction. Incomplete headers do not count as a request."""
+        transport = self._transport
+        if self.exchange is not None or (self._request_count and transport.get_write_buffer_size()):
+            return Activity.BUSY
+        if self._phase is _LINGER:  # Input that arrives after a close would destroy the response.
+            return Activity.BUSY if unacked_bytes(transport) else Activity.UNUSED
+        return Activity.IDLE if self._request_count and self._phase is not _CLOSED else Activity.UNUSED
 
     @property
-    def has_sent_request(self) -> bool:
-        """Whether the client has sent at least one request."""
-        return self._request_count > 0
+    def active_at(self) -> float:
+        """The monotonic time at which the connection was accepted, or its latest request started."""
+        return self._started
 
     @property
     def trailers(self) -> bytes:
@@ -263,9 +276,7 @@ class ClientConnection(Client):
         transport.set_write_buffer_limits(WRITE_HIGH, WRITE_LOW)
         self.deadline = monotonic() + self.listener.timeouts.idle
         self._worker.deadlines.watch(self)
-        if self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX:
-            transport.abort()
-        elif self.rejection is not None:
+        if self.rejection is not None:
             self._reject_request(self.rejection)
 
     def data_received(self, data: bytes) -> None:
@@ -344,6 +355,8 @@ class ClientConnection(Client):
             self._reject_request(
                 Reply(408, "client_timeout", self.listener_setting_path("timeouts.header") + " expired")
             )
+        elif phase is _IDLE and self._transport.is_closing():
+            self._close()  # The client has half-closed, but does not read the rest of its response.
         elif phase is _IDLE:
             self.deadline = now + DISCONNECT_POLL_S
             self.close_when_idle()
@@ -574,6 +587,11 @@ class ClientConnection(Client):
         elif self._transport is not None:
             self._abort_transport(reset=exchange is not None)
 
+    def evict(self) -> None:
+        """Release the connection's slot and socket for another client, whatever its state."""
+        self.kill(EVICTED)
+        self._transport.abort()
+
     # Reading.
 
     def _next_pipelined_request(self) -> None:
@@ -631,8 +649,12 @@ class ClientConnection(Client):
         """Return the length of the header section in the buffer, or 0 if it is incomplete."""
         buffer = self._buffer
         if buffer.startswith(b"\r\n"):  # RFC 9112 2.2: ignore empty lines before the request line.
-            empty = _EMPTY_LINES.match(buffer)
+            empty = _EMPTY_LINES.match(buffer, 0, EMPTY_LINE_BYTES_MAX + 2)
             assert empty is not None, "internal error: expected an empty line"
+            self._empty_bytes += empty.end()
+            if self._empty_bytes > EMPTY_LINE_BYTES_MAX:
+                self._reject_request(Reply(400, "client_error", "too many empty lines before the request"))
+                return 0
             buffer = self._buffer = buffer[empty.end() :]
             self._scanned = 0
         end = buffer.find(END_OF_HEAD, self._scanned)
@@ -653,6 +675,7 @@ class ClientConnection(Client):
     def _start_request(self, head: RequestHead, rest: BytesLike, started: float) -> None:
         fields = head.fields
         self._request_count += 1
+        self._started, self._empty_bytes = started, 0
         if fields.close or not head.minor or self._request_count >= REQUESTS_MAX:
             self._last_request = True
         self._body = body = request_body_reader(fields)
@@ -757,7 +780,7 @@ class ClientConnection(Client):
             self._watching_pause = False
             if not self.write_paused:  # Otherwise the send timeout still applies.
                 self.deadline = NEVER
-        elif not self._read_paused and not self.write_paused:
+        elif size and not self._read_paused and not self.write_paused:  # Framing alone is no progress.
             self.deadline = self._stall_deadline()
             if self._rate_deadline != NEVER:
                 self._extend_body_rate_deadline(size)

@@ -41,9 +41,16 @@ from lb.http2.memory_budget import (
 )
 from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError
 from lb.model import Listener
+from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.clients.addresses import build_proxy_header
-from lb.proxy.clients.connection_limits import CLIENT_FAULTS, REJECTED_MAX, ConnectionCounters
+from lb.proxy.clients.connection_limits import (
+    CLIENT_FAULTS,
+    EVICTED,
+    OUT_OF_DESCRIPTORS,
+    ConnectionCounters,
+    DescriptorShares,
+)
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
@@ -88,6 +95,8 @@ def _sent_bytes(stream: Http2Stream) -> int:
 
 class Http2Server(Http1Server):
     """The worker's server, as seen by an `Http2Connection`."""
+
+    shares: DescriptorShares
 
     @abstractmethod
     def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
@@ -142,6 +151,7 @@ class Http2Connection(Http2Socket):
         "_read_paused",
         "_reset_refill_at",
         "_reset_tokens",
+        "_started",
         "_unacked",
         "_unsent",
         "_waiting",
@@ -197,6 +207,7 @@ class Http2Connection(Http2Socket):
         # If true, new requests are held until none is in flight: see `_advance_shutdown`.
         self._holding_requests = False
         self._last_frame_at = now  # when a frame last arrived or the last stream closed
+        self._started = now
         self._idle_since = now  # when the last stream ended
         self._partial_frame = False  # Only an incomplete frame has arrived since `_last_frame_at`.
         self._ping_pending = False  # A liveness PING is outstanding.
@@ -221,14 +232,20 @@ class Http2Connection(Http2Socket):
         return tuple(each.exchange for each in self.streams.values() if each.exchange is not None)
 
     @property
-    def awaiting_request(self) -> bool:
-        """Whether the connection is open with no streams and no blocked writes."""
-        return not (self.streams or self.write_paused or self.end_reason)
+    def activity(self) -> Activity:
+        """What the connection is doing, for eviction."""
+        if self._host is None:  # No request has been valid.
+            return Activity.UNUSED
+        if self.streams or self._transport.get_write_buffer_size():
+            return Activity.BUSY
+        if self.end_reason:
+            return Activity.BUSY if unacked_bytes(self._transport) else Activity.UNUSED
+        return Activity.IDLE
 
     @property
-    def has_sent_request(self) -> bool:
-        """Whether the client has ever sent a request."""
-        return self._host is not None
+    def active_at(self) -> float:
+        """The monotonic time at which the connection started, or its last valid request ended."""
+        return self._started if self._host is None else self._idle_since
 
     # asyncio protocol callbacks.
 
@@ -239,10 +256,7 @@ class Http2Connection(Http2Socket):
         self._settings_sent_at = monotonic()
         self.deadline = self._settings_sent_at + self.listener.timeouts.header
         self.worker.deadlines.watch(self)
-        if self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX:
-            transport.abort()
-        else:
-            self.write()
+        self.write()
 
     def data_received(self, data: bytes) -> None:
         self._expect_write()
@@ -407,6 +421,9 @@ class Http2Connection(Http2Socket):
     def _open_stream(self, stream_id: int, fields: Headers | None, now: float, *, end_stream: bool) -> None:
         if self.end_reason:
             return
+        is_extra = len(self.streams) > 0  # The connection's own share covers one backend connection.
+        if is_extra:
+            self.connection_limits.extra_streams += 1
         stream = self.streams[stream_id] = Http2Stream(self, stream_id, end_stream=end_stream)
         self.worker.view[self.connection_limits.streams] += 1
         if fields is None:
@@ -415,6 +432,9 @@ class Http2Connection(Http2Socket):
             stream.reject([], stream.error_reply(error), now)
         elif self.rejection is not None:
             stream.reject(fields, self.rejection, now)
+        elif is_extra and self.server.shares.available(self.connection_limits) < 0:
+            self.connection_limits.warn_share_used_up()
+            stream.reject(fields, OUT_OF_DESCRIPTORS, now)
         elif (
             self._waiting
             or self._holding_requests
@@ -448,6 +468,8 @@ class Http2Connection(Http2Socket):
         stream = self.streams.pop(stream_id, None)
         if stream is None:
             return
+        if self.streams:
+            self.connection_limits.extra_streams -= 1
         self.lagging.discard(stream)
         if code:
             self.connection_limits.count_stream_reset(h2_settings.error_code_label(code))
@@ -767,6 +789,11 @@ class Http2Connection(Http2Socket):
             self.terminate(outcome, outcome=outcome)
             self._transport.close()
 
+    def evict(self) -> None:
+        """Release the connection's slot and socket for another client, whatever its state."""
+        self.kill(EVICTED)
+        self._transport.abort()
+
     # Shutdown.
 
     def _advance_shutdown(self, now: float) -> None:
@@ -779,7 +806,7 @@ class Http2Connection(Http2Socket):
         moment, their new requests are held and then reported as unprocessed, so the client can
         retry them.
         """
-        self.deadline = monotonic() + TICK_S  # Not from `now`: eviction passes a far-future time.
+        self.deadline = now + TICK_S
         elapsed = now - self._draining_since
         holding = self._goaway_fragile and elapsed < FRAGILE_DRAIN_S
         self._holding_requests = holding and (not self.streams or elapsed % HOLD_EVERY_S < HOLD_S)
@@ -834,6 +861,7 @@ class Http2Connection(Http2Socket):
     def _abort_exchanges(self, outcome: str) -> None:
         """Abort all exchanges with `outcome`, and free their buffers."""
         streams, self.streams = self.streams, {}
+        self.connection_limits.extra_streams -= max(0, len(streams) - 1)
         self.lagging.clear()
         self._waiting.clear()
         self.engine.close_and_drop_buffers()

@@ -1,52 +1,36 @@
 """
-The first stage of a connection on listeners that use the PROXY protocol or a per-client limit.
+The first stage of a connection whose admission depends on the client's address.
 
-This protocol reads the PROXY header and counts the connections per client. It then hands the
-socket, and any bytes after the header, to the connection's real protocol (TLS, HTTP or TCP), which needs
-no knowledge of this stage.
+That applies if the listener is full, or uses the PROXY protocol or a per-client limit. This protocol
+reads the PROXY header, if any, and has the server admit the client. It then hands the socket, and any
+bytes after the header, to the connection's real protocol (TLS, HTTP or TCP), which needs no knowledge
+of this stage.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final
 
-from lb.http.local_reply import Reply
 from lb.net.cidr import Networks
-from lb.net.ip import UNIX, client_network
 from lb.net.proxy_protocol import ProxyAddresses, ProxyHeaderError, parse_proxy_header
 from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, peer_address
-from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.admission import AdmissionServer, NewClient
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.tls import TlsTransport
-from lb.proxy.tcp.client import TcpConnection
 
 NO_NETWORKS: Final = Networks(())
-
-NewClient: TypeAlias = ClientConnection | TcpConnection
 
 
 class ProxyHeaderReader:
     """Handles a connection until the client's address is known."""
 
-    __slots__ = ("_address", "_buffer", "_client", "_next_protocol", "_per_client_max",
-    "_transport", "_trust",
-                 "deadline")  # fmt: skip
+    __slots__ = ("_address", "_buffer", "_client", "_server", "_transport", "_trust", "deadline")
 
-    def __init__(
-        self,
-        client: NewClient,
-        trust: Networks | None,
-        per_client_max: int,
-        next_protocol: Callable[[NewClient], NewClient | TlsTransport],
-    ) -> None:
-        """`per_client_max` is this worker's connection limit per client, or 0 for no limit."""
+    def __init__(self, client: NewClient, trust: Networks | None, server: AdmissionServer) -> None:
         self._client = client
         self._trust = trust or NO_NETWORKS
-        self._per_client_max = per_client_max
-        self._next_protocol = next_protocol
+        self._server = server
         self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
         self._address = ""  # the socket's peer
         self._buffer = b""
@@ -62,11 +46,12 @@ class ProxyHeaderReader:
         if address == UNKNOWN_ADDRESS:  # The peer only probed whether the port is open.
             transport.abort()
         elif not client.listener.proxy_protocol:
-            # A trusted proxy carries many clients and identifies them per request, so it is exempt
-            # from the per-client limit.
-            self._switch_to_next_protocol(None, UNIX if address in self._trust else address)
+            self._switch_to_next_protocol(None, address, is_proxy=address in self._trust)
         elif address not in self._trust:
             self._reject_connection("proxy_untrusted", "the address is not in trusted_proxies")
+        elif self._server.has_excess_rejections(client):
+            client.connection_limits.count_over_limit_connection("connections")
+            transport.abort()
         else:
             self.deadline = monotonic() + client.listener.timeouts.header
             client.watch(self)
@@ -114,31 +99,21 @@ class ProxyHeaderReader:
         self._client.connection_limits.count_dropped_connection(reason, self._address, detail, monotonic())
         self._transport.abort()
 
-    def _switch_to_next_protocol(self, addresses: ProxyAddresses | None, address: str) -> None:
-        """Apply the per-client limit, and hand the socket to the next protocol."""
+    def _switch_to_next_protocol(
+        self, addresses: ProxyAddresses | None, address: str, *, is_proxy: bool = False
+    ) -> None:
+        """Have the client admitted, and hand the socket to the next protocol."""
         self._cancel_timeout()
         client, transport = self._client, self._transport
         client.proxy_addresses = addresses
-        if self._per_client_max and client.rejection is None and address != UNIX:
-            self._apply_client_limit(address)
-        protocol = self._next_protocol(client)
+        protocol = self._server.admit(client, address, is_proxy=is_proxy)
+        if protocol is None:
+            transport.abort()
+            return
         transport.set_protocol(protocol)  # type: ignore[arg-type]  # duck-typed
         protocol.connection_made(transport)
         if self._buffer and not transport.is_closing():
             protocol.data_received(self._buffer)
-
-    def _apply_client_limit(self, address: str) -> None:
-        client = self._client
-        network = client_network(address)
-        if client.connection_limits.try_add_network_connection(network, self._per_client_max):
-            client.network = network
-            return
-        client.connection_limits.open -= 1
-        client.connection_limits.count_over_limit_connection("connections_per_client")
-        setting = f"listener.{client.listener.name}.limits.connections_per_client"
-        limit = client.listener.limits.connections_per_client
-        detail = f"too many connections from your address: {setting} is {limit}"
-        client.rejection = Reply(429, "client_limited", detail)
 
     def _cancel_timeout(self) -> None:
         """Cancel the PROXY header timeout."""

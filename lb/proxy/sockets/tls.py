@@ -35,6 +35,8 @@ from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.read_after_reset import read_remaining
 
 RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
+# Bytes that may arrive without yielding any plaintext, such as KeyUpdate messages and empty records.
+NO_PROGRESS_BYTES_MAX: Final = 128 * 1024
 
 
 class TlsError(OSError):
@@ -125,6 +127,7 @@ class TlsTransport(asyncio.Transport):
         "_error",
         "_first_context",
         "_incoming",
+        "_no_progress_bytes",
         "_observer",
         "_outgoing",
         "_phase",
@@ -168,6 +171,7 @@ class TlsTransport(asyncio.Transport):
         self._preface = preface
         self._close_notify_sent = False  # We have sent close_notify.
         self._eof_seen = False  # The peer has sent close_notify or FIN.
+        self._no_progress_bytes = 0  # The bytes that have arrived since the last plaintext.
         self._error: Exception | None = None
         self.deadline = NEVER  # The deadline for the handshake.
         self.client_certificate: ClientCertificate | None = None  # set if the client presented one
@@ -297,11 +301,6 @@ class TlsTransport(asyncio.Transport):
         return self._error if isinstance(self._error, TlsAlertError) else None
 
     @property
-    def app_protocol(self) -> AppProtocol | None:
-        """The application protocol, or None before the socket is connected."""
-        return None if self._raw is None else self._app
-
-    @property
     def context(self) -> ssl.SSLContext:
         """The SSL context in use. On a server, this is the one selected by SNI."""
         return self._tls.context
@@ -366,7 +365,10 @@ class TlsTransport(asyncio.Transport):
         except ssl.SSLError as error:
             self._flush()  # Send the alert, so that the peer also learns the reason.
             self._fail_handshake(error)
-            self._raw.close()
+            if self._raw.get_write_buffer_size():
+                self._raw.abort()  # The peer is not reading, and no timeout applies any more.
+            else:
+                self._raw.close()
             return b""
         rest = self._incoming.read()
         self._flush()
@@ -396,7 +398,14 @@ class TlsTransport(asyncio.Transport):
         if self._outgoing.pending:
             self._flush()  # Send a KeyUpdate reply or an alert.
         if pieces:
+            self._no_progress_bytes = 0
             self._app.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
+        else:
+            self._no_progress_bytes += len(data)
+            if self._no_progress_bytes > NO_PROGRESS_BYTES_MAX:
+                self._error = ConnectionResetError("the peer sent too many TLS records without data")
+                self.abort()
+                return
         if failure is not None:
             self._close_on_error(failure)
         elif ended and not self._eof_seen:

@@ -25,11 +25,12 @@ from lb.net.client_hello import (
     ClientHelloTooLargeError,
 )
 from lb.net.ip import UNIX
+from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.clients.addresses import UNKNOWN_ADDRESS, build_proxy_header, peer_address
 from lb.proxy.clients.blocklist import BLOCKED
-from lb.proxy.clients.connection_limits import REJECTED_MAX, ConnectionCounters
+from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.exchange_interface import ClientExchange
@@ -132,6 +133,16 @@ class TcpConnection:
         """Whether the connection is still waiting for its PROXY header or ClientHello."""
         return self._phase is _HELLO or self._phase is _ACCEPTED
 
+    @property
+    def activity(self) -> Activity:
+        """What the connection is doing, for eviction. A backend's greeting alone is no use of it."""
+        return Activity.BUSY if self._relay is not None and self._relay.is_used else Activity.UNUSED
+
+    @property
+    def active_at(self) -> float:
+        """The monotonic time at which the connection was accepted, or last relayed data."""
+        return self.started if self._relay is None else self._relay.active_at
+
     def proxy_header(self, version: str) -> bytes:
         """Return the PROXY header that reports the client to a backend, or b"" if `version` is ""."""
         return (
@@ -148,8 +159,7 @@ class TcpConnection:
         self._peer = self.peer
         is_tcp = self.listener.protocol == TCP
         router = self._server.tcp_routes.routers.get(self.listener.name)
-        excess = self.rejection is not None and self.connection_limits.rejected > REJECTED_MAX
-        if self._phase is _CLOSED or self._peer == UNKNOWN_ADDRESS or excess:
+        if self._phase is _CLOSED or self._peer == UNKNOWN_ADDRESS:
             self.kill("")
         elif is_tcp and router is not None and not router.needs_hello:
             self._route(b"")
@@ -185,7 +195,7 @@ class TcpConnection:
         """Do nothing, because writing is never paused."""
 
     def on_deadline(self, now: float) -> None:
-        """Close a connection whose ClientHello is late, or that is evicted from a full listener."""
+        """Close a connection whose ClientHello is late."""
         detail = f"listener.{self.listener.name}.timeouts.header expired before a TLS ClientHello arrived"
         self._refuse("hello_timeout", Reply(408, "client_timeout", detail))
 
@@ -227,6 +237,15 @@ class TcpConnection:
         self._set_closed()
         if self.transport is not None:
             self.transport.abort()
+
+    def evict(self) -> None:
+        """Release the connection's slot and socket for another client, whatever its state."""
+        self.kill(EVICTED)
+
+    def cut_if_forbidden(self) -> None:
+        """Cut a relayed connection whose backend must no longer be reached."""
+        if self._relay is not None:
+            self._relay.cut_if_forbidden()
 
     def on_relay_done(self) -> None:
         """Release the connection's slot, because the relay has closed its socket."""
@@ -286,18 +305,23 @@ class TcpConnection:
     def _route(self, data: bytes) -> None:
         """Relay the connection, terminate its TLS, or serve it as HTTP. `data` has already been read."""
         route, listener = self._find_route(), self.listener
-        if route is not None and route.passthrough:
-            self._start_relay(route, StreamKind.TLS if self._kind is StreamKind.OPAQUE else self._kind, data)
+        is_tls = self._kind is not StreamKind.OPAQUE
+        # A passthrough route without hosts also matches plaintext, which a listener with TLS must refuse.
+        if route is not None and route.passthrough and (is_tls or listener.tls is None):
+            self._start_relay(route, self._kind if is_tls else StreamKind.TLS, data)
             return
         if listener.protocol != TCP:
             self._leave_phase(_CLOSED)
             self._server.switch_to_http(self, data)
             return
-        tls = self._server.tls_of(listener)
-        authenticates = listener.tls is not None and listener.tls.client_auth != "none"
-        if tls is None or (postgres.is_cancel_request(data) and not authenticates):
+        if listener.tls is None:
             self._start_relay(route, self._kind, data)
             return
+        if listener.tls.client_auth == "none" and postgres.is_cancel_request(data):
+            self._start_relay(route, StreamKind.POSTGRES_CANCEL, data)
+            return
+        tls = self._server.tls_of(listener)
+        assert tls is not None, "internal error: the listener's TLS is not set up"
         self._leave_phase(_HANDSHAKE)
         raw, wrapped = self.transport, tls.wrap(self)
         self.transport = wrapped

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -29,10 +30,12 @@ from lb.balance.retry import (
 from lb.errors import InternalError
 from lb.model import HTTPS, Route, sni_from_host
 from lb.net import postgres
+from lb.net.listen_table import UNIX_PREFIX, ForbiddenBackendError
 from lb.proxy.backends.connection import DEFAULT_KEY, PoolKey
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream, QueuedRequest
 from lb.proxy.bodies.tunnel import set_tcp_keepalive
+from lb.proxy.own_sockets import CONTROL, Hop
 from lb.proxy.recent_requests import FAILED_STATUS
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.send_progress import unacked_bytes
@@ -44,6 +47,7 @@ if TYPE_CHECKING:
     from lb.proxy.tcp.client import TcpConnection
 
 EARLY_BYTES_MAX: Final = 64 * 1024  # Reading pauses once this much is waiting for a backend.
+GREETING_BYTES_MAX: Final = 4096  # An SSH server sends about 1 KiB before it hears from the client.
 # TCP keepalive is enabled only for connections that last this long, which saves eight system calls.
 # Not Final: tests patch it.
 KEEPALIVE_AFTER_S = 5.0
@@ -59,6 +63,7 @@ class StreamKind(Enum):
     OPAQUE = 1  # They are encrypted if the backend has an https:// address.
     TLS = 2  # They are the client's own TLS session, and are never encrypted again.
     POSTGRES_TLS = 3  # Like TLS, but the backend must first accept a PostgreSQL SSLRequest.
+    POSTGRES_CANCEL = 4  # Like OPAQUE, but they are one CancelRequest, and nothing may follow on either side.
 
 
 class RelayState(Enum):
@@ -80,9 +85,9 @@ class Relay(SocketOwner):
     """Relays one client connection to a backend, and records the outcome."""
 
     __slots__ = (
-        "_attempt_started", "_backend", "_connection", "_early", "_endpoint", "_keepalive_at", "_key",
-        "_kind", "_logged", "_progress_at", "_queue_entry", "_record", "_state", "_stats", "_task", "_tried",
-        "_unacked", "_upstream", "_worker", "client", "deadline", "excluded",
+        "_attempt_started", "_backend", "_connection", "_early", "_endpoint", "_hop", "_keepalive_at",
+        "_key", "_kind", "_logged", "_progress_at", "_queue_entry", "_record", "_state", "_stats", "_task",
+        "_tried", "_unacked", "_upstream", "_worker", "client", "deadline", "excluded",
     )  # fmt: skip
 
     _upstream: LiveUpstream  # Set by `start`.
@@ -105,7 +110,8 @@ class Relay(SocketOwner):
         self.excluded: Sequence[LiveEndpoint] = ()  # For the upstream's queue.
         self._queue_entry: QueuedRequest | None = None
         self._endpoint: LiveEndpoint | None = None
-        self._task: asyncio.Task[tuple[asyncio.Transport, RelaySocket]] | None = None
+        self._hop: Hop | None = None  # Set if the backend is another listener of this instance.
+        self._task: asyncio.Future[tuple[asyncio.Transport, RelaySocket]] | None = None
         self._attempt_started = self._progress_at = connection.started
         self._keepalive_at = self.deadline = NEVER
         self._unacked = 0  # The unacknowledged bytes at `_progress_at`.
@@ -123,6 +129,8 @@ class Relay(SocketOwner):
         self.client.forward = self._hold_early_data
         if data:
             self.client.data_received(data)
+        if kind is StreamKind.POSTGRES_CANCEL:
+            self.client.forward = self._on_data_after_cancel_request
         now = monotonic()
         self._try_or_enqueue(
             upstream.pick_ejected_for_trial(now, safe=True) if upstream.trials else None, now
@@ -139,10 +147,33 @@ class Relay(SocketOwner):
             self._record.status = 503
         self._finish(self._record.end if self._state is _RESETTING else outcome, reset=True)
 
+    def cut_if_forbidden(self) -> None:
+        """Cut the connection if its backend has become a control address, as when tokens are removed."""
+        endpoint = self._endpoint
+        with suppress(OSError):  # A control address is a loopback address, which needs no socket to test.
+            if endpoint is not None and self._worker.own_sockets.owner_of(endpoint.address) == CONTROL:
+                self.cut("denied")
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the client has sent data, or has received more than a backend's greeting."""
+        backend = self._backend
+        return self.client.received > 0 or (backend is not None and backend.received > GREETING_BYTES_MAX)
+
+    @property
+    def active_at(self) -> float:
+        """The monotonic time at which either side last sent data."""
+        backend = self._backend
+        return self.client.active_at if backend is None else max(self.client.active_at, backend.active_at)
+
     def _hold_early_data(self, data: bytes) -> None:
         self._early += data
         if len(self._early) >= EARLY_BYTES_MAX:
             self.client.set_paused(True)
+
+    def _on_data_after_cancel_request(self, data: bytes) -> None:
+        """Close without forwarding, because only the CancelRequest itself is exempt from TLS."""
+        self._finish("client_error", reset=False)
 
     # CONNECTING: select an endpoint and connect to it.
 
@@ -178,16 +209,35 @@ class Relay(SocketOwner):
         self._record.backend_key = endpoint.key
         endpoint.relays.add(self)
         pool, pool_key = endpoint.pool, DEFAULT_KEY
-        encrypt = self._kind is StreamKind.OPAQUE and endpoint.address.startswith(HTTPS)
+        is_plaintext = self._kind is StreamKind.OPAQUE or self._kind is StreamKind.POSTGRES_CANCEL
+        encrypt = is_plaintext and endpoint.address.startswith(HTTPS)
         if encrypt:
             name = sni_from_host(self._record.host) if pool.sni_from_host else ""
             pool_key = PoolKey(self._connection.proxy_header(pool.send_proxy), name)
         self.deadline = now + pool.connect_timeout
         backend = self._backend = RelaySocket(self, self._stats.bytes_out, now)
-        task = self._task = pool.open_connection(lambda: backend, pool_key, encrypt=encrypt)
-        task.add_done_callback(self._on_connect_done)
+        try:
+            # Closing after the connect would be too late: the listener would already relay it again.
+            self._check_target(self._worker.own_sockets.owner_of(endpoint.address))
+        except OSError as error:
+            self._task = self._worker.loop.create_future()
+            self._task.set_exception(error.with_traceback(None))
+        else:
+            self._task = pool.open_connection(lambda: backend, pool_key, encrypt=encrypt)
+        self._task.add_done_callback(self._on_connect_done)
 
-    def _on_connect_done(self, task: asyncio.Task[tuple[asyncio.Transport, RelaySocket]]) -> None:
+    def _check_target(self, owner: str | None) -> None:
+        """Raise ForbiddenBackendError if the backend is a socket of `owner` that must not be reached."""
+        self._leave_hop()
+        if owner is not None:
+            self._hop = self._worker.own_sockets.add_hop(self._record.listener_name, owner)
+
+    def _leave_hop(self) -> None:
+        if self._hop is not None:
+            self._worker.own_sockets.remove_hop(self._hop)
+            self._hop = None
+
+    def _on_connect_done(self, task: asyncio.Future[tuple[asyncio.Transport, RelaySocket]]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None and task is self._task and self._endpoint is not None:
             self._fail_attempt(self._endpoint.pool.classify_connect_error(error))
@@ -198,6 +248,14 @@ class Relay(SocketOwner):
         endpoint = self._endpoint
         assert endpoint is not None, "internal error: no backend was selected"
         self._task = None  # From now on, cancelling it would close the socket without any notice.
+        if endpoint.address.startswith(UNIX_PREFIX):  # A link may have changed since `_connect`.
+            try:
+                peer = sock.transport.get_extra_info("peername")
+                self._check_target(self._worker.own_sockets.owner_of_peer(peer))
+            except ForbiddenBackendError as error:
+                # A retry could make a loop branch, because the listener has accepted this connection.
+                self._give_up(502, endpoint.pool.classify_connect_error(error).value)
+                return
         version = endpoint.pool.send_proxy
         header = self._connection.proxy_header(version) if version and not sock.is_tls else b""
         if self._kind is StreamKind.POSTGRES_TLS:
@@ -269,14 +327,22 @@ class Relay(SocketOwner):
             upstream.observe_latency(endpoint, seconds, now)
         backend.active_at = now
         self._keepalive_at = now + KEEPALIVE_AFTER_S
-        self.deadline = min(self._keepalive_at, now + upstream.policy.timeouts.tunnel)
-        client.forward, backend.forward = backend.transport.write, client.transport.write
+        self.deadline = min(self._keepalive_at, now + self._idle_timeout_s())
+        if self._kind is StreamKind.POSTGRES_CANCEL:
+            backend.forward = self._on_data_after_cancel_request
+        else:
+            client.forward, backend.forward = backend.transport.write, client.transport.write
         client.set_paused(False)
         data, self._early = header + self._early, b""
         if data:
             backend.transport.write(data)
         if client.eof:
             self.on_eof(client)
+
+    def _idle_timeout_s(self) -> float:
+        if self._kind is StreamKind.POSTGRES_CANCEL:  # A PostgreSQL server closes immediately.
+            return self._connection.listener.timeouts.header
+        return self._upstream.policy.timeouts.tunnel
 
     def _opposite(self, sock: RelaySocket) -> RelaySocket:
         assert self._backend is not None, "internal error: no backend is connected"
@@ -384,7 +450,7 @@ class Relay(SocketOwner):
             if sock.eof or sock.paused:
                 next_check = min(next_check, now + ERROR_POLL_S)
         active_at = max(client.active_at, backend.active_at, self._progress_at)
-        idle_at = active_at + self._upstream.policy.timeouts.tunnel
+        idle_at = active_at + self._idle_timeout_s()
         if now >= idle_at:
             self.cut("tunnel_idle")
         else:
@@ -398,6 +464,7 @@ class Relay(SocketOwner):
         if endpoint is None or backend is None:
             return
         self._endpoint = self._backend = self._task = None
+        self._leave_hop()
         backend.close(reset=reset)
         if task is not None:
             task.cancel()

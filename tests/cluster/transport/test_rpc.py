@@ -175,7 +175,7 @@ def test_any_valid_status_report_can_be_used(tmp_path: Path) -> None:
         reports.append(decode_message(calls.StatusReport, orjson.dumps(message)))
 
     def tracker_for(report: calls.StatusReport) -> AdminEndpointTracker:
-        return AdminEndpointTracker(lambda: (Config(), {"b": report.instance.admin_addresses}, {}))
+        return AdminEndpointTracker(lambda: (Config(), {"b": report.instance.admin_addresses}, {}, {}))
 
     async def use_all() -> None:
         async with alone(tmp_path) as member:

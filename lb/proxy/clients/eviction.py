@@ -1,0 +1,79 @@
+"""Applies the eviction policy of `lb.net.occupancy` to the connections of a full listener."""
+
+from __future__ import annotations
+
+import select
+import socket
+import struct
+from collections.abc import Collection
+from typing import Final, TypeAlias
+
+from lb.net.ip import client_network
+from lb.net.occupancy import Occupancy, Occupant
+from lb.proxy.clients.addresses import UNKNOWN_ADDRESS
+from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.tcp.client import TcpConnection
+
+EVICTIONS_PER_TICK: Final = 256
+UNIX_QUEUE_ESTIMATE: Final = 8  # A Unix socket reveals only whether its accept queue is empty.
+_TCP_INFO_BYTES: Final = 28
+_QUEUE_LENGTH_OFFSET: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length
+
+AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
+
+
+def accept_queue_length(sock: socket.socket) -> int:
+    """Return the length of a listening socket's accept queue."""
+    if sock.family == socket.AF_UNIX:
+        poll = select.poll()
+        poll.register(sock, select.POLLIN)
+        return UNIX_QUEUE_ESTIMATE if poll.poll(0) else 0
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+    return int(struct.unpack_from("I", info, _QUEUE_LENGTH_OFFSET)[0])
+
+
+class Evictor:
+    """Closes connections of full listeners. Every `now` argument is monotonic time in seconds."""
+
+    def __init__(self, clients: Collection[AnyClient]) -> None:
+        self._clients = clients
+        # A survey visits every connection, so each listener has at most one per tick.
+        self._surveys: dict[str, Occupancy[AnyClient]] = {}
+
+    def on_tick(self, now: float) -> None:
+        """Discard the surveys, which are out of date."""
+        self._surveys.clear()
+
+    def evict_for_backlog(self, listener: str, wanted: int, now: float) -> bool:
+        """Evict up to `wanted` connections for clients that wait. Return whether any was evicted."""
+        occupancy = self._survey(listener, now)
+        for count in range(min(wanted, EVICTIONS_PER_TICK)):
+            if not self._evict(occupancy.pop_for_backlog()):
+                return count > 0
+        return True
+
+    def evict_for_client(self, listener: str, address: str, now: float) -> bool:
+        """Evict a connection for the client at `address`, if that is fair. Return whether one was."""
+        return self._evict(self._survey(listener, now).pop_for_network(client_network(address)))
+
+    def _survey(self, listener: str, now: float) -> Occupancy[AnyClient]:
+        occupancy = self._surveys.get(listener)
+        if occupancy is None:
+            occupants: list[Occupant[AnyClient]] = []
+            for client in self._clients:
+                # A rejected connection has no slot, and one without an address is being set up or closed.
+                if client.connection_limits.listener == listener and client.rejection is None:
+                    address = client.peer
+                    if address != UNKNOWN_ADDRESS:
+                        network = client_network(address)
+                        occupants.append(Occupant(client, network, client.activity, client.active_at))
+            occupancy = self._surveys[listener] = Occupancy(occupants, now)
+        return occupancy
+
+    def _evict(self, victim: AnyClient | None) -> bool:
+        if victim is None or victim not in self._clients:  # It may have closed since the survey.
+            return False
+        victim.connection_limits.count_eviction()
+        victim.evict()
+        return True

@@ -1,0 +1,64 @@
+"""Every spelling of an endpoint that leads to a listening socket is recognised."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lb.net.listen_table import ListenTable
+
+
+@pytest.mark.parametrize(
+    ("listening", "endpoint", "is_own"),
+    [
+        ("127.0.0.1:81", "127.0.0.1:81", True),
+        ("127.0.0.1:81", "0.0.0.0:81", True),
+        ("127.0.0.1:81", "[::ffff:127.0.0.1]:81", True),
+        ("127.0.0.1:81", "127.0.0.2:81", False),
+        ("127.0.0.1:81", "127.0.0.1:82", False),
+        ("[0:0::1]:81", "[::]:81", True),
+        (":81", "127.9.9.9:81", True),
+        (":81", "[::1]:81", True),
+        (":81", "203.0.113.77:81", False),
+        ("0.0.0.0:81", "[::1]:81", False),
+        ("[::]:81", "127.0.0.1:81", False),
+    ],
+)
+def test_ip_endpoints(listening: str, endpoint: str, is_own: bool) -> None:
+    assert ListenTable({listening: "db"}).owner_of(endpoint) == ("db" if is_own else None)
+
+
+def test_unix_socket_is_recognised_through_links(tmp_path: Path) -> None:
+    path = tmp_path / "s"
+    table = ListenTable({f"unix:{path}": "db"})
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind(str(path))
+        os.link(path, tmp_path / "hard")
+        (tmp_path / "soft").symlink_to(path)
+        (tmp_path / "dir").symlink_to(tmp_path)
+
+        for alias in (tmp_path / "hard", tmp_path / "soft", tmp_path / "dir/s", f"/proc/self/root{path}"):
+            assert table.owner_of(f"unix:{alias}") == "db"
+        assert table.owner_of(f"unix:{tmp_path}/missing") is None
+
+
+def test_secondary_and_floating_addresses_are_local_only_while_assigned() -> None:
+    if subprocess.run(["unshare", "-rn", "true"], check=False, capture_output=True).returncode:
+        pytest.skip("network namespaces are not available")
+    setup = (
+        "ip link set lo up; ip link add v0 type veth peer v1; ip link set v0 up; ip link set v1 up;"
+        "ip address add 10.0.0.1/24 dev v0; ip address add 10.0.0.2/24 dev v0;"
+        "ip address add fd00::1/64 dev v0 nodad; ip address add fe80::1/64 dev v0 nodad;"
+        "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind; echo 1 > /proc/sys/net/ipv6/ip_nonlocal_bind;"
+        'exec "$@"'
+    )
+    program = "import sys, lb.net.listen_table as m; print(*filter(m.is_local_host, sys.argv[1:]))"
+    local, remote = ["10.0.0.1", "10.0.0.2", "fd00::1", "fe80::1%v0"], ["10.0.0.3", "fd00::3", "fe80::3%v0"]
+    command = ["unshare", "-rn", "sh", "-ec", setup, "sh", sys.executable, "-c", program, *local, *remote]
+
+    assert subprocess.run(command, check=True, capture_output=True, text=True).stdout.split() == local
