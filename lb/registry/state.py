@@ -119,6 +119,7 @@ def _json_chunks(data: Any, levels: int) -> Iterator[str]:
     separator = "{"
     for key in sorted(data):
         yield f"{separator}{encode(key)}:"
-        yield from _json_chunks(data[key], levels - 1)
+        is_table = levels == CHUNK_DEPTH and any(key == table.name for table in TABLES)
+        yield from _json_chunks(data[key], 1 if is_table else levels - 1)  # One chunk per row.
         separator = ","
     yield "}"

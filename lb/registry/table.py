@@ -77,7 +77,7 @@ class Table(Generic[RowT]):
             self._check_if_match(key, before.get(key), if_match)
         if not self.is_history and all(_is_same_row(before.get(key), row) for key, row in edits.items()):
             return before
-        rows = dict(before)
+        rows = cast("dict[str, RowT]", before).copy()  # Unlike `dict()`, it stays fast after removals.
         for key, row in edits.items():
             rows.pop(key, None)
             if row is not None:
