@@ -106,8 +106,8 @@ def run(suite: Path, url: str, directory: Path, only: str) -> list[tuple[str, st
     results, grader = directory / "results.json", suite / "judge.mjs"
     results.write_bytes(done.stdout)
     grader.write_text(GRADER_SCRIPT)
-    said = subprocess.run([node, grader.name, str(results)], cwd=suite, capture_output=True, check=True)
-    return [(kind, end, name, why) for kind, end, name, why in json.loads(said.stdout)]
+    result = subprocess.run([node, grader.name, str(results)], cwd=suite, capture_output=True, check=True)
+    return [(kind, end, name, why) for kind, end, name, why in json.loads(result.stdout)]
 
 
 def report(evaluated: list[tuple[str, str, str, object]]) -> bool:

@@ -168,9 +168,9 @@ def stream(path: str, port: int, times: int) -> None:
     fields = [word for line in FIELDS.splitlines() if not line.startswith("Host") for word in ("-H", line)]
     url = f"http://127.0.0.1:{port}{path}"
     command = [program("h2load"), f"-n{times}", f"-c{VISITORS}", "-m10", *fields, url]
-    said = subprocess.run(command, capture_output=True, check=True, text=True).stdout
-    if f" {times} succeeded" not in said:
-        raise BenchError(f"h2load: {said}")
+    result = subprocess.run(command, capture_output=True, check=True, text=True).stdout
+    if f" {times} succeeded" not in result:
+        raise BenchError(f"h2load: {result}")
 
 
 def visits() -> Iterator[tuple[str, str, Visit]]:

@@ -62,7 +62,7 @@ class ThreeMemberCluster(ABC):
         """Return a serialised request that takes a lock for a minute or for the life of a lease."""
 
     @abstractmethod
-    def unlock(self, name: str, answer: bytes) -> bytes:
+    def unlock(self, name: str, response: bytes) -> bytes:
         """Return the request that releases a lock, given the response to acquiring it."""
 
     def lease(self) -> str:
@@ -93,7 +93,7 @@ class ThreeMemberCluster(ABC):
         leader = self.leader()
         return leader if leader is not None else self.wait_formed()
 
-    def wait(self, what: Callable[[], T], says: str, seconds: float = START_SECONDS_MAX) -> T:
+    def wait(self, what: Callable[[], T], text: str, seconds: float = START_SECONDS_MAX) -> T:
         """Poll `what` until it returns a true value."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -101,7 +101,7 @@ class ThreeMemberCluster(ABC):
                 if found := what():
                     return found
             time.sleep(0.02)
-        raise BenchError(f"{self.name}: not in {seconds:g} s: {says}; see {self.directory}")
+        raise BenchError(f"{self.name}: not in {seconds:g} s: {text}; see {self.directory}")
 
     def kill(self, member: str) -> None:
         """Kill a member and all its children abruptly."""
@@ -129,14 +129,14 @@ class ThreeMemberCluster(ABC):
     def ask(self, member: str, path: str, body: object = None, method: str = "") -> Any:
         """Send one request that is not part of a measurement."""
         data = None if body is None else json.dumps(body).encode()
-        asked = urllib.request.Request(
+        raw_request = urllib.request.Request(
             f"http://127.0.0.1:{self.ports[member]}{path}",
             data,
             {"Content-Type": "application/json"},
             method=method or ("GET" if data is None else "POST"),
         )
-        with urllib.request.urlopen(asked, timeout=10) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(raw_request, timeout=10) as response:
+            return json.load(response)
 
     def end(self) -> None:
         """Stop all processes."""
@@ -214,23 +214,23 @@ backends = ["127.0.0.1:9"]
         for member in self.members:
             if member in self.processes and not self.ended(member):
                 with contextlib.suppress(OSError, ValueError):
-                    said = self.ask(member, "/v1/status")["cluster"]
-                    if said["role"] == "leader":
+                    status = self.ask(member, "/v1/status")["cluster"]
+                    if status["role"] == "leader":
                         return member
         return None
 
     def leader_changes(self, member: str) -> int:
         """Return the number of leader changes that a member has seen."""
         url = f"http://127.0.0.1:{self.ports[member]}/metrics"
-        with urllib.request.urlopen(url, timeout=10) as answer:
-            text = answer.read().decode()
+        with urllib.request.urlopen(url, timeout=10) as response:
+            text = response.read().decode()
         return int(float(text.split("\nlb_cluster_leader_changes_total ", 1)[1].split()[0]))
 
     def formed(self) -> bool:
         """Return whether every member reports three voters and the same leader."""
-        said = [self.ask(member, "/v1/cluster") for member in self.members]
-        voters = [sum(each["role"] == "voter" for each in group["members"]) for group in said]
-        return voters == [3, 3, 3] and len({group["leader"] or None for group in said}) == 1
+        views = [self.ask(member, "/v1/cluster") for member in self.members]
+        voters = [sum(each["role"] == "voter" for each in view["members"]) for view in views]
+        return voters == [3, 3, 3] and len({view["leader"] or None for view in views}) == 1
 
     def write(self, number: int) -> bytes:
         """Set the weight of a backend that takes no traffic."""
@@ -242,9 +242,9 @@ backends = ["127.0.0.1:9"]
         """Return a request that takes a lock with its own TTL."""
         return request("PUT", f"/v1/locks/{name}", b'{"owner":"bench","ttl":"60s"}')
 
-    def unlock(self, name: str, answer: bytes) -> bytes:
+    def unlock(self, name: str, response: bytes) -> bytes:
         """Return a request that releases a lock by its fencing token."""
-        return request("DELETE", f"/v1/locks/{name}?token={json.loads(answer)['token']}")
+        return request("DELETE", f"/v1/locks/{name}?token={json.loads(response)['token']}")
 
     def cpu_of_controller(self, supervisor: int) -> float:
         """Return the CPU time that an instance's controller has used."""
@@ -262,8 +262,8 @@ backends = ["127.0.0.1:9"]
     def routed(self, member: str) -> int:
         """Return the newest revision that all workers of an instance have applied."""
         url = f"http://127.0.0.1:{self.ports[member]}/v1/upstreams/app"
-        with urllib.request.urlopen(url, timeout=10) as answer:
-            return int(answer.headers["X-Revision"])
+        with urllib.request.urlopen(url, timeout=10) as response:
+            return int(response.headers["X-Revision"])
 
 
 class Etcd(ThreeMemberCluster):
@@ -296,15 +296,15 @@ class Etcd(ThreeMemberCluster):
         for member in self.members:
             if member in self.processes and not self.ended(member):
                 with contextlib.suppress(OSError, ValueError, KeyError):
-                    said = self.ask(member, "/v3/maintenance/status", {})
-                    if said["leader"] == said["header"]["member_id"]:
+                    status = self.ask(member, "/v3/maintenance/status", {})
+                    if status["leader"] == status["header"]["member_id"]:
                         return member
         return None
 
     def formed(self) -> bool:
         """Return whether every member reports the same leader."""
-        said = [self.ask(member, "/v3/maintenance/status", {}) for member in self.members]
-        return len({each["leader"] for each in said}) == 1 and said[0]["leader"] != "0"
+        statuses = [self.ask(member, "/v3/maintenance/status", {}) for member in self.members]
+        return len({each["leader"] for each in statuses}) == 1 and statuses[0]["leader"] != "0"
 
     def write(self, number: int) -> bytes:
         """Put a value of about the size that Accord's writes have."""
@@ -321,9 +321,9 @@ class Etcd(ThreeMemberCluster):
         body = {"name": base64.b64encode(name.encode()).decode(), "lease": lease or "0"}
         return request("POST", "/v3/lock/lock", json.dumps(body).encode())
 
-    def unlock(self, name: str, answer: bytes) -> bytes:
+    def unlock(self, name: str, response: bytes) -> bytes:
         """Return a request that releases a lock by its key."""
-        body = {"key": json.loads(answer)["key"]}
+        body = {"key": json.loads(response)["key"]}
         return request("POST", "/v3/lock/unlock", json.dumps(body).encode())
 
 
@@ -347,9 +347,9 @@ class AccordOnEtcd(Accord):
 
     def formed(self) -> bool:
         """Return whether every instance reports three members and the same leader."""
-        said = [self.ask(member, "/v1/cluster") for member in self.members]
-        members = [len(group["members"]) for group in said]
-        return members == [3, 3, 3] and len({group["leader"] or None for group in said}) == 1
+        views = [self.ask(member, "/v1/cluster") for member in self.members]
+        members = [len(view["members"]) for view in views]
+        return members == [3, 3, 3] and len({view["leader"] or None for view in views}) == 1
 
     def cpu_seconds(self, only: str = "") -> float:
         """Return the CPU time, including the store's unless `only` is given."""

@@ -135,10 +135,10 @@ async def locks_a_second(trio: ThreeMemberCluster, leases: Sequence[str], second
         nonlocal taken
         connection, name = connections[number], f"bench-{number}"
         while time.monotonic() < began + seconds:
-            status, answer = await connection.ask(trio.lock(name, leases[number]))
+            status, response = await connection.ask(trio.lock(name, leases[number]))
             if status not in (200, 201):
-                raise BenchError(f"{trio.name} answered {status}: {answer[:300]!r}")
-            await connection.ask(trio.unlock(name, answer))
+                raise BenchError(f"{trio.name} answered {status}: {response[:300]!r}")
+            await connection.ask(trio.unlock(name, response))
             taken += 1
 
     async with asyncio.TaskGroup() as tasks:
@@ -178,10 +178,10 @@ async def held(trio: ThreeMemberCluster, table: Table, options: argparse.Namespa
     async def take(first: int) -> None:
         for number in range(first, LOCKS, CONNECTIONS):
             taking = request("PUT", f"/v1/locks/h{number}", b'{"owner":"bench","ttl":"1h"}')
-            status, answer = await connections[first].ask(taking)
+            status, response = await connections[first].ask(taking)
             if status != 201:
-                raise BenchError(f"lock {number}: {status}: {answer[:300]!r}")
-            tokens[number] = json.loads(answer)["token"]
+                raise BenchError(f"lock {number}: {status}: {response[:300]!r}")
+            tokens[number] = json.loads(response)["token"]
 
     await asyncio.gather(*map(take, range(CONNECTIONS)))
 
@@ -203,7 +203,7 @@ async def routed(trio: ThreeMemberCluster, table: Table, options: argparse.Names
     writers = [await Connection.open(trio.ports[member]) for member in trio.members]
     watchers = [await Connection.open(trio.ports[member]) for member in trio.members]
     look = request("GET", "/v1/upstreams/big")
-    answered, everywhere = [], []
+    acknowledged, everywhere = [], []
 
     async def reached(watcher: Connection, revision: int) -> float:
         while True:
@@ -217,7 +217,7 @@ async def routed(trio: ThreeMemberCluster, table: Table, options: argparse.Names
         status, body = await writer.ask(trio.write(next(NUMBERS)))
         if status not in (200, 201):
             raise BenchError(f"accord answered {status}: {body[:300]!r}")
-        answered.append((time.perf_counter() - began) * 1e3)
+        acknowledged.append((time.perf_counter() - began) * 1e3)
         revision = int(body.split(b'"revision":', 1)[1].split(b",", 1)[0].strip(b" }"))
         ends = await asyncio.gather(*(reached(watcher, revision) for watcher in watchers))
         everywhere.append((max(ends) - began) * 1e3)
@@ -258,7 +258,7 @@ class SteadyWriter:
 
     def first_after(self, moment: float) -> float | None:
         """Return the earliest response time among writes sent after `moment`, or None."""
-        after = [answered for sent, answered in self.done if sent > moment]
+        after = [acknowledged for sent, acknowledged in self.done if sent > moment]
         return min(after, default=None)
 
     async def close(self) -> None:
@@ -324,7 +324,7 @@ async def stopped(trio: ThreeMemberCluster, table: Table, options: argparse.Name
         await steady_writer.until(partial(has_ended, trio, leader))
         await steady_writer.more(OFFERS_BEFORE)
         await steady_writer.close()
-        ends = sorted([at, *(answered for _, answered in steady_writer.done if answered > at)])
+        ends = sorted([at, *(acknowledged for _, acknowledged in steady_writer.done if acknowledged > at)])
         gaps.append(max(after - before for before, after in pairwise(ends)) * 1e3)
         trio.start(leader)
     trio.wait_formed()
@@ -474,9 +474,9 @@ async def several(
             if upstream == "big":
                 body = b'{"weight":%d}' % (number % 100 + 2)
                 asked = request("PUT", f"/v1/upstreams/big/backends/10.8.0.{number % 250 + 1}:80", body)
-            status, said = await connection.ask(asked)
+            status, reported = await connection.ask(asked)
             if status not in (200, 201):
-                raise BenchError(f"{trio.name} answered {status}: {said[:300]!r}")
+                raise BenchError(f"{trio.name} answered {status}: {reported[:300]!r}")
         connection.close()
 
     async with asyncio.TaskGroup() as tasks:

@@ -333,8 +333,8 @@ def load(
     """Measure one wrk run against one proxy. `rate` applies only to `half`."""
     forget_connections()
     if size in DIALOGUES:
-        said, spent = ask_by("closed_loop.py", proxy, size, seconds)
-        return Measurement(said["times"], 0, seconds, 0.0, spent)
+        result, spent = ask_by("closed_loop.py", proxy, size, seconds)
+        return Measurement(result["times"], 0, seconds, 0.0, spent)
     if size == "half":
         return keep_asking(proxy, rate, seconds)
     script = directory / f"{proxy.name}.{size}.lua"
@@ -354,9 +354,9 @@ def press(
     wrk[1:1] = ["--timeout", "30s"]
     out, spent = put_under_load(proxy, wrk, seconds)
     line = next(line for line in out.splitlines() if line.startswith(b"RESULT "))
-    said = json.loads(line.removeprefix(b"RESULT "))
-    requests = said["bytes"] / raw_bytes if raw_bytes else said["requests"]
-    return Measurement(requests, said["errors"], said["us"] / 1e6, said["p99_us"] / 1e3, spent)
+    result = json.loads(line.removeprefix(b"RESULT "))
+    requests = result["bytes"] / raw_bytes if raw_bytes else result["requests"]
+    return Measurement(requests, result["errors"], result["us"] / 1e6, result["p99_us"] / 1e3, spent)
 
 
 def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str, int], float]:
@@ -369,8 +369,8 @@ def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str,
 
 def keep_asking(proxy: Proxy, rate: float, seconds: int) -> Measurement:
     """Measure one open-loop run, which sends `rate` requests per second without waiting."""
-    said, spent = ask_by("open_loop.py", proxy, f"{rate:.0f}", seconds)
-    return Measurement(said["requests"], said["errors"], seconds, said["p99_us"] / 1e3, spent)
+    result, spent = ask_by("open_loop.py", proxy, f"{rate:.0f}", seconds)
+    return Measurement(result["requests"], result["errors"], seconds, result["p99_us"] / 1e3, spent)
 
 
 # --- The report -------------------------------------------------------------------------------
@@ -456,19 +456,19 @@ def versions(arguments: argparse.Namespace) -> str:
         "haproxy": (["-v"], "HAProxy "),
         "caddy": (["version"], "Caddy "),
     }
-    said = []
+    notes = []
     for name in arguments.only:
         if name.startswith("accord"):
             words = shlex.split(arguments.lb if name == "accord" else checkout_lb())
             done = subprocess.run([*words, "version"], capture_output=True, text=True, check=True)
-            said.append(f"Accord on Python {platform.python_version()}: {done.stdout.strip()}")
+            notes.append(f"Accord on Python {platform.python_version()}: {done.stdout.strip()}")
             continue
         flags, label = commands[name]
         done = subprocess.run([program(name), *flags], capture_output=True, text=True, check=False)
         words = (done.stdout + done.stderr).replace("/", " ").split()
         number = next((word for word in words if word[0].isdigit() or word[:2] == "v2"), "?")
-        said.append(label + number)
-    return ", ".join(said)
+        notes.append(label + number)
+    return ", ".join(notes)
 
 
 # --- Running it -------------------------------------------------------------------------------

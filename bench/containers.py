@@ -168,8 +168,8 @@ def report(clients: dict[str, Client]) -> bool:
         print(f"| {name} | {numbers} | {causes} |")
     accord, traefik = (clients[name].causes.total() for name in PORTS)
     is_met = not clients["Accord"].counts["GET"] and 10 * accord <= traefik
-    verdict = "met" if is_met else "missed"
-    print(f"\nTarget (no failed GET, and at most a tenth of Traefik's failures): {verdict}")
+    result = "met" if is_met else "missed"
+    print(f"\nTarget (no failed GET, and at most a tenth of Traefik's failures): {result}")
     return is_met
 
 

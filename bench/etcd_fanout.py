@@ -44,8 +44,8 @@ SENT = re.compile(r"^etcd_network_client_grpc_sent_bytes_total (\S+)$", re.MULTI
 def outside(seen: dict[int, float]) -> ReplicaCallbacks:
     """Return callbacks that record how late this process's last replica sees each revision."""
 
-    def applied(news: Sequence[AppliedEntry]) -> None:
-        for each in news:
+    def applied(entries: Sequence[AppliedEntry]) -> None:
+        for each in entries:
             if each.command is not None and each.changed:
                 late = time.time() - each.command.at
                 seen[each.revision] = max(late, seen.get(each.revision, 0.0))
@@ -91,8 +91,8 @@ def store_now(trio: Etcd) -> tuple[float, float]:
     """Return the CPU seconds that etcd has used and the bytes that it has sent to clients."""
     sent = 0.0
     for port in trio.ports.values():
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
-            sent += float(SENT.findall(answer.read().decode())[0])
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as response:
+            sent += float(SENT.findall(response.read().decode())[0])
     return sum(cpu_of(process.pid) for process in trio.processes.values()), sent
 
 
@@ -100,8 +100,8 @@ async def measure(trio: Etcd, options: argparse.Namespace) -> str:
     """Write at a steady rate while all replicas follow."""
     url = f"etcd://{','.join(f'127.0.0.1:{port}' for port in trio.ports.values())}"
     writer = await open_replica(url, {}, 1)
-    said = (FileBackend("127.0.0.1:9"),)
-    await writer.propose(ApplyFile(upstream="app", by=BY, at=0.0, previous=(), declared=said))
+    backends = (FileBackend("127.0.0.1:9"),)
+    await writer.propose(ApplyFile(upstream="app", by=BY, at=0.0, previous=(), declared=backends))
     spawn, pipes, readers = multiprocessing.get_context("spawn"), [], []
     for _ in range(PROCESSES):
         ours, theirs = spawn.Pipe()

@@ -105,8 +105,8 @@ def request(proxy: Proxy, visit: str, path: str) -> str:
     fields[1:1] = [f"Accept: {accept}"]
     fields.append(f"Sec-Fetch-Dest: {destination}")
     if visit in ("known", "changed"):
-        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{proxy.port}{path}") as answer:
-            tag, date = answer.headers["ETag"], answer.headers["Last-Modified"]
+        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{proxy.port}{path}") as response:
+            tag, date = response.headers["ETag"], response.headers["Last-Modified"]
         if visit == "changed":
             tag, date = tag[:1] + "x" + tag[2:], "Sun, 06 Nov 2022 08:49:37 GMT"
         fields += [f"If-Modified-Since: {date}", f"If-None-Match: {tag}"]

@@ -135,11 +135,11 @@ def carry(raw: list[bytes], kind: str) -> None:
     )
     server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     server.config.install(plans, {"app": (Endpoint("a", "127.0.0.1:2"),)}, {})
-    asks, answers = map(Transport, socket.socketpair())
+    asks, transports = map(Transport, socket.socketpair())
     pool: Any = next(iter(server.config.upstreams["app"]._endpoints.values())).pool
     backends = [pool.create_protocol(DEFAULT_KEY) for _ in range(STREAMS if http2 else 1)]
     for backend in backends:
-        backend.connection_made(answers)
+        backend.connection_made(transports)
         pool.release(backend, monotonic())
     client = connect(server, asks)
     if http2:

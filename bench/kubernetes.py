@@ -174,10 +174,10 @@ class Cluster:
         if isinstance(body, str):
             kind = "application/yaml"
         headers = {"Content-Type": kind}
-        async with self._session.request(method, path, data=sent, headers=headers, params=query) as answer:
-            said = await answer.json()
-            assert answer.status < 300, said
-            return said
+        async with self._session.request(method, path, data=sent, headers=headers, params=query) as response:
+            reported = await response.json()
+            assert response.status < 300, reported
+            return reported
 
 
 @dataclass
@@ -269,8 +269,8 @@ upstream = "web"
             end = time.monotonic() + WAIT_TIMEOUT_S
             while True:
                 with suppress(aiohttp.ClientError):
-                    async with session.get(f"http://127.0.0.1:{admin}/readyz") as answer:
-                        if answer.status == 200:
+                    async with session.get(f"http://127.0.0.1:{admin}/readyz") as response:
+                        if response.status == 200:
                             break
                 assert time.monotonic() < end, (directory / "log").read_text()[-2000:]
                 await asyncio.sleep(0.1)
@@ -304,9 +304,9 @@ class Client:
             async with asyncio.timeout(WAIT_TIMEOUT_S):
                 reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
                 writer.write(f"{self._method} {path} HTTP/1.1\r\n{FIELDS}\r\n".encode())
-                said = await reader.read()
+                output = await reader.read()
                 writer.close()
-            self.ends[said[9:12].decode()] += 1
+            self.ends[output[9:12].decode()] += 1
         except (OSError, TimeoutError) as error:
             self.ends[type(error).__name__] += 1
         self.times.append(time.perf_counter() - began)
@@ -366,8 +366,8 @@ async def count_delays(cluster: Cluster, pods: list[Pod], port: int, log: Path) 
     async def watch() -> None:
         listed = await cluster.ask("GET", SLICES.format("shop"))
         query = {"watch": "1", "resourceVersion": listed["metadata"]["resourceVersion"]}
-        async with cluster._session.get(SLICES.format("shop"), params=query) as answer:
-            async for line in answer.content:
+        async with cluster._session.get(SLICES.format("shop"), params=query) as response:
+            async for line in response.content:
                 for each in json.loads(line)["object"].get("endpoints") or ():
                     if each["conditions"].get("ready"):
                         seen.setdefault(each["addresses"][0], time.time())
@@ -385,10 +385,10 @@ async def count_delays(cluster: Cluster, pods: list[Pod], port: int, log: Path) 
     await asyncio.sleep(1.5)  # The log is written once a second.
     first: dict[tuple[str, int], float] = {}
     for line in log.read_text().splitlines():  # noqa: ASYNC240
-        said = json.loads(line)
-        if said["path"] in ARRIVED:
-            address, at = ARRIVED[said["path"]]
-            first[address, said["worker"]] = min(at, first.get((address, said["worker"]), at))
+        event = json.loads(line)
+        if event["path"] in ARRIVED:
+            address, at = ARRIVED[event["path"]]
+            first[address, event["worker"]] = min(at, first.get((address, event["worker"]), at))
     new_ones = {pod.address for pod in new}
     delays = [(at - seen[pod]) * 1000 for (pod, _), at in first.items() if pod in new_ones]
     print(f"\nfrom a changed slice to the first request by each worker, at {FAST_RATE}/s: median")
@@ -432,17 +432,17 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
         running = asyncio.get_running_loop().create_task(client.run(over))
         end = time.monotonic() + seconds
         command = [sys.executable, "-m", "lb.cli", "status", "--config", str(config)]
-        said = ""
-        while time.monotonic() < end and (not wanted or wanted not in said):
+        output = ""
+        while time.monotonic() < end and (not wanted or wanted not in output):
             status = await asyncio.create_subprocess_exec(
                 *command, stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": str(ROOT)}
             )
-            said = (await status.communicate())[0].decode()
+            output = (await status.communicate())[0].decode()
             await asyncio.sleep(0.5)
         over.set()
         await running
         bad = sum(count for each, count in client.ends.items() if each != asked)
-        word = "said so" if wanted and wanted in said else "NOT SAID" if wanted else "-"
+        word = "said so" if wanted and wanted in output else "NOT SAID" if wanted else "-"
         shown.append(f"| {what} | {sum(client.ends.values())}, not {asked}: {bad} | {word} |")
 
     async with accord(cluster, "outages", upstream, dns.address) as (port, log, _):

@@ -111,8 +111,8 @@ class Container:
     async def get(self, path: str) -> str:
         """Return the pod's response to a direct request, or "" if that fails."""
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
-            async with aiohttp.request("GET", f"http://{self.address}:8080{path}") as said:
-                return await said.text()
+            async with aiohttp.request("GET", f"http://{self.address}:8080{path}") as response:
+                return await response.text()
         return ""
 
     async def _make_volumes(self) -> None:
@@ -138,10 +138,10 @@ class Container:
     async def write_config(self) -> None:
         """Update the ConfigMap's files atomically by replacing a symlink."""
         config = self._volumes / "config"
-        said = await self._cluster.ask("GET", "/api/v1/namespaces/default/configmaps/lb")
-        version = config / f"..{said['metadata']['resourceVersion']}"
+        response = await self._cluster.ask("GET", "/api/v1/namespaces/default/configmaps/lb")
+        version = config / f"..{response['metadata']['resourceVersion']}"
         version.mkdir(exist_ok=True)
-        for name, text in said["data"].items():
+        for name, text in response["data"].items():
             (version / name).write_text(text)
             if not (config / name).is_symlink():
                 (config / name).symlink_to(f"..data/{name}")
@@ -150,7 +150,7 @@ class Container:
 
     async def _environment_said(self) -> list[str]:
         """Return the environment variables from the manifest, Kubernetes and the image."""
-        said = {
+        manifest = {
             "KUBERNETES_SERVICE_HOST": HOST,  # No kube-proxy routes 10.96.0.1 to the API server.
             "KUBERNETES_SERVICE_PORT": self._cluster.url.rpartition(":")[2],
             "PATH": f"{ROOT}/.venv/bin:/usr/bin:/bin",
@@ -160,14 +160,14 @@ class Container:
             source = each.get("valueFrom", {})
             if "fieldRef" in source:
                 fields = {"metadata.namespace": "default", "status.podIP": self.address}
-                said[each["name"]] = fields[source["fieldRef"]["fieldPath"]]
+                manifest[each["name"]] = fields[source["fieldRef"]["fieldPath"]]
             elif "secretKeyRef" in source:
                 at = source["secretKeyRef"]
                 secret = await self._cluster.ask("GET", f"/api/v1/namespaces/default/secrets/{at['name']}")
-                said[each["name"]] = base64.b64decode(secret["data"][at["key"]]).decode()
+                manifest[each["name"]] = base64.b64decode(secret["data"][at["key"]]).decode()
             else:
-                said[each["name"]] = each["value"]
-        return [f"{name}={value}" for name, value in said.items()]
+                manifest[each["name"]] = each["value"]
+        return [f"{name}={value}" for name, value in manifest.items()]
 
     async def _start(self) -> None:
         about = {
@@ -226,8 +226,8 @@ class Container:
             url = f"http://{self.address}:{ports[at['port']]}{at['path']}"
             timeout = aiohttp.ClientTimeout(probe["timeoutSeconds"])
             try:
-                async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url) as said:
-                    return said.status < 400
+                async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url) as response:
+                    return response.status < 400
             except (aiohttp.ClientError, TimeoutError, OSError):
                 return False
 
@@ -321,8 +321,8 @@ class Kubelet:
 
 async def slices_of(cluster: Cluster, service: str) -> list[JsonDict]:
     """Return a Service's EndpointSlices."""
-    said = await cluster.ask("GET", SLICES, labelSelector=f"kubernetes.io/service-name={service}")
-    return list(said["items"])
+    response = await cluster.ask("GET", SLICES, labelSelector=f"kubernetes.io/service-name={service}")
+    return list(response["items"])
 
 
 class Visitors:
@@ -366,8 +366,8 @@ class Visitors:
 
     async def _ask(self, session: aiohttp.ClientSession, address: str) -> None:
         try:
-            async with session.get(f"http://{address}:8080/") as said:
-                end = str(said.status)
+            async with session.get(f"http://{address}:8080/") as response:
+                end = str(response.status)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             end = type(error).__name__
         self.ends[end] += 1
@@ -380,8 +380,8 @@ class Visitors:
 
             async def decides(container: Container) -> bool:
                 with suppress(aiohttp.ClientError, TimeoutError, OSError):
-                    async with session.get(f"http://{container.address}:9902/metrics") as said:
-                        return "\nlb_cluster_quorum 1" in await said.text()
+                    async with session.get(f"http://{container.address}:9902/metrics") as response:
+                        return "\nlb_cluster_quorum 1" in await response.text()
                 return False
 
             last = time.monotonic()
@@ -425,15 +425,15 @@ async def scale(cluster: Cluster) -> None:
 
 async def evict(cluster: Cluster) -> None:
     """Evict two pods concurrently, as `kubectl drain` does. Only one eviction may succeed."""
-    answers = []
+    responses = []
     for name in ("lb-0", "lb-1"):
         wanted = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
         try:
             await cluster.ask("POST", f"{PODS}/{name}/eviction", wanted)
-            answers.append(f"{name} goes")
+            responses.append(f"{name} goes")
         except AssertionError as error:
-            answers.append(f"{name} stays: {error.args[0]['code']} {error.args[0]['message']}")
-    print("; ".join(answers))
+            responses.append(f"{name} stays: {error.args[0]['code']} {error.args[0]['message']}")
+    print("; ".join(responses))
 
 
 async def change_config(cluster: Cluster, kubelet: Kubelet) -> None:
@@ -446,8 +446,8 @@ async def change_config(cluster: Cluster, kubelet: Kubelet) -> None:
         await each.write_config()
 
     async def known() -> bool:
-        said = [await each.get("/new") for each in kubelet.containers.values()]
-        return said == ["new"] * 3
+        responses = [await each.get("/new") for each in kubelet.containers.values()]
+        return responses == ["new"] * 3
 
     print(f"a changed ConfigMap is applied {await until('its route', known):.0f} s after kubelet")
 
@@ -494,9 +494,9 @@ async def play(cluster: Cluster, kubelet: Kubelet, options: argparse.Namespace) 
     visitors = Visitors(cluster, kubelet)
 
     async def all_ready() -> bool:
-        said = (await cluster.ask("GET", SET))["status"]
-        new = said.get("updateRevision") == said.get("currentRevision")
-        return bool(new and said.get("readyReplicas") == said.get("updatedReplicas", 3) == 3)
+        set_status = (await cluster.ask("GET", SET))["status"]
+        new = set_status.get("updateRevision") == set_status.get("currentRevision")
+        return bool(new and set_status.get("readyReplicas") == set_status.get("updatedReplicas", 3) == 3)
 
     async with asyncio.TaskGroup() as group:
         tasks = [

@@ -30,10 +30,10 @@ async def memory(trio: ThreeMemberCluster, table: Table, options: argparse.Names
 
     async def write(method: str, path: str, plain: object) -> int:
         body = json.dumps(plain).encode()
-        asked = request(method, f"/v1/upstreams/big{path}", body)
-        status, said = await connection.ask(asked, WAIT_TIMEOUT_S)
+        raw_request = request(method, f"/v1/upstreams/big{path}", body)
+        status, reported = await connection.ask(raw_request, WAIT_TIMEOUT_S)
         if status not in (200, 201):
-            raise BenchError(f"{trio.name} answered {status}: {said[:300]!r}")
+            raise BenchError(f"{trio.name} answered {status}: {reported[:300]!r}")
         return len(body)
 
     keys = [f"10.7.0.{number + 1}:80" for number in range(BACKENDS)]

@@ -99,8 +99,8 @@ def main() -> int:
         )
     try:
         wait_ready(demo, int(admin))
-        with applications() as answers:
-            status = locust(int(port), answers)
+        with applications() as responses:
+            status = locust(int(port), responses)
     finally:
         demo.send_signal(signal.SIGINT)
         try:

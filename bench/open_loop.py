@@ -77,10 +77,10 @@ def main() -> None:
     port, rate, seconds = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
     took, errors = ask(port, rate, seconds)
     took.sort()
-    said = {"requests": len(took), "errors": errors}
+    result = {"requests": len(took), "errors": errors}
     for name, share in {"p50_us": 0.5, "p99_us": 0.99, "p999_us": 0.999}.items():
-        said[name] = round(took[int(len(took) * share)] * 1e6)
-    print(json.dumps(said))
+        result[name] = round(took[int(len(took) * share)] * 1e6)
+    print(json.dumps(result))
 
 
 if __name__ == "__main__":

@@ -151,16 +151,16 @@ def variants(head: str, chunks: int = 1) -> Iterator[bytes]:
         head = head.replace("content-length: {length}", "transfer-encoding: chunked")
     for _ in range(VARIANTS):
         body = b"x" * rng.randrange(960, 1080)
-        said = re.sub("{hex}", lambda _: f"{rng.getrandbits(128):032x}", head).format(
+        rendered = re.sub("{hex}", lambda _: f"{rng.getrandbits(128):032x}", head).format(
             date=f"Thu, 24 Dec 2026 {rng.randrange(10, 24)}:{rng.randrange(10, 60)}:07 GMT",
             length=len(body),
             number=rng.randrange(1000, 10000),
         )
-        if "chunked" in said:
+        if "chunked" in rendered:
             size = -(-len(body) // chunks)
             parts = [body[at : at + size] for at in range(0, len(body), size)]
             body = b"".join(map(chunk, parts)) + b"0\r\n\r\n"
-        yield whole(said, body)
+        yield whole(rendered, body)
 
 
 def whole(head: str, body: bytes, status: str = "200 OK") -> bytes:
@@ -175,14 +175,14 @@ def chunk(data: bytes) -> bytes:
 
 def by_path() -> dict[bytes, Iterator[bytes]]:
     """Return an endless iterator of responses for each path."""
-    answers = {name: list(variants(head)) for name, head in HEADER_BLOCKS.items()}
-    answers |= {f"{name}/chunks": list(variants(head, 3)) for name, head in HEADER_BLOCKS.items()}
-    turns = zip(*(answers[name] for name in HEADER_BLOCKS), strict=True)
-    answers["mixed"] = list(itertools.chain.from_iterable(turns))
+    responses = {name: list(variants(head)) for name, head in HEADER_BLOCKS.items()}
+    responses |= {f"{name}/chunks": list(variants(head, 3)) for name, head in HEADER_BLOCKS.items()}
+    turns = zip(*(responses[name] for name in HEADER_BLOCKS), strict=True)
+    responses["mixed"] = list(itertools.chain.from_iterable(turns))
     for name, size in {"1k": 1024, "64k": 65536}.items():
-        answers[name] = [whole(SAME.format(length=size), b"x" * size)]
-    answers["kept"] = [whole(FOR_ALL + SAME.format(length=1024), b"x" * 1024)]
-    return {f"/{name}".encode(): itertools.cycle(each) for name, each in answers.items()}
+        responses[name] = [whole(SAME.format(length=size), b"x" * size)]
+    responses["kept"] = [whole(FOR_ALL + SAME.format(length=1024), b"x" * 1024)]
+    return {f"/{name}".encode(): itertools.cycle(each) for name, each in responses.items()}
 
 
 class Application(asyncio.Protocol):

@@ -60,9 +60,9 @@ def time_first_response(way: str, options: argparse.Namespace, backend: int) -> 
         empty = ("UV_CACHE_DIR", "MAMBA_ROOT_PREFIX", "CONDA_PKGS_DIRS", "XDG_CACHE_HOME", "HOME")
         environ = {**os.environ, **{name: f"{directory}/{name}" for name in empty}}
         environ.pop("PYTHONDONTWRITEBYTECODE", None)
-        said = Path(directory, "said")
+        output_file = Path(directory, "said")
         began = time.monotonic()
-        with said.open("wb") as out:
+        with output_file.open("wb") as out:
             process = subprocess.Popen(
                 ["sh", "-c", line_of(way, options, port, backend)],
                 cwd=directory,
@@ -78,7 +78,7 @@ def time_first_response(way: str, options: argparse.Namespace, backend: int) -> 
                     fetch(port, "/1k")
                     return time.monotonic() - began
                 time.sleep(STEP_S)
-            raise BenchError(f"{way} does not respond:\n{tail(said)}")
+            raise BenchError(f"{way} does not respond:\n{tail(output_file)}")
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

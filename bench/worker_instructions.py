@@ -105,8 +105,8 @@ def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], directory: Path) 
             tell(process.pid, "--instr=on")
             return
         time.sleep(0.1)
-    said = (directory / f"{proxy.name}.stderr").read_text()
-    raise BenchError(f"{proxy.name} does not answer:\n{said}")
+    stderr = (directory / f"{proxy.name}.stderr").read_text()
+    raise BenchError(f"{proxy.name} does not answer:\n{stderr}")
 
 
 def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:

@@ -159,8 +159,8 @@ class Bind(Server):
     def lookup(self, name: str, record_type: str = "TXT") -> list[str]:
         """Return the records of one type that the server has for a name, as sorted text."""
         query = dns.message.make_query(name, record_type)
-        answer = dns.query.tcp(query, self.host, 5.0, self.port).answer
-        found = (each for records in answer if records.rdtype.name == record_type for each in records)
+        response = dns.query.tcp(query, self.host, 5.0, self.port).answer
+        found = (each for records in response if records.rdtype.name == record_type for each in records)
         return sorted(each.to_text().strip('"') for each in found)
 
 

@@ -228,15 +228,15 @@ class Rollouts:
 
     async def offer(self, command: ProposeRollout) -> Rollout:
         id_ = await self._do(replace(command, voters=("a", "b")))
-        says = DeclaredBackends({})
+        declared = DeclaredBackends({})
         for name in "ab":
             vote = VoteOnRollout(
                 rollout=id_,
                 by=Actor(member=name),
                 at=1.0,
                 rejection=self.no if name == "b" else "",
-                digest=says.digest(),
-                declared=says,
+                digest=declared.digest(),
+                declared=declared,
             )
             await self._do(vote)
         return self._rollout(id_)
@@ -338,8 +338,8 @@ class FakeInstance:
         )
 
     def changes(self, since: float, rows: int, kind: str = "") -> list[Any]:
-        told = [each for each in self.told if kind in ("", each["kind"])]
-        return [each for each in told if each["at"] >= since][-rows:]
+        events = [each for each in self.told if kind in ("", each["kind"])]
+        return [each for each in events if each["at"] >= since][-rows:]
 
     def check_status(self, upstream: str, endpoint: str) -> CheckStatus | None:
         return self.statuses.get(upstream, {}).get(endpoint)
@@ -409,7 +409,7 @@ class FakeInstance:
     async def apply_file(self) -> None:
         """Apply the config file to the registry, as at startup."""
         for name, upstream in self.config.upstream.items():
-            said = tuple(
+            backends = tuple(
                 FileBackend(each.address, each.name, each.weight, each.backup)
                 for each in upstream.backends or ()
             )
@@ -419,7 +419,7 @@ class FakeInstance:
                     by=Actor(member="a", source="file"),
                     at=wall_time(),
                     previous=(),
-                    declared=said,
+                    declared=backends,
                 )
             )
 
@@ -523,10 +523,10 @@ class AdminHarness:
     def get(self, path: str, **headers: Any) -> AdminResponse:
         return self.ask("GET", path, **headers)
 
-    def set_health(self, upstream: str, address: str, verdict: Health, reason: str = "200") -> None:
+    def set_health(self, upstream: str, address: str, health: Health, reason: str = "200") -> None:
         """Record a health check result."""
-        check = {"at": 1.0, "ok": verdict is Health.HEALTHY, "reason": reason, "duration_ms": 1.5}
-        self.instance.statuses.setdefault(upstream, {})[address] = CheckStatus(verdict, check)
+        check = {"at": 1.0, "ok": health is Health.HEALTHY, "reason": reason, "duration_ms": 1.5}
+        self.instance.statuses.setdefault(upstream, {})[address] = CheckStatus(health, check)
 
     def backend(self, key: str, upstream: str = "app") -> dict[str, Any]:
         """Return one backend as it appears in a listing."""

@@ -89,10 +89,10 @@ class _Handler(BaseHTTPRequestHandler):
         parts = urlsplit(self.path)
         raw = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         query = {name: values[-1] for name, values in parse_qs(parts.query).items()}
-        asked = ReceivedRequest(
+        request = ReceivedRequest(
             self.command, parts.path, query, dict(self.headers), json.loads(raw) if raw else None
         )
-        status, plain = self.fake.answer(asked)
+        status, plain = self.fake.answer(request)
         body, content_type = _encoded(plain)
         self.send_response(status)
         self.send_header("Content-Type", content_type)

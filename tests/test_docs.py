@@ -68,13 +68,13 @@ def test_example_configs_are_valid_as_written(page: Path, named_there: Path) -> 
 def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with the certificates, keys and tokens that the examples refer to."""
     directory = tmp_path_factory.mktemp("examples")
-    authority = trustme.CA()
+    ca = trustme.CA()
     for name in ("a", "example", "lb", "wild"):
-        cert = authority.issue_cert(f"{name}.example.com")
+        cert = ca.issue_cert(f"{name}.example.com")
         cert.cert_chain_pems[0].write_to_path(directory / f"{name}.pem")
         cert.private_key_pem.write_to_path(directory / f"{name}.key")
     for name in ("backends", "clients", "internal"):
-        authority.cert_pem.write_to_path(directory / f"{name}-ca.pem")
+        ca.cert_pem.write_to_path(directory / f"{name}-ca.pem")
     for name in ("agent", "ops"):
         (directory / f"{name}.token").write_text(name * 8)
     (directory / "dns.token").write_text("c2VjcmV0" * 4)

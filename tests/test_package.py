@@ -193,9 +193,9 @@ def test_the_installed_command_writes_and_checks_a_file(installed: Path, tmp_pat
 
 def test_the_installed_command_serves_reloads_and_stops(installed: Path, tmp_path: Path) -> None:
     """`make release` runs the same check on each artifact."""
-    said = run(sys.executable, ROOT / "packaging/smoke_test.py", installed / "lb", cwd=tmp_path)
+    output = run(sys.executable, ROOT / "packaging/smoke_test.py", installed / "lb", cwd=tmp_path)
 
-    assert said.startswith("lb ")
+    assert output.startswith("lb ")
 
 
 @pytest.mark.parametrize("main", ["lb.supervisor", "lb.control.__main__", "lb.proxy.worker", "lb.cli.demo"])
@@ -207,14 +207,14 @@ def test_the_installed_demo_serves_and_stops_clean(installed: Path, tmp_path: Pa
     """Ctrl-C signals the whole process group. All processes exit, and the status is success."""
     port, admin, toys = free_ports(3)
     words = ("--port", port, "--admin-port", admin, "--backend-port", toys)
-    with (tmp_path / "said").open("wb") as said:
+    with (tmp_path / "said").open("wb") as output:
         demo = subprocess.Popen(
             [str(installed / "lb"), "demo", *map(str, words)],
             cwd=tmp_path,
             env=clean_environment(),
             stdin=subprocess.DEVNULL,
-            stdout=said,
-            stderr=said,
+            stdout=output,
+            stderr=output,
             start_new_session=True,
         )
         try:

@@ -99,7 +99,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     ]
     route = RouteContext(meters, "web", None, "app", PluginChain(lives) if lives else None)
     head = parse_request_head(HEAD, None, 8192, 100)
-    answer = parse_response_head(ANSWER, None)
+    response = parse_response_head(ANSWER, None)
     client = direct_client("192.0.2.1")
 
     def carry() -> None:
@@ -109,7 +109,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
             exchange.start(b"")
         else:
             run_request_plugins(exchange, route.chain, b"")
-        exchange.on_response_head(answer, None, b"", now)
+        exchange.on_response_head(response, None, b"", now)
         exchange.on_response_end(now, reusable=True)
 
     return carry

@@ -302,7 +302,7 @@ def group() -> JsonDict:
 
 def instances() -> JsonDict:
     """Each instance's own status."""
-    said = {
+    fields = {
         "ready": True,
         "not_ready_reason": None,
         "started": NOW - 1_086_000,
@@ -316,9 +316,9 @@ def instances() -> JsonDict:
     other = {"unusable": {"shop/shop-4": "draining"}, "usable": 8}
     return {
         "members": {
-            "lb-1": said,
-            "lb-2": {**said, **rates(1041.2), "connections": 2101, "p99_ms": 50.0},
-            "lb-3": {**said, **rates(987.5), **other, "connections": 2008, "p99_ms": 55.0},
+            "lb-1": fields,
+            "lb-2": {**fields, **rates(1041.2), "connections": 2101, "p99_ms": 50.0},
+            "lb-3": {**fields, **rates(987.5), **other, "connections": 2008, "p99_ms": 55.0},
         }
     }
 

@@ -36,13 +36,13 @@ def test_successful_reload_reports_what_changed(admin_api: AdminHarness) -> None
 def test_invalid_config_returns_the_errors_of_lb_check(admin_api: AdminHarness) -> None:
     admin_api.instance.path.write_text(admin_api.instance.path.read_text().replace("weight", "wieght"))
 
-    answer = admin_api.ask("POST", "/v1/config/reload", {})
+    response = admin_api.ask("POST", "/v1/config/reload", {})
 
-    assert (answer.status, answer.code) == (422, "config-invalid")
-    error = answer.plain["errors"][0]
+    assert (response.status, response.code) == (422, "config-invalid")
+    error = response.plain["errors"][0]
     assert error["file"].endswith("lb.toml")
     assert error["line"] > 0
-    assert 'did you mean "weight"?' in answer.plain["text"]
+    assert 'did you mean "weight"?' in response.plain["text"]
 
 
 @pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
@@ -50,13 +50,13 @@ def test_stop_request_is_forwarded(
     admin_api: AdminHarness, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, logger="lb.audit"):
-        answer = admin_api.ask("POST", "/v1/stop", body)
+        response = admin_api.ask("POST", "/v1/stop", body)
 
-    said = "audit: shutdown of a requested by a local user"
-    assert said in caplog.messages
+    message = "audit: shutdown of a requested by a local user"
+    assert message in caplog.messages
 
-    assert answer.status == 202
-    assert answer.plain["drain_s"] == (30.0 if drain is None else drain)
+    assert response.status == 202
+    assert response.plain["drain_s"] == (30.0 if drain is None else drain)
     assert admin_api.instance.stopped_with == [drain]
 
 
@@ -67,15 +67,15 @@ def test_malformed_stop_request_stops_nothing(admin_api: AdminHarness, body: dic
 
 
 def test_upgrade_returns_the_new_process_or_the_failure_reason(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("POST", "/v1/upgrade", {})
-    assert (answer.status, answer.plain) == (202, {"upgrading": True, "pid": 4711})
+    response = admin_api.ask("POST", "/v1/upgrade", {})
+    assert (response.status, response.plain) == (202, {"upgrading": True, "pid": 4711})
 
     assert admin_api.ask("POST", "/v1/upgrade", {"now": True}).code == "bad-request"
 
     admin_api.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
-    answer = admin_api.ask("POST", "/v1/upgrade", {})
-    assert (answer.status, answer.code) == (503, "not-applied")
-    assert answer.plain["detail"] == admin_api.instance.upgrade_fails
+    response = admin_api.ask("POST", "/v1/upgrade", {})
+    assert (response.status, response.code) == (503, "not-applied")
+    assert response.plain["detail"] == admin_api.instance.upgrade_fails
 
 
 # --- Routing explanations ---------------------------------------------------------------------
@@ -83,9 +83,9 @@ def test_upgrade_returns_the_new_process_or_the_failure_reason(admin_api: AdminH
 
 def explained(admin_api: AdminHarness, **question: Any) -> dict[str, Any]:
     body = {"method": "GET", "url": "http://x.example/", **question}
-    answer = admin_api.ask("POST", "/v1/explain", body)
-    assert answer.status == 200, answer.body
-    return dict(answer.plain)
+    response = admin_api.ask("POST", "/v1/explain", body)
+    assert response.status == 200, response.body
+    return dict(response.plain)
 
 
 def test_explain_reports_the_route_and_candidate_backends(admin_api: AdminHarness) -> None:
@@ -118,7 +118,7 @@ def test_explain_allows_for_backends_awaiting_their_first_check(admin_api: Admin
 
 
 @pytest.mark.parametrize(
-    ("question", "answer", "status", "route"),
+    ("question", "response", "status", "route"),
     [
         ({"url": "/images/a.png"}, "forward", None, "images"),
         ({"url": "http://old.example:8080/"}, "respond", 308, "old"),
@@ -130,11 +130,11 @@ def test_explain_allows_for_backends_awaiting_their_first_check(admin_api: Admin
     ],
 )
 def test_explain_reports_each_possible_outcome(
-    admin_api: AdminHarness, question: dict[str, Any], answer: str, status: int | None, route: str | None
+    admin_api: AdminHarness, question: dict[str, Any], response: str, status: int | None, route: str | None
 ) -> None:
     plain = explained(admin_api, **question)
 
-    assert (plain["action"], plain.get("status"), plain["route"]) == (answer, status, route)
+    assert (plain["action"], plain.get("status"), plain["route"]) == (response, status, route)
     assert plain["reason"]
 
 

@@ -46,19 +46,19 @@ def test_status_has_the_expected_fields(admin_api: AdminHarness) -> None:
     assert plain["ready"] is True
     assert set(plain["config"]) >= {"generation", "error", "on_disk", "source"}
     assert plain["workers"] == [{"slot": 0, "pid": 2, "up": True, "snapshot": 1, "restarts": 0}]
-    group = plain["cluster"]
-    assert (group["role"], group["leader"], group["quorum"]) == ("leader", "a", True)
-    assert group["revision"] == 2
-    assert {"term", "state"} <= set(group)
+    cluster = plain["cluster"]
+    assert (cluster["role"], cluster["leader"], cluster["quorum"]) == ("leader", "a", True)
+    assert cluster["revision"] == 2
+    assert {"term", "state"} <= set(cluster)
 
 
 def test_upstream_has_the_expected_fields(admin_api: AdminHarness) -> None:
-    answer = admin_api.get(APP)
-    plain = answer.plain
+    response = admin_api.get(APP)
+    plain = response.plain
 
     assert (plain["name"], plain["revision"]) == ("app", 1)
-    assert answer.headers["ETag"] == '"1"'
-    assert answer.headers["X-Revision"] == "2"
+    assert response.headers["ETag"] == '"1"'
+    assert response.headers["X-Revision"] == "2"
     first = plain["backends"][0]
     assert first["address"] == "127.0.0.1:9001"
     assert (first["weight"], first["state"], first["backup"]) == (1, "active", False)
@@ -93,9 +93,9 @@ def test_upstream_missing_from_the_registry_is_shown_from_the_config(admin_api: 
 
 def test_concurrent_changes_do_not_break_a_response_being_built(admin_api: AdminHarness) -> None:
     """A thread builds the response while addresses change and upstreams are removed."""
-    answers = cycle([("127.0.0.1:1",), ("127.0.0.1:1", "127.0.0.2:1")])
+    addresses = cycle([("127.0.0.1:1",), ("127.0.0.1:1", "127.0.0.2:1")])
     admin_api.propose(PutBackend(upstream="app", key="app.example:1", by=Actor(), at=1.0))
-    admin_api.instance.resolved = lambda: {"app.example:1": next(answers)}  # type: ignore[method-assign]
+    admin_api.instance.resolved = lambda: {"app.example:1": next(addresses)}  # type: ignore[method-assign]
 
     assert admin_api.get("/v1/upstreams").status == 200
     assert admin_api.get(APP).status == 200
@@ -266,10 +266,10 @@ def test_non_numeric_parameter_is_a_client_error(admin_api: AdminHarness, query:
 
 
 def test_wrong_method_lists_the_allowed_methods(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("PUT", "/v1/status", {})
+    response = admin_api.ask("PUT", "/v1/status", {})
 
-    assert answer.code == "method-not-allowed"
-    assert "GET" in answer.headers["Allow"]
+    assert response.code == "method-not-allowed"
+    assert "GET" in response.headers["Allow"]
 
 
 # --- Rejected requests ------------------------------------------------------------------------
@@ -317,29 +317,29 @@ def test_host_check_ignores_the_port(text: str, name: str) -> None:
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:1"])
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE"])
 def test_cross_origin_request_is_rejected(admin_api: AdminHarness, origin: str, method: str) -> None:
-    answer = admin_api.ask(method, FIRST, Origin=origin, Host=f"127.0.0.1:{admin_api.port}")
+    response = admin_api.ask(method, FIRST, Origin=origin, Host=f"127.0.0.1:{admin_api.port}")
 
-    assert (answer.status, answer.code) == (403, "origin-not-allowed")
+    assert (response.status, response.code) == (403, "origin-not-allowed")
 
 
 def test_same_origin_request_is_accepted(admin_api: AdminHarness) -> None:
     host = f"localhost:{admin_api.port}"
 
-    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, Host=host, Origin=f"http://{host}")
+    response = admin_api.ask("PATCH", FIRST, {"weight": 2}, Host=host, Origin=f"http://{host}")
 
-    assert answer.status == 200
+    assert response.status == 200
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", ""])
 def test_body_without_json_content_type_is_rejected(admin_api: AdminHarness, kind: str) -> None:
     headers: dict[str, Any] = {"Content_Type": kind} if kind else {}
 
-    answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}', **headers)
+    response = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}', **headers)
 
-    assert (answer.status, answer.code) == (415, "not-json")
+    assert (response.status, response.code) == (415, "not-json")
     with_charset = "application/json; charset=utf-8"
-    answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}', Content_Type=with_charset)
-    assert answer.status == 200
+    response = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}', Content_Type=with_charset)
+    assert response.status == 200
 
 
 HALF_A_PAIR = b'{"\\ud800": 1}'  # A lone surrogate: JSON can express it, but UTF-8 cannot.
@@ -347,17 +347,17 @@ HALF_A_PAIR = b'{"\\ud800": 1}'  # A lone surrogate: JSON can express it, but UT
 
 @pytest.mark.parametrize("data", [b"{", b"\xff", b"[" * 100_000, b'"x"', b"NaN", HALF_A_PAIR])
 def test_body_that_is_not_a_json_object_is_rejected(admin_api: AdminHarness, data: bytes) -> None:
-    answer = admin_api.ask("PATCH", FIRST, data=data, Content_Type="application/json")
+    response = admin_api.ask("PATCH", FIRST, data=data, Content_Type="application/json")
 
-    assert answer.code == "bad-request"
+    assert response.code == "bad-request"
 
 
 def test_body_size_is_limited(admin_api: AdminHarness) -> None:
     data = b" " * (BODY_BYTES_MAX + 1)
 
-    answer = admin_api.ask("PATCH", FIRST, data=data, Content_Type="application/json")
+    response = admin_api.ask("PATCH", FIRST, data=data, Content_Type="application/json")
 
-    assert (answer.status, answer.code) == (413, "too-large")
+    assert (response.status, response.code) == (413, "too-large")
 
 
 def test_slow_body_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -379,11 +379,11 @@ def test_bug_is_logged_and_its_traceback_is_not_returned(
     admin_api.instance.broken = True
 
     with caplog.at_level(logging.ERROR, "lb.admin"):
-        answer = admin_api.get("/v1/status")
+        response = admin_api.get("/v1/status")
 
-    assert (answer.status, answer.code) == (500, "internal-error")
-    assert b"Traceback" not in answer.body
-    assert b"secret" not in answer.body
+    assert (response.status, response.code) == (500, "internal-error")
+    assert b"Traceback" not in response.body
+    assert b"secret" not in response.body
     assert "an internal secret" in caplog.text
 
 
@@ -399,10 +399,10 @@ def test_invalid_http_gets_a_response_and_is_not_logged(
                 client.sendall(raw_bytes)
                 response = HTTPResponse(client)
                 response.begin()
-                answer = AdminResponse(response)
-                assert (answer.status, answer.code) == (400, "bad-request")
-                assert answer.headers["X-Content-Type-Options"] == "nosniff"
-                assert raw_bytes[:20] not in answer.body
+                reply = AdminResponse(response)
+                assert (reply.status, reply.code) == (400, "bad-request")
+                assert reply.headers["X-Content-Type-Options"] == "nosniff"
+                assert raw_bytes[:20] not in reply.body
 
     assert caplog.text == ""
     assert admin_api.get("/livez").status == 200
@@ -430,8 +430,8 @@ PATCH_HEAD = (
 
 def test_fragmented_request_headers_are_accepted(admin_api: AdminHarness) -> None:
     with closing(create_connection(("127.0.0.1", admin_api.port), WAIT_TIMEOUT_S)) as client:
-        for octet in PATCH_HEAD:
-            client.sendall(bytes((octet,)))
+        for byte in PATCH_HEAD:
+            client.sendall(bytes((byte,)))
         client.sendall(b'{"weight":2}')
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 
@@ -470,8 +470,8 @@ def test_connection_over_the_limit_is_closed_if_all_others_are_busy(
 def test_unix_socket_needs_no_browser_protections(tmp_path: Path) -> None:
     with admin_harness_in(tmp_path, unix=True) as admin_api:
         assert admin_api.get("/v1/status", Host="anything").status == 200
-        answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}')
-        assert answer.plain["backend"]["weight"] == 2
+        response = admin_api.ask("PATCH", FIRST, data=b'{"weight": 2}')
+        assert response.plain["backend"]["weight"] == 2
 
 
 # --- Probes, metrics and dashboard ------------------------------------------------------------
@@ -502,12 +502,12 @@ def test_metrics_cover_backends_and_config(admin_api: AdminHarness) -> None:
     admin_api.set_health("app", "127.0.0.1:9001", Health.UNHEALTHY)
     admin_api.ask("PATCH", f"{APP}/backends/127.0.0.1:9002", {"weight": 7})
 
-    answer = admin_api.get("/metrics")
+    response = admin_api.get("/metrics")
 
-    assert answer.headers.get_content_type() == "text/plain"
+    assert response.headers.get_content_type() == "text/plain"
     samples = {
         (sample.name, tuple(sorted(sample.labels.values()))): sample.value
-        for family in text_string_to_metric_families(answer.body.decode())
+        for family in text_string_to_metric_families(response.body.decode())
         for sample in family.samples
     }
     assert samples["lb_backend_up", ("127.0.0.1:9001", "app")] == 0
@@ -530,10 +530,10 @@ def test_config_on_disk_metric_has_exactly_one_active_state(admin_api: AdminHarn
 
 
 def test_openmetrics_is_negotiated(admin_api: AdminHarness) -> None:
-    answer = admin_api.get("/metrics", Accept="application/openmetrics-text;version=1.0.0")
+    response = admin_api.get("/metrics", Accept="application/openmetrics-text;version=1.0.0")
 
-    assert answer.headers.get_content_type() == "application/openmetrics-text"
-    assert answer.body.endswith(b"# EOF\n")
+    assert response.headers.get_content_type() == "application/openmetrics-text"
+    assert response.body.endswith(b"# EOF\n")
 
 
 def test_dashboard_uses_only_its_own_assets(admin_api: AdminHarness) -> None:
@@ -549,9 +549,9 @@ def test_dashboard_uses_only_its_own_assets(admin_api: AdminHarness) -> None:
         assert banned not in text
     for path in ("/app.js", "/app.css", "/favicon.svg"):
         assert f'"{path[1:]}"' in text, "URLs are relative, because a proxy may add a path prefix"
-        answer = admin_api.get(path)
-        assert answer.status == 200
-        again = admin_api.get(path, If_None_Match=answer.headers["ETag"])
+        response = admin_api.get(path)
+        assert response.status == 200
+        again = admin_api.get(path, If_None_Match=response.headers["ETag"])
         assert again.status == 304
     packed = admin_api.get("/app.js", Accept_Encoding="gzip")
     assert packed.headers["Content-Encoding"] == "gzip"

@@ -109,11 +109,11 @@ def test_unopenable_log_alarm_includes_the_reason(
     path = directory / "access.log"
     log = admin_api.instance.config.access_log.model_copy(update={"output": str(path)})
     admin_api.instance.config = admin_api.instance.config.model_copy(update={"access_log": log})
-    said = f"{path} cannot be opened: {words.format(directory=directory)}"
+    message = f"{path} cannot be opened: {words.format(directory=directory)}"
     for happens in (a_log_was_rotated_badly, lines_are_lost):
         happens(admin_api)
 
-    assert run("status", admin_api=admin_api).stdout.count(said) == 2, "what is lost, and the old file"
+    assert run("status", admin_api=admin_api).stdout.count(message) == 2, "what is lost, and the old file"
 
 
 def test_full_disk_is_reported(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,9 +60,9 @@ PRIVILEGED = [
 
 def test_privileged_rollouts_need_a_token(admin_api: AdminHarness) -> None:
     for text in PRIVILEGED:
-        answer = admin_api.ask("POST", "/v1/rollouts", {"config": text})
-        assert answer.status == 403, text
-        assert "tokens = " in answer.plain["hint"]
+        response = admin_api.ask("POST", "/v1/rollouts", {"config": text})
+        assert response.status == 403, text
+        assert "tokens = " in response.plain["hint"]
     assert admin_api.instance.store.registry.rollouts == ()
 
 
@@ -125,8 +125,8 @@ def test_a_halted_member_is_backed_up_without_secrets(
     admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     admin_api.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
-    standing = admin_api.instance.cluster.status
-    monkeypatch.setattr(admin_api.instance.cluster, "status", lambda: replace(standing(), state="halted"))
+    status = admin_api.instance.cluster.status
+    monkeypatch.setattr(admin_api.instance.cluster, "status", lambda: replace(status(), state="halted"))
     result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": admin_api.address})
     assert "rollouts were left out" in result.stderr
     assert MARKER not in result.stdout

@@ -49,7 +49,7 @@ def test_workers_receive_the_purge(admin_api: AdminHarness, words: list[str], ro
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "message"),
     [
         ([], "no purge filter was given"),
         (["--route", "nowhere"], "the config has no route nowhere"),
@@ -61,11 +61,11 @@ def test_workers_receive_the_purge(admin_api: AdminHarness, words: list[str], ro
         (["--tag", "é"], "ASCII characters"),
     ],
 )
-def test_purge_that_cannot_match_is_rejected(admin_api: AdminHarness, words: list[str], says: str) -> None:
+def test_purge_that_cannot_match_is_rejected(admin_api: AdminHarness, words: list[str], message: str) -> None:
     result = purge(admin_api, *words)
 
     assert result.exit_code != 0
-    assert says in result.stderr
+    assert message in result.stderr
     assert told(admin_api) == []
 
 

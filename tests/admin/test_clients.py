@@ -47,7 +47,7 @@ def test_client_is_blocked_and_unblocked(admin_api: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "meant"),
+    ("message", "meant"),
     [
         ("203.0.113.7", "203.0.113.7"),
         ("203.0.113.7/32", "203.0.113.7"),
@@ -58,13 +58,13 @@ def test_client_is_blocked_and_unblocked(admin_api: AdminHarness) -> None:
         ("2001:db8::/32", "2001:db8::/32"),
     ],
 )
-def test_blocked_address_is_normalized(admin_api: AdminHarness, said: str, meant: str) -> None:
-    assert run(admin_api, "block", said).exit_code == 0
+def test_blocked_address_is_normalized(admin_api: AdminHarness, message: str, meant: str) -> None:
+    assert run(admin_api, "block", message).exit_code == 0
     assert blocked(admin_api) == {meant: HOUR}
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "message"),
     [
         (["block", "nobody"], "is not a valid IP address or network"),
         (["block", "0.0.0.0/0"], "would block every client"),
@@ -72,11 +72,11 @@ def test_blocked_address_is_normalized(admin_api: AdminHarness, said: str, meant
         (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
     ],
 )
-def test_invalid_block_is_rejected(admin_api: AdminHarness, words: list[str], says: str) -> None:
+def test_invalid_block_is_rejected(admin_api: AdminHarness, words: list[str], message: str) -> None:
     result = run(admin_api, *words)
 
     assert result.exit_code != 0
-    assert says in result.stderr
+    assert message in result.stderr
     assert blocked(admin_api) == {}
 
 
@@ -122,6 +122,6 @@ def test_explain_reports_a_blocked_client(admin_api: AdminHarness) -> None:
     run(admin_api, "block", "198.51.100.0/24")
     question = {"method": "GET", "url": "/", "client": "198.51.100.9"}
 
-    told = admin_api.ask("POST", "/v1/explain", question).plain
-    assert (told["action"], told["status"]) == ("refuse", 403)
-    assert "lb client list" in told["reason"]
+    explanation = admin_api.ask("POST", "/v1/explain", question).plain
+    assert (explanation["action"], explanation["status"]) == ("refuse", 403)
+    assert "lb client list" in explanation["reason"]

@@ -49,27 +49,27 @@ def test_cluster_status_has_the_expected_fields(admin_api: AdminHarness) -> None
 
 
 def test_one_member_reports_the_problems_of_the_others(admin_api: AdminHarness) -> None:
-    group = admin_api.instance.cluster
+    cluster = admin_api.instance.cluster
     for name, alarms in (("b", {"disk-full": "no room on its disk"}), ("c", {})):
-        group.add_fake_member(name)
-        group.members[-1] = replace(group.members[-1], alarms=alarms)
-    group.members[0] = replace(group.members[0], alarms={"log-dropped": "its own"})
-    group.more = {"non_members": {"d": "it was removed"}}
+        cluster.add_fake_member(name)
+        cluster.members[-1] = replace(cluster.members[-1], alarms=alarms)
+    cluster.members[0] = replace(cluster.members[0], alarms={"log-dropped": "its own"})
+    cluster.more = {"non_members": {"d": "it was removed"}}
 
     shown = run("status", admin_api=admin_api).stdout
-    of_group = run("cluster", "status", admin_api=admin_api).stdout
+    cluster_output = run("cluster", "status", admin_api=admin_api).stdout
 
     assert "  b: no room on its disk\n  d: it was removed\n" in shown
     assert "its own" not in shown, "it stands among the alarms of this instance"
-    assert "can tolerate 1 failure, but the disk is full on b\n" in of_group
+    assert "can tolerate 1 failure, but the disk is full on b\n" in cluster_output
     for line in ("a: its own", "b: no room on its disk", "d: it was removed"):
-        assert f"  {line}\n" in of_group
+        assert f"  {line}\n" in cluster_output
 
 
 def test_forming_cluster_lists_the_members_it_waits_for(admin_api: AdminHarness) -> None:
-    group = admin_api.instance.cluster
-    group.members.clear()
-    group.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
+    cluster = admin_api.instance.cluster
+    cluster.members.clear()
+    cluster.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
 
     plain = admin_api.get("/v1/cluster").plain
     status = admin_api.get("/v1/status").plain["cluster"]
@@ -86,16 +86,16 @@ def test_status_reports_the_cluster_and_the_config_source(admin_api: AdminHarnes
     plain = admin_api.get("/v1/status").plain
 
     assert plain["config"]["source"] == str(admin_api.instance.path)
-    group = plain["cluster"]
-    assert (group["role"], group["leader"], group["quorum"]) == ("follower", "", False)
-    assert (group["state"], group["term"], group["revision"]) == ("no-quorum", 3, 2)
+    cluster = plain["cluster"]
+    assert (cluster["role"], cluster["leader"], cluster["quorum"]) == ("follower", "", False)
+    assert (cluster["state"], cluster["term"], cluster["revision"]) == ("no-quorum", 3, 2)
 
 
 @pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster", APP, "/v1/upstreams/nope"])
 def test_every_response_has_revision_and_term(admin_api: AdminHarness, path: str) -> None:
-    answer = admin_api.get(path)
+    response = admin_api.get(path)
 
-    assert (answer.headers["X-Revision"], answer.headers["X-Raft-Term"]) == ("2", "3")
+    assert (response.headers["X-Revision"], response.headers["X-Raft-Term"]) == ("2", "3")
 
 
 def test_metrics_cover_the_cluster(admin_api: AdminHarness) -> None:
@@ -134,11 +134,11 @@ def test_metrics_cover_the_cluster(admin_api: AdminHarness) -> None:
 def test_member_reports_whether_it_is_safe_to_stop(
     admin_api: AdminHarness, live: list[str], dead: list[str], quorum: bool, ok: bool
 ) -> None:
-    group = admin_api.instance.cluster
+    cluster = admin_api.instance.cluster
     for name in live + dead:
-        group.add_fake_member(name, live=name in live)
-    group.add_fake_member("watcher", voter=False)
-    group.quorum = quorum
+        cluster.add_fake_member(name, live=name in live)
+    cluster.add_fake_member("watcher", voter=False)
+    cluster.quorum = quorum
 
     plain = admin_api.get("/v1/cluster/ok-to-stop").plain
 
@@ -156,26 +156,26 @@ def test_unresponsive_voter_counts_as_lost(contacts: list[int], spare: int) -> N
         MemberStatus(f"m{id_}", "", "voter", id_, last_contact_ms=contact)
         for id_, contact in enumerate(contacts)
     )
-    standing = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+    status = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
 
-    assert standing.failure_tolerance == spare
-    assert bool(_describe_unavailable_voters(standing, {})) == (max(contacts) == 9_000)
+    assert status.failure_tolerance == spare
+    assert bool(_describe_unavailable_voters(status, {})) == (max(contacts) == 9_000)
 
 
 def test_reachable_but_stuck_voter_counts_as_lost() -> None:
     members = tuple(MemberStatus(f"m{n}", "", "voter", n, last_contact_ms=1) for n in range(3))
-    standing = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
-    assert standing.failure_tolerance == 1
-    stuck = replace(standing, stuck={"m1": "takes no part"})
+    status = ClusterStatus("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+    assert status.failure_tolerance == 1
+    stuck = replace(status, stuck={"m1": "takes no part"})
     assert stuck.failure_tolerance == 0
     assert _describe_unavailable_voters(stuck, {}) == "m1 takes no part"
 
 
 def test_learner_is_safe_to_stop_if_there_is_a_quorum(admin_api: AdminHarness) -> None:
-    group = admin_api.instance.cluster
-    group.members.clear()
-    group.add_fake_member("b")
-    group.add_fake_member("a", voter=False)
+    cluster = admin_api.instance.cluster
+    cluster.members.clear()
+    cluster.add_fake_member("b")
+    cluster.add_fake_member("a", voter=False)
 
     assert admin_api.get("/v1/cluster/ok-to-stop").plain["ok"] is True
 
@@ -221,9 +221,9 @@ def test_recovery_is_allowed_only_from_the_local_machine(
 ) -> None:
     monkeypatch.setattr(admin_group, "is_local", lambda _: False)
 
-    answer = admin_api.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
+    response = admin_api.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
 
-    assert (answer.status, answer.code) == (403, "forbidden")
+    assert (response.status, response.code) == (403, "forbidden")
     assert admin_api.instance.cluster.called == []
 
 
@@ -242,7 +242,7 @@ def test_local_callers_are_recognized(remote: str, local: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "body", "says"),
+    ("method", "path", "body", "message"),
     [
         ("PUT", "/v1/cluster/members/d", {}, "address"),
         ("PUT", "/v1/cluster/members/d", {"address": 9901}, "address"),
@@ -265,12 +265,12 @@ def test_local_callers_are_recognized(remote: str, local: bool) -> None:
     ],
 )
 def test_invalid_request_is_not_forwarded(
-    admin_api: AdminHarness, method: str, path: str, body: object, says: str
+    admin_api: AdminHarness, method: str, path: str, body: object, message: str
 ) -> None:
-    answer = admin_api.ask(method, path, body)
+    response = admin_api.ask(method, path, body)
 
-    assert (answer.status, answer.code) == (400, "bad-request")
-    assert says in answer.plain["detail"]
+    assert (response.status, response.code) == (400, "bad-request")
+    assert message in response.plain["detail"]
     assert admin_api.instance.cluster.called == []
     assert admin_api.instance.store.registry.revision == 2
 
@@ -291,10 +291,10 @@ def test_cluster_rejection_keeps_its_error_code(
     admin_api.instance.cluster.error = error
 
     for method, path in (("DELETE", "/v1/cluster/members/d"), ("POST", "/v1/cluster/transfer-leader")):
-        answer = admin_api.ask(method, path)
+        response = admin_api.ask(method, path)
 
-        assert (answer.status, answer.code) == (status, code)
-        assert answer.headers.get("Retry-After") == ("1" if status == 503 else None)
+        assert (response.status, response.code) == (status, code)
+        assert response.headers.get("Retry-After") == ("1" if status == 503 else None)
 
 
 def test_unresponsive_cluster_times_out(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -313,10 +313,10 @@ def test_backup_is_restored_in_one_revision(trusted: AdminHarness) -> None:
     trusted.ask("PATCH", FIRST, {"weight": 7})
     trusted.ask("PUT", f"{APP}/backends/127.0.0.1:9009")
 
-    answer = trusted.ask("POST", "/v1/cluster/restore?note=oops", kept.plain)
+    response = trusted.ask("POST", "/v1/cluster/restore?note=oops", kept.plain)
 
-    assert answer.status == 200
-    assert answer.plain["revision"] > 1_000_000
+    assert response.status == 200
+    assert response.plain["revision"] > 1_000_000
     shown = trusted.get(APP).plain["backends"]
     assert [(each["address"], each["weight"]) for each in shown] == [
         ("127.0.0.1:9001", 1),
@@ -337,8 +337,8 @@ def test_a_backup_may_be_larger_than_other_bodies(
     assert trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed).status == 200
     assert trusted.ask("POST", "/v1/cluster/transfer-leader", data=padded, **typed).code == "too-large"
     monkeypatch.setattr(admin_group, "RESTORE_BYTES_MAX", len(kept))
-    answer = trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed)
-    assert (answer.status, answer.code) == (413, "too-large")
+    response = trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed)
+    assert (response.status, response.code) == (413, "too-large")
 
 
 @pytest.mark.parametrize("data", [b"not json", b"[1]", b"[" * 100_000, b'{"id":'])
@@ -366,9 +366,9 @@ def test_a_restore_that_is_not_json_changes_nothing(admin_api: AdminHarness, dat
 def test_bad_input_changes_nothing(
     admin_api: AdminHarness, path: str, data: bytes, status: int, code: str
 ) -> None:
-    answer = admin_api.ask("PUT", path, data=data, Content_Type="application/json")
+    response = admin_api.ask("PUT", path, data=data, Content_Type="application/json")
 
-    assert (answer.status, answer.code) == (status, code)
+    assert (response.status, response.code) == (status, code)
     assert admin_api.instance.store.registry.revision == 2
 
 
@@ -381,7 +381,7 @@ def test_a_body_that_never_ends_is_cut_off(admin_api: AdminHarness, monkeypatch:
 
     with socket.create_connection(("127.0.0.1", admin_api.port), timeout=10) as client:
         client.sendall(head)
-        answer = client.recv(65536)
+        response = client.recv(65536)
 
-    assert answer.startswith(b"HTTP/1.1 408")
-    assert json.loads(answer.partition(b"\r\n\r\n")[2])["code"] == "request-timeout"
+    assert response.startswith(b"HTTP/1.1 408")
+    assert json.loads(response.partition(b"\r\n\r\n")[2])["code"] == "request-timeout"

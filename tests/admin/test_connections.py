@@ -43,10 +43,10 @@ async def test_connection_during_shutdown_is_served_or_closed(
         server.pre_shutdown()
         await server.shutdown(1.0)
         try:
-            answer = await asyncio.wait_for(loop.sock_recv(client, 1000), 30)
+            response = await asyncio.wait_for(loop.sock_recv(client, 1000), 30)
         except ConnectionResetError:
-            answer = b""
-    assert not answer or answer.startswith(b"HTTP/1.1 200 ")
+            response = b""
+    assert not response or response.startswith(b"HTTP/1.1 200 ")
     assert not caplog.records
 
 

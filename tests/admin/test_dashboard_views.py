@@ -186,8 +186,8 @@ def test_error_response_of_a_backend_is_not_called_ok(view: View, fake: SampleAd
 
 
 def test_charts_start_at_their_first_data_point(view: View, fake: SampleAdmin) -> None:
-    told = dashboard_fixture.history()
-    fake.says("GET /v1/traffic", told | {"points": told["points"][-1:]})
+    history = dashboard_fixture.history()
+    fake.says("GET /v1/traffic", history | {"points": history["points"][-1:]})
     view.open()
 
     for shape in ("#by-class polygon >> nth=0", "#times polyline >> nth=0"):
@@ -273,7 +273,7 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
 
 
 @pytest.mark.parametrize(
-    ("more", "says"),
+    ("more", "message"),
     [
         (
             {"state": "no-quorum", "quorum": False, "leader": "", "age_s": 75.0},
@@ -287,14 +287,14 @@ def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> 
     ],
 )
 def test_unhealthy_cluster_is_shown_prominently(
-    view: View, fake: SampleAdmin, more: JsonDict, says: str
+    view: View, fake: SampleAdmin, more: JsonDict, message: str
 ) -> None:
     fake.says("GET /v1/overview", with_group(**more))
 
     view.open("cluster")
 
-    view.expect_text("#trouble", says)
-    view.expect_text("#cluster-state", says)
+    view.expect_text("#trouble", message)
+    view.expect_text("#cluster-state", message)
     expect(view.tab.locator("#members button:visible")).to_have_count(0)
     fake.says("GET /v1/overview", dashboard_fixture.overview())
     expect(view.tab.locator("#trouble")).to_be_hidden(timeout=WAIT_TIMEOUT_MS)
@@ -512,9 +512,9 @@ def test_missed_events_are_reported(view: View, fake: SampleAdmin) -> None:
 
 
 def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: SampleAdmin) -> None:
-    said = {"code": "unauthorized", "detail": "a token is needed", "status": 401}
-    fake.says("GET /v1/session", said, status=401)
-    fake.says("GET /v1/overview", said, status=401)
+    problem = {"code": "unauthorized", "detail": "a token is needed", "status": 401}
+    fake.says("GET /v1/session", problem, status=401)
+    fake.says("GET /v1/overview", problem, status=401)
     fake.refuses("POST /v1/session", 401, "unauthorized", "that token is not valid")
     view.open()
 
@@ -537,7 +537,7 @@ def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: Sample
     expect(view.tab.locator("#session")).to_be_hidden()
     assert "k-1" in {each.headers.get("X-Session-Key") for each in fake.asked}
 
-    fake.says("GET /v1/overview", said, status=401)
+    fake.says("GET /v1/overview", problem, status=401)
     view.expect_text("#session-trouble", "a token is needed")
     assert [text for text in view.errors if "401" not in text] == []
 

@@ -233,36 +233,36 @@ def test_all_readers_see_the_same_events(admin_api: AdminHarness) -> None:
 def test_revisions_before_this_controller_are_compacted(admin_api: AdminHarness, wanted: str) -> None:
     write(admin_api, 2)
 
-    answer = admin_api.get(f"/v1/events{wanted}")
+    response = admin_api.get(f"/v1/events{wanted}")
 
-    assert (answer.status, answer.code) == (410, "compacted")
-    plain = answer.plain
+    assert (response.status, response.code) == (410, "compacted")
+    plain = response.plain
     assert (plain["compact_revision"], plain["current_revision"], plain["oldest_revision"]) == (2, 3, 3)
 
 
 def test_reader_ahead_of_the_registry_gets_an_error(admin_api: AdminHarness) -> None:
-    answer = admin_api.get("/v1/events", Last_Event_ID="40")
+    response = admin_api.get("/v1/events", Last_Event_ID="40")
 
-    assert (answer.status, answer.code) == (410, "compacted")
-    assert (answer.plain["compact_revision"], answer.plain["current_revision"]) == (2, 2)
+    assert (response.status, response.code) == (410, "compacted")
+    assert (response.plain["compact_revision"], response.plain["current_revision"]) == (2, 2)
     assert admin_api.instance.cluster.called == [("confirm",)], "another member may have a newer revision"
 
 
 def test_reader_ahead_of_a_lagging_member_gets_later_events(
     admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    group, store = admin_api.instance.cluster, admin_api.instance.memory_store
+    cluster, store = admin_api.instance.cluster, admin_api.instance.memory_store
 
     async def catch_up() -> None:
         by = Actor(member="a")
         put = PutBackend(upstream="app", by=by, at=1.0, key="127.0.0.1:9009")
         await store.propose(put)
 
-    monkeypatch.setattr(group, "read_barrier", catch_up)
+    monkeypatch.setattr(cluster, "read_barrier", catch_up)
 
     with Stream(admin_api, Last_Event_ID="3") as stream:
         assert stream.event().plain == {"revision": 3, "from": 4}
-    group.error = NoQuorum("nobody leads")
+    cluster.error = NoQuorum("nobody leads")
     monkeypatch.undo()
     assert admin_api.get("/v1/events", Last_Event_ID="40").code == "no-quorum"
 
@@ -378,8 +378,8 @@ def test_slow_reader_is_disconnected_and_can_resume(
     monkeypatch.setattr(events, "LAG_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(events, "CLOSE_TIMEOUT_S", 0.05)
     keys = [f"10.0.{number // 250}.{number % 250 + 1}:80" for number in range(1000)]
-    said = tuple(FileBackend(key) for key in keys)
-    admin_api.propose(SyncFile(upstream="app", by=Actor(), at=1.0, declared=said))
+    backends = tuple(FileBackend(key) for key in keys)
+    admin_api.propose(SyncFile(upstream="app", by=Actor(), at=1.0, declared=backends))
     with clogged(admin_api) as slow, Stream(admin_api) as quick:
         quick.event()
         written = 3
@@ -408,8 +408,8 @@ def test_number_of_streams_is_limited(admin_api: AdminHarness, monkeypatch: pyte
     monkeypatch.setattr(events, "WATCHERS_MAX", 1)
     with Stream(admin_api) as first:
         first.event()
-        answer = admin_api.get("/v1/events")
-        assert (answer.status, answer.code) == (503, "busy")
+        response = admin_api.get("/v1/events")
+        assert (response.status, response.code) == (503, "busy")
     deadline = monotonic() + WAIT_TIMEOUT_S
     while admin_api.run(watchers(admin_api)):
         # A disconnected reader is detected on the next write.

@@ -12,7 +12,7 @@ from lb.model import Files, Listener, Respond, Route, WorkerConfig
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "upstream", "status", "said"),
+    ("method", "path", "upstream", "status", "expected"),
     [
         ("GET", "/s/a.css", None, 200, "contains a.css"),
         ("GET", "/s/", None, 404, "index.html: no such file"),
@@ -27,7 +27,7 @@ from lb.model import Files, Listener, Respond, Route, WorkerConfig
     ],
 )
 def test_explain_reflects_the_contents_of_the_directory(
-    tmp_path: Path, method: str, path: str, upstream: str | None, status: int | None, said: str
+    tmp_path: Path, method: str, path: str, upstream: str | None, status: int | None, expected: str
 ) -> None:
     (tmp_path / "a.css").write_text("a")
     (tmp_path / "about.html").write_text("b")
@@ -47,7 +47,7 @@ def test_explain_reflects_the_contents_of_the_directory(
         "status": None,
     }
 
-    told = asyncio.run(add_static_file_explanation(plain, plans, lambda _: []))
+    explanation = asyncio.run(add_static_file_explanation(plain, plans, lambda _: []))
 
-    assert told["status"] == status
-    assert said in told["reason"]
+    assert explanation["status"] == status
+    assert expected in explanation["reason"]

@@ -64,11 +64,11 @@ def test_every_view_reports_the_same_failures(admin_api: AdminHarness) -> None:
         labels = dict(zip(LABELS, ("u", "b", *TIMEOUT), strict=True))
         meters.view[meters.counter("lb_failures_total", **labels)] += 1
 
-    told = admin_api.get("/v1/status").plain["traffic"]["failures"]
+    failures = admin_api.get("/v1/status").plain["traffic"]["failures"]
 
-    assert told == "2 of 2 recent requests failed: 2 backend_timeout, all at b (2 of its 2)"
-    assert admin_api.get("/v1/overview").plain["traffic"]["failures"] == told
-    assert told in run("status", admin_api=admin_api).stdout
+    assert failures == "2 of 2 recent requests failed: 2 backend_timeout, all at b (2 of its 2)"
+    assert admin_api.get("/v1/overview").plain["traffic"]["failures"] == failures
+    assert failures in run("status", admin_api=admin_api).stdout
 
 
 @pytest.mark.parametrize(

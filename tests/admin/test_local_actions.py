@@ -13,14 +13,14 @@ BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9001"
 
 
 def test_forcing_is_reported_and_needs_no_registry_write(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
-    assert answer.status == 200
-    assert answer.plain == {
+    response = admin_api.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
+    assert response.status == 200
+    assert response.plain == {
         "upstream": "app", "backend": "127.0.0.1:9001", "forced": "down", "member": "a",
     }  # fmt: skip
     assert admin_api.ask("GET", BACKEND).plain["forced"] == "down"
-    said = [{"upstream": "app", "backend": "127.0.0.1:9001", "to": "down"}]
-    assert admin_api.ask("GET", "/v1/status").plain["forced"] == said
+    expected = [{"upstream": "app", "backend": "127.0.0.1:9001", "to": "down"}]
+    assert admin_api.ask("GET", "/v1/status").plain["forced"] == expected
     assert 'lb_backend_forced{backend="127.0.0.1:9001",to="down",upstream="app"} 1.0' in (
         admin_api.ask("GET", "/metrics").body.decode()
     )

@@ -95,11 +95,11 @@ def test_lock_is_acquired_shown_renewed_and_released(admin_api: AdminHarness) ->
 def test_second_caller_learns_the_lock_holder(admin_api: AdminHarness) -> None:
     token = take(admin_api, "one").plain["token"]
 
-    answer = take(admin_api, "two")
+    response = take(admin_api, "two")
 
-    assert (answer.status, answer.code) == (409, "lock-held")
-    assert answer.plain["holder"]["owner"] == "one"
-    assert answer.plain["holder"]["token"] == token
+    assert (response.status, response.code) == (409, "lock-held")
+    assert response.plain["holder"]["owner"] == "one"
+    assert response.plain["holder"]["token"] == token
 
 
 def test_an_old_token_neither_renews_nor_releases(admin_api: AdminHarness) -> None:
@@ -119,10 +119,10 @@ def test_waiters_are_served_in_order(admin_api: AdminHarness) -> None:
     waiters = [Waiter(admin_api, "second"), Waiter(admin_api, "third")]
     for name, waiter in zip(("second", "third"), waiters, strict=True):
         admin_api.ask("DELETE", f"{LOCK}?token={token}")
-        answer = waiter.wait()
-        assert (waiter.status, answer["owner"]) == (201, name)
-        assert answer["token"] > token
-        token = answer["token"]
+        response = waiter.wait()
+        assert (waiter.status, response["owner"]) == (201, name)
+        assert response["token"] > token
+        token = response["token"]
         assert ("renew-lock", "nightly", token) in admin_api.instance.cluster.called, "asked after the wait"
 
 
@@ -158,10 +158,10 @@ async def waits_of(admin_api: AdminHarness) -> int:
 def test_wait_times_out(admin_api: AdminHarness) -> None:
     take(admin_api, "first")
 
-    answer = take(admin_api, "second", "?wait=50ms")
+    response = take(admin_api, "second", "?wait=50ms")
 
-    assert (answer.status, answer.code) == (409, "lock-held")
-    assert answer.plain["holder"]["owner"] == "first"
+    assert (response.status, response.code) == (409, "lock-held")
+    assert response.plain["holder"]["owner"] == "first"
     assert waiting(admin_api) == []
 
 
@@ -182,9 +182,9 @@ def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(admin_api: 
     admin_api.instance.cluster.call_leader = ends_first  # type: ignore[assignment]
     admin_api.ask("DELETE", f"{LOCK}?token={token}")
 
-    answer = waiter.wait()
-    assert (waiter.status, answer["owner"]) == (201, "second")
-    assert answer["token"] == admin_api.get(LOCK).plain["token"] > missed[0]
+    response = waiter.wait()
+    assert (waiter.status, response["owner"]) == (201, "second")
+    assert response["token"] == admin_api.get(LOCK).plain["token"] > missed[0]
 
 
 def test_queued_client_retrying_without_a_wait_is_rejected(admin_api: AdminHarness) -> None:
@@ -218,7 +218,7 @@ def test_repeated_request_reflects_the_current_lock_state(admin_api: AdminHarnes
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "says"),
+    ("path", "body", "message"),
     [
         ("/v1/locks/" + "n" * 10_000, {"owner": "a"}, "valid lock name"),
         (LOCK, {"ttl": "30s"}, "owner"),
@@ -232,12 +232,12 @@ def test_repeated_request_reflects_the_current_lock_state(admin_api: AdminHarnes
     ],
 )
 def test_invalid_lock_request_is_rejected(
-    admin_api: AdminHarness, path: str, body: dict[str, Any], says: str
+    admin_api: AdminHarness, path: str, body: dict[str, Any], message: str
 ) -> None:
-    answer = admin_api.ask("PUT", path, body)
+    response = admin_api.ask("PUT", path, body)
 
-    assert answer.status == 400
-    assert says in answer.plain["detail"]
+    assert response.status == 400
+    assert message in response.plain["detail"]
     assert admin_api.instance.store.registry.locks == {}
 
 

@@ -247,8 +247,8 @@ def test_repeated_registration_keeps_operator_changes(admin_api: AdminHarness) -
 
     again = admin_api.ask("PUT", leased, {"ttl": "15s"})
 
-    told = again.plain["backend"]
-    assert (again.status, told["weight"], told["labels"]) == (200, 0, {"rack": "7"})
+    backend = again.plain["backend"]
+    assert (again.status, backend["weight"], backend["labels"]) == (200, 0, {"rack": "7"})
     assert admin_api.ask("PUT", leased, {"ttl": "15s", "weight": 3}).plain["backend"]["labels"] == {}
     admin_api.ask("DELETE", leased)
     assert admin_api.ask("PUT", leased, {"ttl": "15s"}).status == 201

@@ -35,20 +35,20 @@ def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) ->
     admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
     admin_api.set_health("app", "127.0.0.1:9002", Health.UNHEALTHY, "refused")
 
-    told = admin_api.get("/v1/overview").plain
+    overview = admin_api.get("/v1/overview").plain
 
-    app = next(each for each in told["upstreams"] if each["name"] == "app")
+    app = next(each for each in overview["upstreams"] if each["name"] == "app")
     assert (app["usable"], app["total"]) == (1, 2)
     assert app["backends"][1]["check"] == {"ok": False, "reason": "refused"}
-    assert [each["name"] for each in told["listeners"]] == ["web"]
-    assert {each["name"]: each["to"] for each in told["routes"]}["images"] == ["images"]
+    assert [each["name"] for each in overview["listeners"]] == ["web"]
+    assert {each["name"]: each["to"] for each in overview["routes"]}["images"] == ["images"]
     # The sample data of the browser tests matches the real response.
     staged = dashboard_fixture.overview()
-    assert staged.keys() <= told.keys()
+    assert staged.keys() <= overview.keys()
     assert staged["upstreams"][0].keys() <= app.keys()
     assert staged["upstreams"][0]["backends"][0].keys() <= app["backends"][0].keys()
     for part in ("traffic", "listeners", "routes"):
-        one, other = (each[part] if part == "traffic" else each[part][0] for each in (told, staged))
+        one, other = (each[part] if part == "traffic" else each[part][0] for each in (overview, staged))
         assert other.keys() <= one.keys(), part
     summary = admin_api.get("/v1/overview?view=cluster").plain["members"]["a"]
     assert dashboard_fixture.instances()["members"]["lb-1"].keys() <= summary.keys()
@@ -153,29 +153,29 @@ def test_responses_are_built_one_at_a_time_despite_changes(
 
     monkeypatch.setattr(OverviewHandlers, "_render_overview", slow)
     with ThreadPoolExecutor(8) as pool:
-        answers = [pool.submit(admin_api.get, "/v1/overview")]
+        responses = [pool.submit(admin_api.get, "/v1/overview")]
         assert begun.acquire(timeout=60)
         for weight in range(2, 6):
             admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": weight})
-            answers.append(pool.submit(admin_api.get, "/v1/overview"))
+            responses.append(pool.submit(admin_api.get, "/v1/overview"))
         admin_api.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"weight": 9})
         assert len(at_once) == 1
         resume.set()
-        told = [each.result().plain["upstreams"][0]["backends"][0]["weight"] for each in answers]
+        weights = [each.result().plain["upstreams"][0]["backends"][0]["weight"] for each in responses]
 
-    assert told == [9] * 5
+    assert weights == [9] * 5
 
 
 def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
     def made(took: float) -> CachedResponse:
-        answer = CachedResponse()
-        answer.task = Future()  # type: ignore[assignment]
-        assert answer.is_fresh(1.0, "new"), "it will have that"
-        answer.mark_started(1.0, "old")
-        assert (answer.is_fresh(1.0, "old"), answer.is_fresh(1.0, "new")) == (True, False)
-        answer.task.set_result("")
-        answer.build_s = took
-        return answer
+        response = CachedResponse()
+        response.task = Future()  # type: ignore[assignment]
+        assert response.is_fresh(1.0, "new"), "it will have that"
+        response.mark_started(1.0, "old")
+        assert (response.is_fresh(1.0, "old"), response.is_fresh(1.0, "new")) == (True, False)
+        response.task.set_result("")
+        response.build_s = took
+        return response
 
     short, long = made(0.01), made(1.0)
     assert not short.is_fresh(1.02, "new")
@@ -234,10 +234,10 @@ def test_concurrent_scrapes_share_a_response(
     monkeypatch.setattr(metrics, "render_metrics", slow)
     monkeypatch.setattr(metrics, "wants_openmetrics", asked)
     with ThreadPoolExecutor(5) as pool:
-        answers = [pool.submit(admin_api.get, "/metrics") for _ in range(5)]
-        assert all(come.acquire(timeout=60) for _ in answers)
+        responses = [pool.submit(admin_api.get, "/metrics") for _ in range(5)]
+        assert all(come.acquire(timeout=60) for _ in responses)
         resume.set()
-        assert {each.result().body for each in answers} == {texts[0][0]}
+        assert {each.result().body for each in responses} == {texts[0][0]}
 
     assert len(texts) == 1
 

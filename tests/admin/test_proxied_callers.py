@@ -27,9 +27,9 @@ def test_admin_without_tokens_rejects_proxied_requests(tmp_path: Path, unix: boo
         ):
             for path in ("/v1/status", "/v1/cluster/backup", "/metrics", "/v1/events", "/v1/session"):
                 fields: dict[str, Any] = {field: "1.1 somebody"}
-                answer = admin_api.get(path, **fields)
-                assert (answer.status, answer.code) == (401, "unauthorized"), (field, path)
-                assert "proxy" in answer.plain["detail"]
+                response = admin_api.get(path, **fields)
+                assert (response.status, response.code) == (401, "unauthorized"), (field, path)
+                assert "proxy" in response.plain["detail"]
         assert admin_api.ask("PUT", "/v1/upstreams/app/backends/10.0.0.9:80", {}, Via="x").status == 401
         assert admin_api.ask("POST", "/v1/session", {}, Via="x").status == 401
 

@@ -30,9 +30,9 @@ def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:
 def test_zero_ttl_is_rejected_in_every_spelling(admin_api: AdminHarness, ttl: object) -> None:
     before = admin_api.instance.store.registry
 
-    answer = admin_api.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
+    response = admin_api.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
 
-    assert answer.status in (400, 403)
+    assert response.status in (400, 403)
     assert admin_api.instance.store.registry is before
 
 
@@ -59,9 +59,9 @@ def test_address_rejection_does_not_reveal_what_a_name_resolves_to(admin_api: Ad
 
 
 def test_response_has_only_the_submitted_fields_and_the_expiry(admin_api: AdminHarness) -> None:
-    said: dict[str, Any] = {"ttl": "15s", "weight": 2, "labels": {"rack": "7"}}
+    body: dict[str, Any] = {"ttl": "15s", "weight": 2, "labels": {"rack": "7"}}
 
-    put = admin_api.ask("PUT", BACKEND, said, **MINE).plain
+    put = admin_api.ask("PUT", BACKEND, body, **MINE).plain
     renewed = admin_api.ask("POST", f"{BACKEND}/renew", **MINE).plain
 
     backend = put.pop("backend")

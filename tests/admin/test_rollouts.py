@@ -21,9 +21,9 @@ def offer(admin_api: AdminHarness, config: object = CONFIG, **more: Any) -> Admi
 
 
 def test_config_is_rolled_out_shown_and_rolled_back(admin_api: AdminHarness) -> None:
-    answer = offer(admin_api, confirm_within="5m")
-    assert answer.status == 201
-    rollout = answer.plain
+    response = offer(admin_api, confirm_within="5m")
+    assert response.status == 201
+    rollout = response.plain
     assert (rollout["state"], rollout["skipped_sections"]) == ("unconfirmed", ["admin"])
     assert rollout["votes"] == {"a": {"vote": "yes"}, "b": {"vote": "yes"}}
     assert rollout["confirm_by"] == 1.0 + 300
@@ -44,17 +44,17 @@ def test_per_instance_settings_are_not_rolled_out(admin_api: AdminHarness) -> No
 
 def test_one_veto_rejects_the_rollout_with_a_reason(admin_api: AdminHarness) -> None:
     admin_api.instance.rollouts.no = "new.toml:4:8: web.pem: no such file"
-    answer = offer(admin_api)
-    assert answer.code == "rollout-aborted"
-    assert answer.plain["detail"].startswith("nothing was changed: b: new.toml:4:8: web.pem")
-    assert answer.plain["rollout"]["votes"]["b"]["vote"] == "no"
+    response = offer(admin_api)
+    assert response.code == "rollout-aborted"
+    assert response.plain["detail"].startswith("nothing was changed: b: new.toml:4:8: web.pem")
+    assert response.plain["rollout"]["votes"]["b"]["vote"] == "no"
 
 
 def test_concurrent_rollout_is_rejected(admin_api: AdminHarness) -> None:
     first = offer(admin_api, confirm_within="5m").plain
-    answer = offer(admin_api)
-    assert answer.code == "rollout-in-progress"
-    assert f"rollout {first['id']} (new.toml, by a)" in answer.plain["detail"]
+    response = offer(admin_api)
+    assert response.code == "rollout-in-progress"
+    assert f"rollout {first['id']} (new.toml, by a)" in response.plain["detail"]
 
 
 @pytest.mark.parametrize(

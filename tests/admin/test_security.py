@@ -198,21 +198,21 @@ def test_server_enforces_the_permission_table(admin_api: AdminHarness, method: s
 
 
 def test_missing_token_is_401_with_a_hint(admin_api: AdminHarness) -> None:
-    answer = admin_api.get("/v1/status")
+    response = admin_api.get("/v1/status")
 
-    assert (answer.status, answer.code) == (401, "unauthorized")
-    assert answer.headers["WWW-Authenticate"].startswith("Bearer")
-    assert "LB_TOKEN" in answer.plain["hint"]
+    assert (response.status, response.code) == (401, "unauthorized")
+    assert response.headers["WWW-Authenticate"].startswith("Bearer")
+    assert "LB_TOKEN" in response.plain["hint"]
 
 
 @pytest.mark.parametrize(
     "header", ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", f"Bearer {TOKENS['admin']}x", "Bearer é"]
 )
 def test_a_wrong_token_is_401(admin_api: AdminHarness, header: str) -> None:
-    answer = admin_api.get("/v1/status", Authorization=header)
+    response = admin_api.get("/v1/status", Authorization=header)
 
-    assert (answer.status, answer.code) == (401, "unauthorized")
-    assert TOKENS["admin"] not in answer.body.decode()
+    assert (response.status, response.code) == (401, "unauthorized")
+    assert TOKENS["admin"] not in response.body.decode()
 
 
 def test_unauthenticated_callers_cannot_tell_what_exists(admin_api: AdminHarness) -> None:
@@ -229,10 +229,10 @@ def test_dashboard_assets_need_no_token(admin_api: AdminHarness) -> None:
 
 
 def test_operation_outside_the_role_is_403(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
+    response = admin_api.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
 
-    assert (answer.status, answer.code) == (403, "insufficient-role")
-    assert "read" in answer.plain["detail"]
+    assert (response.status, response.code) == (403, "insufficient-role")
+    assert "read" in response.plain["detail"]
     assert admin_api.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
@@ -327,18 +327,18 @@ def test_register_token_is_denied_other_operations(
     lease(admin_api)
     before = admin_api.instance.store.registry
 
-    answer = admin_api.ask(method, path, body, **bearer("register"))
+    response = admin_api.ask(method, path, body, **bearer("register"))
 
-    assert (answer.status, answer.code) == (403, "insufficient-role")
-    assert words in answer.plain["detail"]
+    assert (response.status, response.code) == (403, "insufficient-role")
+    assert words in response.plain["detail"]
     assert admin_api.instance.store.registry is before
 
 
 def test_another_spelling_of_an_address_is_the_same_backend(admin_api: AdminHarness) -> None:
     for spelling in ("127.0.0.1:09001", "127.0.0.1%3A9001"):
         path = f"{APP}/backends/{spelling}"
-        answer = admin_api.ask("PUT", path, {"ttl": "15s"}, **bearer("register"))
-        assert answer.status in (400, 403)
+        response = admin_api.ask("PUT", path, {"ttl": "15s"}, **bearer("register"))
+        assert response.status in (400, 403)
     assert admin_api.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].ttl is None
 
 
@@ -355,11 +355,11 @@ plain = st.recursive(
 FIELDS = ["address", "weight", "state", "ttl", "labels", "backup", "name", "backends", "method"]
 
 
-def sound(answer: AdminResponse) -> bool:
+def sound(response: AdminResponse) -> bool:
     """Whether a response is a success or a well-formed problem that is not an internal error."""
-    if answer.status < 400:
+    if response.status < 400:
         return True
-    return answer.status != 500 and bool(answer.code)
+    return response.status != 500 and bool(response.code)
 
 
 @hostile
@@ -380,17 +380,17 @@ def test_any_bytes_get_a_valid_response(
     admin_api: AdminHarness, operation: tuple[str, str], data: bytes
 ) -> None:
     method, path = operation
-    answer = admin_api.ask(
+    response = admin_api.ask(
         method, concrete(path), data=data, Content_Type="application/json", **bearer("admin")
     )
-    assert sound(answer)
+    assert sound(response)
 
 
 @hostile
 @given(segment=st.text(min_size=1, max_size=60), query=printable)
 def test_any_path_gets_a_valid_response(admin_api: AdminHarness, segment: str, query: str) -> None:
-    quoted = "".join(f"%{octet:02X}" for octet in segment.encode("utf-8", "surrogatepass"))
-    query = "".join(f"%{octet:02X}" for octet in query.encode())
+    quoted = "".join(f"%{byte:02X}" for byte in segment.encode("utf-8", "surrogatepass"))
+    query = "".join(f"%{byte:02X}" for byte in query.encode())
     for method in ("GET", "PUT", "DELETE"):
         path = f"{APP}/backends/{quoted}?note={query}"
         assert sound(admin_api.ask(method, path, **bearer("admin")))
@@ -410,7 +410,7 @@ def test_any_authorization_is_401_or_400(admin_api: AdminHarness, header: bytes)
 
 
 def test_a_body_that_is_too_large_is_413(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask(
+    response = admin_api.ask(
         "PUT",
         LEASED,
         data=b" " * (middleware.BODY_BYTES_MAX + 1),
@@ -418,7 +418,7 @@ def test_a_body_that_is_too_large_is_413(admin_api: AdminHarness) -> None:
         **bearer("register"),
     )
 
-    assert (answer.status, answer.code) == (413, "too-large")
+    assert (response.status, response.code) == (413, "too-large")
 
 
 def test_a_body_that_is_too_slow_is_408(admin_api: AdminHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -451,9 +451,9 @@ def test_forged_browser_requests_are_rejected(
     """This holds even with a valid token, because a page may have obtained a session."""
     named = {"Content_Type": "application/json", **headers, **bearer("admin")}
 
-    answer = admin_api.ask("PATCH", FIRST, data=b'{"weight": 9}', **named)
+    response = admin_api.ask("PATCH", FIRST, data=b'{"weight": 9}', **named)
 
-    assert (answer.status, answer.code) == (status, code)
+    assert (response.status, response.code) == (status, code)
     assert admin_api.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 

@@ -51,12 +51,12 @@ def test_caller_with_many_wrong_tokens_is_locked_out(admin_api: AdminHarness) ->
 
 def test_recently_authenticated_caller_is_exempt_from_the_lockout(admin_api: AdminHarness) -> None:
     assert admin_api.get("/v1/status", **bearer("read")).status == 200
-    said = [
+    messages = [
         admin_api.get("/v1/status", Authorization=f"Bearer guess-{guess}").status
         for guess in range(INVALID_TOKENS_MAX + 1)
     ]
 
-    assert said[-1] == 429
+    assert messages[-1] == 429
     assert admin_api.get("/v1/status", **bearer("read")).status == 200
     assert admin_api.get("/v1/status", **bearer("write")).status == 429, (
         "the token is not known from this address"
@@ -123,28 +123,28 @@ def test_failed_attempts_are_logged_once_a_minute(caplog: pytest.LogCaptureFixtu
 # --- Sessions ---------------------------------------------------------------------------------
 
 
-def cookie_of(answer: AdminResponse) -> str:
-    found = str(answer.headers["Set-Cookie"]).partition(";")[0]
+def cookie_of(response: AdminResponse) -> str:
+    found = str(response.headers["Set-Cookie"]).partition(";")[0]
     assert found.startswith(f"{COOKIE}_")
     return found
 
 
 def sign_in(admin_api: AdminHarness, role: str) -> dict[str, Any]:
     """Return the headers that the dashboard sends after signing in."""
-    answer = admin_api.ask("POST", "/v1/session", {"token": TOKENS[role]})
-    return {"Cookie": cookie_of(answer), KEY_HEADER: answer.plain["key"]}
+    response = admin_api.ask("POST", "/v1/session", {"token": TOKENS[role]})
+    return {"Cookie": cookie_of(response), KEY_HEADER: response.plain["key"]}
 
 
 def test_browser_exchanges_its_token_for_a_cookie(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("POST", "/v1/session", {"token": TOKENS["write"]})
-    session = {"Cookie": cookie_of(answer), KEY_HEADER: answer.plain["key"]}
-    attributes = {each.strip() for each in answer.headers["Set-Cookie"].split(";")[1:]}
+    response = admin_api.ask("POST", "/v1/session", {"token": TOKENS["write"]})
+    session = {"Cookie": cookie_of(response), KEY_HEADER: response.plain["key"]}
+    attributes = {each.strip() for each in response.headers["Set-Cookie"].split(";")[1:]}
 
     who = {"name": "write", "role": "write", "ttl": int(SESSION_TTL_S)}
-    assert answer.plain == {**who, "key": session[KEY_HEADER]}
+    assert response.plain == {**who, "key": session[KEY_HEADER]}
     assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= attributes
     assert "Secure" not in attributes  # This listener has no TLS.
-    assert TOKENS["write"] not in str(answer.headers)
+    assert TOKENS["write"] not in str(response.headers)
     assert admin_api.get("/v1/status", **session).status == 200
     assert admin_api.ask("PATCH", FIRST, {"weight": 2}, **session).status == 200
     assert author_of(admin_api)["token"] == "write"
@@ -208,25 +208,25 @@ def test_session_has_the_rights_of_its_token(admin_api: AdminHarness) -> None:
 def test_cross_site_page_cannot_use_the_cookie(admin_api: AdminHarness) -> None:
     session = sign_in(admin_api, "admin")
 
-    answer = admin_api.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
+    response = admin_api.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
 
-    assert (answer.status, answer.code) == (403, "origin-not-allowed")
+    assert (response.status, response.code) == (403, "origin-not-allowed")
 
 
 @pytest.mark.parametrize("body", [{}, {"token": ""}, {"token": 7}, {"token": "wrong"}])
 def test_no_session_without_a_token(admin_api: AdminHarness, body: object) -> None:
-    answer = admin_api.ask("POST", "/v1/session", body)
+    response = admin_api.ask("POST", "/v1/session", body)
 
-    assert (answer.status, answer.code) == (401, "unauthorized")
-    assert "Set-Cookie" not in answer.headers
+    assert (response.status, response.code) == (401, "unauthorized")
+    assert "Set-Cookie" not in response.headers
 
 
 def test_no_cookie_is_set_if_no_token_is_required(tmp_path: Path) -> None:
     with AdminHarness(tmp_path) as open_admin_api:
-        answer = open_admin_api.ask("POST", "/v1/session", {})
+        response = open_admin_api.ask("POST", "/v1/session", {})
 
-    assert answer.plain == {"name": "", "role": "admin", "ttl": None}
-    assert "Set-Cookie" not in answer.headers
+    assert response.plain == {"name": "", "role": "admin", "ttl": None}
+    assert "Set-Cookie" not in response.headers
 
 
 def test_sessions_are_limited_and_expire() -> None:

@@ -107,7 +107,7 @@ def test_split_update_is_conditional_on_the_version_read(admin_api: AdminHarness
 
 
 @pytest.mark.parametrize(
-    ("words", "status", "says"),
+    ("words", "status", "message"),
     [
         (["set", "images", "app=50%", "images=49%"], 2, "the percentages add up to 99%"),
         (["set", "images", "app=100"], 2, "is not a percentage"),
@@ -121,8 +121,10 @@ def test_split_update_is_conditional_on_the_version_read(admin_api: AdminHarness
         (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
     ],
 )
-def test_invalid_split_is_rejected(admin_api: AdminHarness, words: list[str], status: int, says: str) -> None:
+def test_invalid_split_is_rejected(
+    admin_api: AdminHarness, words: list[str], status: int, message: str
+) -> None:
     result = run(admin_api, *words)
 
-    assert (result.exit_code, says in result.stderr) == (status, True), result.stderr
+    assert (result.exit_code, message in result.stderr) == (status, True), result.stderr
     assert admin_api.instance.store.registry.splits == {}

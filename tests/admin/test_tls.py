@@ -74,9 +74,9 @@ def put(workdir: Path, cert: trustme.LeafCert) -> AdminTls:
     return AdminTls(cert=str(workdir / "a.pem"), key=str(workdir / "a.key"))
 
 
-def client(authority: trustme.CA = CA, shows: trustme.LeafCert | None = None) -> ssl.SSLContext:
+def client(ca: trustme.CA = CA, shows: trustme.LeafCert | None = None) -> ssl.SSLContext:
     context = ssl.create_default_context()
-    authority.configure_trust(context)
+    ca.configure_trust(context)
     if shows is not None:
         shows.configure_cert(context)
     return context
@@ -144,9 +144,9 @@ def test_client_certificate_is_required_and_identifies_the_client(tmp_path: Path
                 admin_api.securely(client(shows=shows), "GET", "/")
         context = client(shows=alice)
         assert admin_api.securely(context, "GET", "/v1/status").status == 401
-        answer = admin_api.securely(context, "PATCH", FIRST, {"weight": 2}, **bearer("write"))
+        response = admin_api.securely(context, "PATCH", FIRST, {"weight": 2}, **bearer("write"))
 
-        assert answer.status == 200
+        assert response.status == 200
         token = author_of(admin_api)["token"]
         assert token.startswith("write (CN=alice,")
 
@@ -231,6 +231,6 @@ def test_stalled_handshake_is_evicted_for_new_connections(
             )
             for _ in range(20)
         ]
-        answer = admin_api.securely(client(), "GET", "/v1/status", **bearer("read"))
-        assert answer.status == 200
+        response = admin_api.securely(client(), "GET", "/v1/status", **bearer("read"))
+        assert response.status == 200
         assert silent[0].recv(1) == b"", "the oldest went at once"

@@ -19,15 +19,15 @@ from lb.telemetry.metrics import MetricsSnapshot
 
 
 def test_put_adds_a_backend(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
-    plain = answer.plain
+    response = admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
+    plain = response.plain
 
-    assert answer.status == 201
+    assert response.status == 201
     assert (plain["revision"], plain["routed"]) == (3, True)
     assert plain["backend"]["address"] == "127.0.0.1:9009"
     assert plain["backend"]["weight"] == 3
     assert plain["backend"]["source"] == "api"
-    assert answer.headers["ETag"] == '"3"'
+    assert response.headers["ETag"] == '"3"'
     assert admin_api.backend("127.0.0.1:9009")["changed"]["by"]["member"] == "a"
 
 
@@ -47,10 +47,10 @@ def test_first_write_waits_for_the_config_file_to_be_applied(admin_api: AdminHar
 def test_put_of_a_named_backend_needs_an_address(admin_api: AdminHarness) -> None:
     named = f"{APP}/backends/two"
 
-    answer = admin_api.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
+    response = admin_api.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
 
-    assert answer.status == 201
-    assert answer.plain["backend"]["name"] == "two"
+    assert response.status == 201
+    assert response.plain["backend"]["name"] == "two"
     assert admin_api.get(named).plain["address"] == "127.0.0.1:9009"
     assert admin_api.ask("PUT", f"{APP}/backends/three", {}).status == 400
 
@@ -58,31 +58,31 @@ def test_put_of_a_named_backend_needs_an_address(admin_api: AdminHarness) -> Non
 def test_put_of_an_existing_backend_keeps_its_state(admin_api: AdminHarness) -> None:
     admin_api.ask("PATCH", FIRST, {"state": "draining"})
 
-    answer = admin_api.ask("PUT", FIRST, {"weight": 2})
+    response = admin_api.ask("PUT", FIRST, {"weight": 2})
 
-    assert answer.status == 200
-    assert answer.plain["backend"]["state"] == "draining"
-    assert answer.plain["backend"]["source"] == "api"
+    assert response.status == 200
+    assert response.plain["backend"]["state"] == "draining"
+    assert response.plain["backend"]["source"] == "api"
 
 
 def test_patch_changes_only_the_given_fields(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("PATCH", FIRST, {"weight": 9})
+    response = admin_api.ask("PATCH", FIRST, {"weight": 9})
 
-    assert answer.status == 200
-    backend = answer.plain["backend"]
+    assert response.status == 200
+    backend = response.plain["backend"]
     assert (backend["weight"], backend["state"], backend["source"]) == (9, "active", "file")
 
 
 def test_no_op_write_returns_the_current_revision(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("PATCH", FIRST, {"weight": 1})
+    response = admin_api.ask("PATCH", FIRST, {"weight": 1})
 
-    assert (answer.status, answer.plain["revision"]) == (200, 2)
+    assert (response.status, response.plain["revision"]) == (200, 2)
 
 
 def test_delete_removes_a_backend(admin_api: AdminHarness) -> None:
-    answer = admin_api.ask("DELETE", FIRST)
+    response = admin_api.ask("DELETE", FIRST)
 
-    assert (answer.status, answer.plain["revision"]) == (200, 3)
+    assert (response.status, response.plain["revision"]) == (200, 3)
     assert admin_api.get(FIRST).code == "not-found"
     assert admin_api.ask("DELETE", FIRST).code == "not-found"
 
@@ -99,10 +99,10 @@ def test_the_last_active_backend_stays_unless_forced(admin_api: AdminHarness) ->
 def test_one_patch_changes_several_backends_in_one_revision(admin_api: AdminHarness) -> None:
     body = {"backends": {"127.0.0.1:9001": {"weight": 5}, "127.0.0.1:9002": None}}
 
-    answer = admin_api.ask("PATCH", APP, body)
+    response = admin_api.ask("PATCH", APP, body)
 
-    assert (answer.status, answer.plain["revision"]) == (200, 3)
-    left = answer.plain["upstream"]["backends"]
+    assert (response.status, response.plain["revision"]) == (200, 3)
+    left = response.plain["upstream"]["backends"]
     assert [(each["address"], each["weight"]) for each in left] == [("127.0.0.1:9001", 5)]
 
 
@@ -177,11 +177,11 @@ def test_repeated_write_is_applied_once(admin_api: AdminHarness) -> None:
 def test_write_reports_when_not_all_workers_applied_it(admin_api: AdminHarness) -> None:
     admin_api.instance.routes_by_newest = False
 
-    answer = admin_api.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
+    response = admin_api.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
 
-    assert answer.plain["routed"] is False
-    assert answer.plain["behind"] == ["a"]
-    assert answer.headers["X-Revision"] == "0"
+    assert response.plain["routed"] is False
+    assert response.plain["behind"] == ["a"]
+    assert response.headers["X-Revision"] == "0"
 
 
 @pytest.mark.parametrize("spelling", ["unix:%2Frun%2Fapp.sock", "unix:/run/app.sock"])
@@ -205,7 +205,7 @@ def test_weight_may_be_an_integral_float(admin_api: AdminHarness) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "code", "says"),
+    ("path", "body", "code", "message"),
     [
         (FIRST, {"wieght": 3}, "bad-request", 'did you mean "weight"?'),
         (FIRST, {"weight": "3"}, "bad-request", "must be an integer"),
@@ -229,12 +229,12 @@ def test_weight_may_be_an_integral_float(admin_api: AdminHarness) -> None:
     ],
 )
 def test_invalid_write_is_rejected_with_a_message(
-    admin_api: AdminHarness, path: str, body: dict[str, Any], code: str, says: str
+    admin_api: AdminHarness, path: str, body: dict[str, Any], code: str, message: str
 ) -> None:
-    answer = admin_api.ask("PUT", path, body)
+    response = admin_api.ask("PUT", path, body)
 
-    assert answer.code == code
-    assert says in answer.plain["detail"] + answer.plain["hint"]
+    assert response.code == code
+    assert message in response.plain["detail"] + response.plain["hint"]
     assert admin_api.instance.store.registry.revision == 2
 
 
@@ -268,10 +268,10 @@ class FailingStore:
 def test_failed_commit_is_reported(admin_api: AdminHarness, error: Exception, status: int, code: str) -> None:
     admin_api.instance.store = FailingStore(admin_api.instance.store.registry, error)
 
-    answer = admin_api.ask("PATCH", FIRST, {"weight": 2}, Idempotency_Key="k")
+    response = admin_api.ask("PATCH", FIRST, {"weight": 2}, Idempotency_Key="k")
 
-    assert (answer.status, answer.code) == (status, code)
-    assert answer.plain.get("idempotency_key") == ("k" if status == 504 else None)
+    assert (response.status, response.code) == (status, code)
+    assert response.plain.get("idempotency_key") == ("k" if status == 504 else None)
 
 
 def test_every_registry_rejection_maps_to_a_problem() -> None:

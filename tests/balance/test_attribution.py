@@ -90,7 +90,7 @@ def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
 
 
 @pytest.mark.parametrize(
-    ("code", "said", "failure"),
+    ("code", "expected", "failure"),
     [
         (0, "", Failure.STREAM),
         (1, "", Failure.STREAM),
@@ -103,5 +103,8 @@ def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
         (99, "", Failure.STREAM),
     ],
 )
-def test_stream_resets_are_classified(code: int, said: str, failure: Failure) -> None:
-    assert classify_stream_reset(code, responded=said == "answered", has_deadline=said == "timed") is failure
+def test_stream_resets_are_classified(code: int, expected: str, failure: Failure) -> None:
+    assert (
+        classify_stream_reset(code, responded=expected == "answered", has_deadline=expected == "timed")
+        is failure
+    )

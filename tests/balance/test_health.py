@@ -19,7 +19,7 @@ LETTERS = {Health.HEALTHY: "h", Health.UNHEALTHY: "u", Health.CHECKING: "c"}
 
 
 @pytest.mark.parametrize(
-    ("start", "checks", "verdicts"),
+    ("start", "checks", "statuses"),
     [
         (Health.CHECKING, "+", "h"),  # the first check decides
         (Health.CHECKING, "-", "u"),
@@ -31,7 +31,7 @@ LETTERS = {Health.HEALTHY: "h", Health.UNHEALTHY: "u", Health.CHECKING: "c"}
         (Health.CHECKING, "-++", "uuh"),
     ],
 )
-def test_status_follows_rise_and_fall_counts(start: Health, checks: str, verdicts: str) -> None:
+def test_status_follows_rise_and_fall_counts(start: Health, checks: str, statuses: str) -> None:
     checkup = HealthState(rise=2, fall=3, state=start)
     got = ""
     for now, check in enumerate(checks):
@@ -45,7 +45,7 @@ def test_status_follows_rise_and_fall_counts(start: Health, checks: str, verdict
             assert checkup.changed_at == float(now)
         got += LETTERS[checkup.state]
 
-    assert got == verdicts
+    assert got == statuses
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def test_all_in_flight_requests_may_be_retried_once_per_period() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ends", "attempts", "answer"),
+    ("ends", "attempts", "decision"),
     [
         (["backend_refused"], 2, RetryDecision.YES),
         (["backend_refused"], 1, RetryDecision.ELSEWHERE),
@@ -84,7 +84,7 @@ def test_all_in_flight_requests_may_be_retried_once_per_period() -> None:
     ],
 )
 def test_attempts_are_counted_but_one_stale_connection_is_free(
-    ends: list[str], attempts: int, answer: RetryDecision
+    ends: list[str], attempts: int, decision: RetryDecision
 ) -> None:
     failure = Failure(ends[-1])
 
@@ -92,4 +92,4 @@ def test_attempts_are_counted_but_one_stale_connection_is_free(
         failure, ends, attempts, wrote=False, idempotent=True, replayable=True, responded=False
     )
 
-    assert got is answer
+    assert got is decision

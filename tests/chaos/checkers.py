@@ -44,19 +44,19 @@ def find_violations(
 ) -> list[str]:
     """Return all violations. `newest` is the cluster's final revision."""
     wrong = [text for each in watched for text in _check_watched(each, newest)]
-    told: dict[int, ReportedRevision] = {}
+    reported: dict[int, ReportedRevision] = {}
     for each in watched:
         wrong += [
-            f"told in two ways: {told[one.revision]} and {one}"
+            f"told in two ways: {reported[one.revision]} and {one}"
             for one in each.told
-            if told.setdefault(one.revision, one) != one
+            if reported.setdefault(one.revision, one) != one
         ]
     calls = {note_of(call): call for call in history.calls}
-    effects = [(r, calls[told[r].call]) for r in sorted(told) if told[r].call in calls]
-    wrong += _check_keys(told.values(), calls)
+    effects = [(r, calls[reported[r].call]) for r in sorted(reported) if reported[r].call in calls]
+    wrong += _check_keys(reported.values(), calls)
     wrong += _check_writes(history)
     # Replaying needs every revision. The linearizability check below does not.
-    complete = all(revision in told for each in watched for revision in each.skipped)
+    complete = all(revision in reported for each in watched for revision in each.skipped)
     for upstream, part in _by_upstream(history).items() if complete else ():
         mine = [(r, call) for r, call in effects if upstream_of(call.key) == upstream]
         wrong += _check_upstream(part, mine)
@@ -87,19 +87,19 @@ def step_unseen(value: Value, call: Call) -> tuple[bool, Value]:
 def _check_watched(watched: WatcherLog, newest: int) -> Iterator[str]:
     """Check that a watcher saw every revision exactly once and in order, up to the newest."""
     due = watched.start
-    for told in watched.told:
+    for reported in watched.told:
         if due in watched.skipped:
             due = watched.skipped.stop
-        if told.revision != due:
-            yield f"{watched.name} received revision {told.revision} instead of {due}"
-        due = told.revision + 1
+        if reported.revision != due:
+            yield f"{watched.name} received revision {reported.revision} instead of {due}"
+        due = reported.revision + 1
     if due != newest + 1:
         yield f"{watched.name} received events up to {due - 1}; the newest revision is {newest}"
 
 
-def _check_keys(told: Iterable[ReportedRevision], calls: Mapping[str, Call]) -> Iterator[str]:
+def _check_keys(reported: Iterable[ReportedRevision], calls: Mapping[str, Call]) -> Iterator[str]:
     """Check that no event attributes a change to a call that did not request it."""
-    for one in told:
+    for one in reported:
         call = calls.get(one.call)
         if call is not None and one.keys != (call.key,):
             yield f"revision {one.revision} changed {one.keys}, asked for was {call}"
@@ -129,10 +129,10 @@ def _by_upstream(history: History) -> dict[str, History]:
     return parts
 
 
-def _check_upstream(history: History, told: Sequence[tuple[int, Call]]) -> Iterator[str]:
+def _check_upstream(history: History, reported: Sequence[tuple[int, Call]]) -> Iterator[str]:
     """Renumber an upstream's revisions from 1 and replay them."""
-    revisions = [revision for revision, _ in told]
-    effects = [Effect(call.client, call.number, call.key, call.put) for _, call in told]
+    revisions = [revision for revision, _ in reported]
+    effects = [Effect(call.client, call.number, call.key, call.put) for _, call in reported]
     values: dict[str, list[tuple[int, Value]]] = {}
     for number, effect in enumerate(effects, 1):
         values.setdefault(effect.key, []).append((number, effect.value))

@@ -149,22 +149,22 @@ class Client(threading.Thread):
         unsure = False
         while True:
             try:
-                said = self._ask(call, revision)
+                response = self._ask(call, revision)
             except (OSError, http.client.HTTPException, ValueError):
                 unsure = True
                 self._leave()
                 self._pause(PAUSE_SECONDS)
             else:
-                if said.status in (200, 201, 404, 412):
-                    self._take(call, said)
+                if response.status in (200, 201, 404, 412):
+                    self._take(call, response)
                     return
-                if said.status == 504:
+                if response.status == 504:
                     unsure = True
                     notes.counts["told unknown"] += 1
-                elif said.status == 503:
+                elif response.status == 503:
                     notes.counts["told no quorum"] += 1
                 else:
-                    notes.surprise(f"{call}: {said.status} {said.plain}")
+                    notes.surprise(f"{call}: {response.status} {response.plain}")
                 self._leave()
                 self._pause(PAUSE_SECONDS)
             if time.monotonic() > give_up and not notes.calm.is_set():
@@ -172,26 +172,26 @@ class Client(threading.Thread):
                 notes.told(call, End.UNKNOWN if unsure and wrote else End.FAILED)
                 return
 
-    def _take(self, call: Call, said: ApiResponse) -> None:
+    def _take(self, call: Call, response: ApiResponse) -> None:
         """Record a response that determines the call's outcome."""
         notes = self._notes
         seen: tuple[int, int] | None = None
         if call.kind is Kind.READ:
-            call.revision = said.plain["revision"]
-            shown = {each["address"]: each for each in said.plain["backends"]}
+            call.revision = response.plain["revision"]
+            shown = {each["address"]: each for each in response.plain["backends"]}
             backend = shown.get(call.key.partition("/")[2])
             if backend is not None:
                 call.value = int(backend["labels"]["v"])
                 seen = call.value, backend["revision"]
-        elif said.status in (200, 201):
-            call.revision = said.plain["revision"]
+        elif response.status in (200, 201):
+            call.revision = response.plain["revision"]
             seen = call.put, call.revision
-        elif said.status == 412 and call.kind is Kind.CAS:
+        elif response.status == 412 and call.kind is Kind.CAS:
             call.done = False
-            call.revision = said.plain["revision"]
+            call.revision = response.plain["revision"]
             notes.counts["told no"] += 1
         else:
-            notes.surprise(f"{call}: {said.status} {said.plain}")
+            notes.surprise(f"{call}: {response.status} {response.plain}")
             notes.told(call, End.FAILED)
             return
         notes.told(call, End.OK, seen)
@@ -214,8 +214,8 @@ class Client(threading.Thread):
         if self._connection is None:
             self._connection = connection_to(self._admin_endpoints[self._at][1], self._wait_timeout_s)
         self._connection.request(method, path, body, fields or {})
-        answer = self._connection.getresponse()
-        return ApiResponse(answer.status, json.loads(answer.read()), answer.headers.get("ETag", ""))
+        response = self._connection.getresponse()
+        return ApiResponse(response.status, json.loads(response.read()), response.headers.get("ETag", ""))
 
     def _leave(self) -> None:
         if self._connection is not None:
@@ -241,8 +241,10 @@ class Watcher(threading.Thread):
     @property
     def newest(self) -> int:
         """Return the last revision that was received or skipped."""
-        told = self.watched.told
-        return max(told[-1].revision if told else self.watched.start - 1, self.watched.skipped.stop - 1)
+        reported = self.watched.told
+        return max(
+            reported[-1].revision if reported else self.watched.start - 1, self.watched.skipped.stop - 1
+        )
 
     def finish(self) -> None:
         """Stop watching."""
@@ -264,19 +266,19 @@ class Watcher(threading.Thread):
     def _follow(self, name: str, connection: http.client.HTTPConnection) -> None:
         fields = {"Last-Event-ID": str(self.newest)}
         connection.request("GET", "/v1/events", headers=fields)
-        answer = connection.getresponse()
-        if answer.status != 200:
-            text = answer.read().decode()
-            if answer.status == 503:
+        response = connection.getresponse()
+        if response.status != 200:
+            text = response.read().decode()
+            if response.status == 503:
                 self.resumed["refused"] += 1
-            elif answer.status == 410:  # The instance restarted and has no earlier events.
+            elif response.status == 410:  # The instance restarted and has no earlier events.
                 self.resumed["compacted"] += 1
                 self._skip_if_lost(name, json.loads(text)["oldest_revision"])
             else:
-                self.surprises.append(f"{name} from {self.newest}: {answer.status} {text}")
+                self.surprises.append(f"{name} from {self.newest}: {response.status} {text}")
             return
         while not self._over.is_set():
-            frame = read_frame(answer.readline)
+            frame = read_frame(response.readline)
             if frame is None:
                 self.resumed["ended"] += 1
                 return
@@ -292,8 +294,8 @@ class Watcher(threading.Thread):
 
     def hear(self, frame: dict[str, str]) -> None:
         """Record an event."""
-        if (told := told_in(frame)) is not None:
-            self.watched.told.append(told)
+        if (reported := told_in(frame)) is not None:
+            self.watched.told.append(reported)
 
 
 def told_in(frame: dict[str, str]) -> ReportedRevision | None:

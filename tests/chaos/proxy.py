@@ -273,13 +273,13 @@ class _ProxiedConnection:
             self._proxy.fired["cut"] += 1
             await self._proxy.changed(None)
         try:
-            answerer = _End(*await asyncio.open_connection(*self._target, limit=RECORD_BYTES_MAX))
+            responder = _End(*await asyncio.open_connection(*self._target, limit=RECORD_BYTES_MAX))
         except OSError:
             return  # The target is not listening, so the source sees a reset.
-        self._ends.append(answerer)
-        there = _Direction(self._proxy, out, self._dialer.reader, answerer.writer)
+        self._ends.append(responder)
+        there = _Direction(self._proxy, out, self._dialer.reader, responder.writer)
         back = _Direction(
-            self._proxy, self._proxy.link(self.to, self.frm), answerer.reader, self._dialer.writer
+            self._proxy, self._proxy.link(self.to, self.frm), responder.reader, self._dialer.writer
         )
         works = [asyncio.ensure_future(work) for way in (there, back) for work in way.works()]
         try:
@@ -383,11 +383,11 @@ class _Direction:
         if self._link.pace and piece:
             self._proxy.fired["slowed"] += 1
             due = max(due, time.monotonic() + len(piece) / self._link.pace)
-        told = False
+        is_reported = False
         while self._link.cut or time.monotonic() < due:
-            if self._link.cut and not told:
+            if self._link.cut and not is_reported:
                 self._proxy.fired["cut"] += 1
-                told = True
+                is_reported = True
             await self._proxy.changed(None if self._link.cut else due - time.monotonic())
 
 
@@ -427,5 +427,5 @@ def inode_of(port: int, to: int) -> int:
     asked = struct.pack("=BBxxI", socket.AF_INET, socket.IPPROTO_TCP, 0xFFFFFFFF) + ends
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, SOCK_DIAG) as kernel:
         kernel.send(struct.pack("=IHHII", 16 + len(asked), BY_FAMILY, REQUEST, 0, 0) + asked)
-        answer = kernel.recv(4096)
-    return int(struct.unpack_from("=I", answer, INODE_AT)[0]) if len(answer) > INODE_AT else 0
+        response = kernel.recv(4096)
+    return int(struct.unpack_from("=I", response, INODE_AT)[0]) if len(response) > INODE_AT else 0

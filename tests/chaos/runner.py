@@ -66,18 +66,18 @@ class ClientPool:
 
     def __init__(
         self,
-        group: Cluster,
+        cluster: Cluster,
         seed: int,
         *,
         calls_max: int = 1 << 40,
         consistent: bool = True,
         rest: float = REST_SECONDS,
     ) -> None:
-        admin_endpoints = [(each.name, each.admin_endpoint) for each in group]
+        admin_endpoints = [(each.name, each.admin_endpoint) for each in cluster]
         self.notes = SharedClientState(seed, calls_max)
-        self._group = group
-        group.wait_on_all(knows_its_upstreams, "what the files say has been decided")
-        start = group.leader().status()["revision"] + 1
+        self._group = cluster
+        cluster.wait_on_all(knows_its_upstreams, "what the files say has been decided")
+        start = cluster.leader().status()["revision"] + 1
         self._clients = [
             Client(number, admin_endpoints, self.notes, consistent=consistent, rest=rest)
             for number in range(1, CLIENTS + 1)
@@ -126,11 +126,11 @@ class ClientPool:
 class LeaderPoller(threading.Thread):
     """Continuously polls all instances for the current leader."""
 
-    def __init__(self, group: Cluster) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         super().__init__(name="lookout", daemon=True)
         self.leaders: dict[int, str] = {}
         self.wrong: list[str] = []
-        self._group = group
+        self._group = cluster
         self._over = threading.Event()
 
     def run(self) -> None:
@@ -146,12 +146,12 @@ class LeaderPoller(threading.Thread):
         self.join(CALM_SECONDS)
 
     def _note(self, instance: Instance) -> None:
-        said = instance.status()
-        if said["role"] != "leader":
+        status = instance.status()
+        if status["role"] != "leader":
             return
-        first = self.leaders.setdefault(said["term"], instance.name)
+        first = self.leaders.setdefault(status["term"], instance.name)
         if first != instance.name:
-            self.wrong.append(f"two leaders in term {said['term']}: {first}, {instance.name}")
+            self.wrong.append(f"two leaders in term {status['term']}: {first}, {instance.name}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,22 +171,22 @@ def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Out
     """
     rng = random.Random(seed)
     started = time.monotonic()
-    with behind_a_bad_network(workdir, seed, before) as (group, proxy):
-        fault_targets = FaultTargets(group, proxy, rng, proxy.fired)
-        client_pool, leader_poller = ClientPool(group, seed), LeaderPoller(group)
+    with behind_a_bad_network(workdir, seed, before) as (cluster, proxy):
+        fault_targets = FaultTargets(cluster, proxy, rng, proxy.fired)
+        client_pool, leader_poller = ClientPool(cluster, seed), LeaderPoller(cluster)
         client_pool.start()
         leader_poller.start()
         try:
             _strike(fault_targets, client_pool.notes, leader_poller, goal)
-            restart_the_ended(group)
-            group.wait_formed()
-            group.leader()
+            restart_the_ended(cluster)
+            cluster.wait_formed()
+            cluster.leader()
             wrong = client_pool.finish()
         finally:
             leader_poller.finish()
             client_pool.stop()
         wrong += leader_poller.wrong
-        wrong += [f"{each.name} says: {line}" for each in group for line in alarms(each.log())]
+        wrong += [f"{each.name} says: {line}" for each in cluster for line in alarms(each.log())]
         seconds = time.monotonic() - started
         return Outcome(
             seed,
@@ -207,11 +207,11 @@ def behind_a_bad_network(
     with contextlib.ExitStack() as stack:
         proxy = Proxy(workdir, seed)
         stack.callback(proxy.close)
-        group = Cluster(workdir, CONFIG, network=proxy)
+        cluster = Cluster(workdir, CONFIG, network=proxy)
         if before is not None:
-            group["b"].environ = {"PYTHONPATH": str(before)}
-        stack.callback(group.end)
-        yield group.start(), proxy
+            cluster["b"].environ = {"PYTHONPATH": str(before)}
+        stack.callback(cluster.end)
+        yield cluster.start(), proxy
 
 
 def alarms(log: str) -> list[str]:

@@ -121,19 +121,19 @@ def test_data_loss_from_ignored_syncs_is_detected(rack: SharedPowerCluster) -> N
     rack.lie()
     wrong = "\n".join(use_and_cut(rack))
     # The message depends on whether the cluster resumes after, within or before the lost data.
-    told = ("no watcher received it", "told in two ways", "the newest revision is")
-    assert any(words in wrong for words in told), wrong
+    messages = ("no watcher received it", "told in two ways", "the newest revision is")
+    assert any(words in wrong for words in messages), wrong
     assert "not linearizable" in wrong or "went back in time" in wrong, wrong
 
 
 def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
-    with behind_a_bad_network(tmp_path, 3) as (group, proxy):
-        client_pool = ClientPool(group, 3, calls_max=3 * LIARS_CALLS, consistent=False)
+    with behind_a_bad_network(tmp_path, 3) as (cluster, proxy):
+        client_pool = ClientPool(cluster, 3, calls_max=3 * LIARS_CALLS, consistent=False)
         client_pool.start()
         with contextlib.ExitStack() as stack:
             stack.callback(client_pool.stop)
             until(lambda: client_pool.notes.completed >= LIARS_CALLS, "clients at work")
-            cut_off(group, proxy)
+            cut_off(cluster, proxy)
             more = client_pool.notes.completed + LIARS_CALLS
             until(lambda: client_pool.notes.completed >= more, "client progress during the partition")
             proxy.heal()
@@ -142,7 +142,7 @@ def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
     assert "not linearizable" in wrong
 
 
-def cut_off(group: Cluster, proxy: Proxy) -> None:
+def cut_off(cluster: Cluster, proxy: Proxy) -> None:
     """Isolate a follower, so that its state becomes stale without it noticing."""
-    victim = group.followers()[0]
-    proxy.isolate(victim.name, [each.name for each in group if each is not victim])
+    victim = cluster.followers()[0]
+    proxy.isolate(victim.name, [each.name for each in cluster if each is not victim])

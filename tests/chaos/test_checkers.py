@@ -106,32 +106,32 @@ def test_lost_write_is_reported(group: ModelCluster) -> None:
     assert "not linearizable" in wrong
 
 
-def _twice(group: ModelCluster) -> None:
-    group.revision += 1
-    group.told.append(ReportedRevision(group.revision, group.told[-1].call, group.told[-1].keys))
+def _twice(cluster: ModelCluster) -> None:
+    cluster.revision += 1
+    cluster.told.append(ReportedRevision(cluster.revision, cluster.told[-1].call, cluster.told[-1].keys))
 
 
-def _failed_and_yet_done(group: ModelCluster) -> None:
-    group.history.calls[0].end = End.FAILED
+def _failed_and_yet_done(cluster: ModelCluster) -> None:
+    cluster.history.calls[0].end = End.FAILED
 
 
-def _told_no_and_yet_done(group: ModelCluster) -> None:
-    cas = next(call for call in group.history.calls if call.kind is Kind.CAS and call.done)
+def _told_no_and_yet_done(cluster: ModelCluster) -> None:
+    cas = next(call for call in cluster.history.calls if call.kind is Kind.CAS and call.done)
     cas.done = False
 
 
-def _another_key(group: ModelCluster) -> None:
-    first = group.told[0]
-    group.told[0] = ReportedRevision(first.revision, first.call, ("u0/10.0.0.1:80",))
+def _another_key(cluster: ModelCluster) -> None:
+    first = cluster.told[0]
+    cluster.told[0] = ReportedRevision(first.revision, first.call, ("u0/10.0.0.1:80",))
 
 
-def _revisions_go_back(group: ModelCluster) -> None:
-    writes = [call for call in group.history.calls if call.kind is Kind.PUT]
+def _revisions_go_back(cluster: ModelCluster) -> None:
+    writes = [call for call in cluster.history.calls if call.kind is Kind.PUT]
     writes[-1].revision, writes[0].revision = writes[0].revision, writes[-1].revision
 
 
 @pytest.mark.parametrize(
-    ("spoil", "says"),
+    ("spoil", "message"),
     [
         (_twice, "done twice"),
         (_failed_and_yet_done, "was told to be nothing"),
@@ -141,24 +141,24 @@ def _revisions_go_back(group: ModelCluster) -> None:
     ],
 )
 def test_corrupted_history_is_reported(
-    group: ModelCluster, spoil: Callable[[ModelCluster], None], says: str
+    group: ModelCluster, spoil: Callable[[ModelCluster], None], message: str
 ) -> None:
     spoil(group)
-    assert says in "\n".join(group.violations())
+    assert message in "\n".join(group.violations())
 
 
 def test_missing_repeated_and_conflicting_events_are_reported(group: ModelCluster) -> None:
     good, bad = group.watched()
-    told = bad.told
-    bad.told = told[:5] + told[6:]
+    reported = bad.told
+    bad.told = reported[:5] + reported[6:]
     assert f"received revision {FIRST + 6} instead of {FIRST + 5}" in "\n".join(
         find_violations(group.history, [good, bad], group.revision)
     )
-    bad.told = told[:5] + told[4:]
+    bad.told = reported[:5] + reported[4:]
     assert "received revision" in "\n".join(find_violations(group.history, [good, bad], group.revision))
-    bad.told = told[:-1]
+    bad.told = reported[:-1]
     assert "received events up to" in "\n".join(find_violations(group.history, [good, bad], group.revision))
-    bad.told = [*told[:-1], ReportedRevision(told[-1].revision, "c9.9", ("u0/x",))]
+    bad.told = [*reported[:-1], ReportedRevision(reported[-1].revision, "c9.9", ("u0/x",))]
     assert "told in two ways" in "\n".join(find_violations(group.history, [good, bad], group.revision))
 
 

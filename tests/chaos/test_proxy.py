@@ -93,8 +93,8 @@ def test_proxy_forwards_both_ways_and_identifies_the_source(ends: Ends) -> None:
 
 def test_fragmented_records_are_forwarded_intact(ends: Ends) -> None:
     large = bytes(range(256)) * 64
-    said = record(large) * 64
-    sender = threading.Thread(target=ends.dialer.sendall, args=(said,))
+    payload = record(large) * 64
+    sender = threading.Thread(target=ends.dialer.sendall, args=(payload,))
     sender.start()
     assert all(read(ends.answerer) == large for _ in range(64))
     sender.join(WAIT_TIMEOUT_S)

@@ -131,9 +131,9 @@ def test_admin_url_may_have_a_path_prefix() -> None:
 
 def test_invalid_host_is_a_clear_error() -> None:
     for host in ("lb..example", f"{'a' * 64}.example"):
-        answer = run("status", LB_ADMIN=f"http://{host}:9900")
-        assert answer.exit_code == 4
-        assert "the host name in" in answer.stderr
+        result = run("status", LB_ADMIN=f"http://{host}:9900")
+        assert result.exit_code == 4
+        assert "the host name in" in result.stderr
 
 
 def test_included_files_owned_by_other_users_are_ignored(
@@ -154,6 +154,6 @@ def test_included_files_owned_by_other_users_are_ignored(
 def test_response_from_another_service_is_a_clear_error() -> None:
     with fake_admin() as fake:
         fake.says("GET /v1/upstreams", [])
-        answer = run("upstream", "list", LB_ADMIN=fake.address)
-        assert answer.exit_code == 4
-        assert "is not an Accord admin API" in answer.stderr
+        result = run("upstream", "list", LB_ADMIN=fake.address)
+        assert result.exit_code == 4
+        assert "is not an Accord admin API" in result.stderr

@@ -122,8 +122,8 @@ def test_drain_is_incomplete_while_a_member_may_not_have_applied_it() -> None:
     with fake_admin() as fake:
         fake.says(f"PATCH {path}", {"revision": 7, "routed": True})
 
-        def drain(*answers: dict[str, Any]) -> Result:
-            fake.says(f"GET {path}", *({**here, "members": {"a": here, "b": each}} for each in answers))
+        def drain(*responses: dict[str, Any]) -> Result:
+            fake.says(f"GET {path}", *({**here, "members": {"a": here, "b": each}} for each in responses))
             words = ("backend", "drain", "app", "x:1", "--wait", "1s")
             return run(*words, LB_ADMIN=fake.address)
 

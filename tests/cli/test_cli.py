@@ -57,7 +57,7 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "message"),
     [
         (["stauts"], 'did you mean "status"?'),
         (["backend", "drian", "app", "x"], 'did you mean "drain"?'),
@@ -97,11 +97,11 @@ def test_every_command_has_help(words: tuple[str, ...]) -> None:
     ],
     ids=lambda each: " ".join(each) if isinstance(each, list) else "",
 )
-def test_usage_errors_are_exit_status_2(words: list[str], says: str) -> None:
+def test_usage_errors_are_exit_status_2(words: list[str], message: str) -> None:
     result = run(*words)
 
     assert result.exit_code == 2
-    assert says in result.stderr
+    assert message in result.stderr
     assert result.stdout == ""
 
 
@@ -378,11 +378,11 @@ def test_many_certificate_failures_do_not_hide_other_problems(admin_api: AdminHa
         fake.says("GET /v1/upstreams", {"upstreams": []})
         lines = run("status", LB_ADMIN=fake.address).stdout.splitlines()
 
-    told = [line for line in lines if line.startswith("  ") and "certificate" in line]
-    assert told[0] == "  certificate shop.pem expires in 2 days"
-    assert told[1] == "  certificate 0.example: refused"
-    assert told[-1] == "  and 291 more certificates; see `lb status -o json`"
-    assert len(told) == 11
+    shown_lines = [line for line in lines if line.startswith("  ") and "certificate" in line]
+    assert shown_lines[0] == "  certificate shop.pem expires in 2 days"
+    assert shown_lines[1] == "  certificate 0.example: refused"
+    assert shown_lines[-1] == "  and 291 more certificates; see `lb status -o json`"
+    assert len(shown_lines) == 11
 
 
 def test_instance_without_a_controller_may_still_be_serving() -> None:
@@ -395,7 +395,7 @@ def test_instance_without_a_controller_may_still_be_serving() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "status", "said"),
+    ("words", "status", "message"),
     [
         ("status", 4, 'has no field "ready"'),  # Another service's JSON, or another version's.
         ("upstream list", 4, 'has no field "upstreams"'),
@@ -405,13 +405,13 @@ def test_instance_without_a_controller_may_still_be_serving() -> None:
         ("wal verify /dev/null", 1, "cannot access /dev/null: Not a directory"),
     ],
 )
-def test_unexpected_responses_are_clear_errors(words: str, status: int, said: str) -> None:
+def test_unexpected_responses_are_clear_errors(words: str, status: int, message: str) -> None:
     with fake_admin() as fake:
         for path in ("status", "upstreams"):
             fake.says(f"GET /v1/{path}", {"cluster_name": "elastic"})
         result = run(*words.split(), LB_ADMIN=fake.address)
 
-    assert said in result.stderr
+    assert message in result.stderr
     assert result.exit_code == status
 
 
@@ -582,9 +582,9 @@ def test_status_shows_the_last_big_change_next_to_the_last_small_one(admin_api: 
     lines = run("status", admin_api=admin_api).stdout.splitlines()
 
     [first] = [at for at, line in enumerate(lines) if line.startswith("changed")]
-    told = [line.partition(" ago: ")[2] for line in lines[first : first + 4]]
+    shown_lines = [line.partition(" ago: ")[2] for line in lines[first : first + 4]]
     big = "reloaded: route.shop removed; see `lb events` for more"
-    assert told == ["app: another drained", "b leads the group", big, ""]
+    assert shown_lines == ["app: another drained", "b leads the group", big, ""]
 
 
 def test_status_reports_that_the_local_config_is_overridden(admin_api: AdminHarness) -> None:

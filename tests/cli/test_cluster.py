@@ -93,7 +93,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
 
 
 @pytest.mark.parametrize(
-    ("plain", "says"),
+    ("plain", "message"),
     [
         (group(members=[member("a")]), "one voter: the cluster state is available only while"),
         (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
@@ -124,30 +124,30 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
         (group("of-tomorrow"), "of-tomorrow: this version of the CLI does not recognize that state"),
     ],
 )
-def test_each_state_has_a_description(plain: api.Cluster, says: str) -> None:
-    assert says in "\n".join(describe_cluster(plain))
+def test_each_state_has_a_description(plain: api.Cluster, message: str) -> None:
+    assert message in "\n".join(describe_cluster(plain))
 
 
 @pytest.mark.parametrize(
-    ("state", "says"),
+    ("state", "message"),
     [
         ("ok", "the cluster state is stored in etcd://10.0.0.9"),
         ("forming", "not registered in etcd://10.0.0.9 yet"),
         ("no-quorum", "etcd://10.0.0.9 is unavailable"),
     ],
 )
-def test_cluster_in_an_external_store_has_its_own_descriptions(state: str, says: str) -> None:
+def test_cluster_in_an_external_store_has_its_own_descriptions(state: str, message: str) -> None:
     members = [member(name, "learner", match=None, lag=None) for name in "ab"]
     plain = group(state, quorum=state == "ok", members=members, store="etcd://10.0.0.9")
     text = "\n".join(describe_cluster(plain))
-    assert text.startswith(says)
+    assert text.startswith(message)
     assert "vote" not in text
 
 
 def test_bootstrap_is_not_suggested_when_a_cluster_is_known() -> None:
-    said = "\n".join(describe_cluster(group("forming", detail="the name b is taken")))
+    output = "\n".join(describe_cluster(group("forming", detail="the name b is taken")))
 
-    assert "lb cluster bootstrap" not in said
+    assert "lb cluster bootstrap" not in output
 
 
 @pytest.mark.parametrize("state", ["forming", "no-quorum", "removed", "damaged", "halted"])
@@ -177,7 +177,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
 
 
 @pytest.mark.parametrize(
-    ("plain", "says"),
+    ("plain", "message"),
     [
         (group(), ""),
         (group(detail="c: no contact, and no other"), "c: no contact"),
@@ -190,11 +190,11 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),
     ],
 )
-def test_critical_conditions_are_prominent(plain: api.Cluster, says: str) -> None:
-    said = "\n".join(cluster_warnings(plain))
+def test_critical_conditions_are_prominent(plain: api.Cluster, message: str) -> None:
+    output = "\n".join(cluster_warnings(plain))
 
-    assert said.startswith(says)
-    assert bool(said) == bool(says)
+    assert output.startswith(message)
+    assert bool(output) == bool(message)
 
 
 # --- Membership ---
@@ -349,8 +349,8 @@ def test_backup_is_written_completely_and_readable_only_by_its_owner(fake: FakeA
     assert stat.S_IMODE(written.stat().st_mode) == 0o600
     assert [each.name for each in tmp_path.iterdir()] == ["here.json"]
     assert json.loads(run(fake, "cluster", "backup", "-").stdout)["revision"] == 17
-    told = json.loads(run(fake, "cluster", "backup", "here.json", "-o", "json").stdout)
-    assert told == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
+    reported = json.loads(run(fake, "cluster", "backup", "here.json", "-o", "json").stdout)
+    assert reported == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
     nowhere = run(fake, "cluster", "backup", "no/such/folder.json")
     assert nowhere.exit_code == 1
     assert "cannot write" in nowhere.stderr

@@ -49,8 +49,8 @@ def test_completions_come_from_the_running_instance(
 
     shown = CliRunner().invoke(lb, [], env=env, prog_name="lb", complete_var="_LB_COMPLETE")
 
-    said = shown.output.replace(",", "\n").split("\n")
-    assert [each for each in said if each not in ("plain", "_", "")] == offered
+    completions = shown.output.replace(",", "\n").split("\n")
+    assert [each for each in completions if each not in ("plain", "_", "")] == offered
 
 
 @pytest.mark.slow

@@ -43,8 +43,8 @@ def run(*words: str) -> Result:
 
 
 def held_by_another(admin_api: AdminHarness) -> None:
-    said: dict[str, Any] = {"lock": NAME, "owner": "db2", "ttl": 30.0, "idempotency_key": "other"}
-    assert admin_api.propose(AcquireLock(by=Actor(), at=1.0, **said)).refusal is None
+    fields: dict[str, Any] = {"lock": NAME, "owner": "db2", "ttl": 30.0, "idempotency_key": "other"}
+    assert admin_api.propose(AcquireLock(by=Actor(), at=1.0, **fields)).refusal is None
 
 
 def test_command_runs_under_the_lock_and_its_exit_status_is_returned(admin_api: AdminHarness) -> None:

@@ -80,11 +80,11 @@ def test_suggested_fix_makes_the_key_readable_by_the_service(
         shutil.chown(workdir / "data", USER)
     (workdir / barred).chmod(0o700)
 
-    said = check(workdir)
-    assert "permission denied for the user that runs lb" in said
-    assert "lb.toml:5:" in said
-    command = re.search("`(chgrp [^`]+)`", said)
-    assert command, said
+    output = check(workdir)
+    assert "permission denied for the user that runs lb" in output
+    assert "lb.toml:5:" in output
+    command = re.search("`(chgrp [^`]+)`", output)
+    assert command, output
     subprocess.run(command[1], shell=True, check=True)
     assert check(workdir) == ""
     assert not (workdir / "keys/a.key").stat().st_mode & 0o007
@@ -99,11 +99,11 @@ def test_files_unreadable_by_the_service_cause_a_warning(workdir: Path, barred: 
     (workdir / barred).chmod(0o700)
 
     result = run("check", "-c", str(workdir / "lb.toml"))
-    said = " ".join(result.output.split())
-    assert result.exit_code == 0, said
-    assert f"route.site.files: {workdir / barred}: permission denied for the user that runs lb" in said
-    command = re.search("`(chgrp [^`]+)`", said)
-    assert command, said
+    output = " ".join(result.output.split())
+    assert result.exit_code == 0, output
+    assert f"route.site.files: {workdir / barred}: permission denied for the user that runs lb" in output
+    command = re.search("`(chgrp [^`]+)`", output)
+    assert command, output
     subprocess.run(command[1], shell=True, check=True)
     assert "route.site.files" not in run("check", "-c", str(workdir / "lb.toml")).output
 
@@ -113,9 +113,9 @@ def test_suggested_fix_preserves_the_group_of_a_directory(workdir: Path) -> None
     unit(workdir, f"User={USER}")
     shutil.chown(workdir / "keys", group="daemon")
     (workdir / "keys").chmod(0o710)
-    said = check(workdir)
-    assert f"`usermod -aG daemon {USER}`" in said
-    assert f"chgrp daemon {workdir}/keys" in said
+    output = check(workdir)
+    assert f"`usermod -aG daemon {USER}`" in output
+    assert f"chgrp daemon {workdir}/keys" in output
 
     (workdir / "etc/lb.service.d/keys.conf").write_text("[Service]\nSupplementaryGroups=daemon\n")
     shutil.chown(workdir / "keys/a.key", group="daemon")

@@ -34,7 +34,7 @@ def test_status_shows_override_expiry_and_forgotten_overrides(
         assert " (api via a: new disk), until " in shown
         assert f"{ONE}: draining for " in run(admin_api, "backend", "list", "app")
 
-        said: dict[str, Any] = {"upstream": "app", "key": TWO, "force": True}
-        said |= {"by": Actor(token="ops"), "at": wall_time() - 2 * 86_400}
-        admin_api.propose(PatchBackend(fields=BackendFields(state=State.DISABLED), **said))
+        fields: dict[str, Any] = {"upstream": "app", "key": TWO, "force": True}
+        fields |= {"by": Actor(token="ops"), "at": wall_time() - 2 * 86_400}
+        admin_api.propose(PatchBackend(fields=BackendFields(state=State.DISABLED), **fields))
         assert f"{TWO}  disabled for 2d (ops); is this still intended?" in run(admin_api, "status")

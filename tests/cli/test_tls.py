@@ -115,11 +115,11 @@ def test_write_passes_a_proxy_that_closes_after_each_response(fake: FakeAdmin) -
     fake.says("GET /livez", {"ok": True})
     fake.says("POST /v1/cluster/transfer-leader", {"leader": "b"})
 
-    said = CliRunner().invoke(
+    result = CliRunner().invoke(
         lb,
         ["cluster", "transfer-leader", "b"],
         env={"LB_ADMIN": f"https://{fake.address}", "LB_CA": "ca.pem"},
     )
 
-    assert "closed the connection" not in said.stderr
+    assert "closed the connection" not in result.stderr
     assert fake.last("POST").path == "/v1/cluster/transfer-leader"

@@ -79,12 +79,12 @@ def test_enter_opens_a_row(screen: TopViewState) -> None:
     assert screen.pending_details_api_path() == "/v1/upstreams/shop/backends/shop-4"
     screen.details = cast("api.Backend", dashboard_fixture.DETAILS | {"state": "draining"})
 
-    said = {line.text[:14].strip(): line.text[14:].strip() for line in screen.body_lines(300)}
+    lines = {line.text[:14].strip(): line.text[14:].strip() for line in screen.body_lines(300)}
 
-    assert said["backend"] == "shop-4"
-    assert "twice the cores" in said["state"]
-    assert said["last check"].endswith(" UTC")
-    assert said["seen by lb-2"] == "healthy, 4 in flight"
+    assert lines["backend"] == "shop-4"
+    assert "twice the cores" in lines["state"]
+    assert lines["last check"].endswith(" UTC")
+    assert lines["seen by lb-2"] == "healthy, 4 in flight"
     assert screen.pending_details_api_path() == "", "it is known"
     assert screen.handle_key("e") == (
         "PATCH",

@@ -40,8 +40,8 @@ class Store:
         self.tell()
 
     def tell(self) -> None:
-        news, self.news = self.news, asyncio.Event()
-        news.set()
+        changed, self.news = self.news, asyncio.Event()
+        changed.set()
 
 
 class MemoryJournal:

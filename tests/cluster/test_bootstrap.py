@@ -34,25 +34,25 @@ async def forming(
 ) -> AsyncIterator[tuple[ClusterMember, Bootstrap]]:
     """An instance that has not joined a cluster yet, and its peers' responses."""
     workdir.mkdir()  # noqa: ASYNC240  # Blocking is harmless in a test.
-    group = ClusterMember(workdir, "a", lambda: CONFIG, lambda: 1_000.0)
-    await group.open()
+    member = ClusterMember(workdir, "a", lambda: CONFIG, lambda: 1_000.0)
+    await member.open()
 
     async def query(address: str) -> IdentityReport | None:
         return replies.get(address)
 
-    cast(Any, group.bootstrap).query_instance = query
+    cast(Any, member.bootstrap).query_instance = query
     try:
-        yield group, group.bootstrap
+        yield member, member.bootstrap
     finally:
-        await group.close()
+        await member.close()
 
 
 async def test_bootstrap_is_rejected_if_a_leaderless_cluster_exists(tmp_path: Path) -> None:
     replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
-    async with forming(tmp_path / "d", replies) as (group, formation):
+    async with forming(tmp_path / "d", replies) as (member, formation):
         formation._forced = True
         await formation._attempt_join_or_bootstrap()
-        assert group.replica is None
+        assert member.replica is None
         assert formation.waiting.awaited == ("the cluster leader",)
 
 
@@ -65,120 +65,120 @@ async def test_rejected_bootstrap_request_does_not_run_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replies = {"127.0.0.1:2": IdentityReport("b", "0" * 32, "")}
-    async with forming(tmp_path / "d", replies) as (group, formation):
+    async with forming(tmp_path / "d", replies) as (member, formation):
         monkeypatch.setattr("lb.cluster.operations.BOOTSTRAP_TIMEOUT_S", 0.05)
         with pytest.raises(RefusedError, match="cannot bootstrap the cluster"):
-            await ClusterOperations(group).bootstrap(BY)
+            await ClusterOperations(member).bootstrap(BY)
         replies.clear()
         await formation._attempt_join_or_bootstrap()
-        assert group.replica is None
+        assert member.replica is None
         assert formation.waiting.awaited == ("b",)
 
 
 async def test_recovering_member_still_reports_that_it_has_a_cluster(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        operations = ClusterOperations(group)
-        await group.stop_replica()
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        operations = ClusterOperations(member)
+        await member.stop_replica()
         report = await operations._handle_identity(GetIdentity())
-        assert report.cluster == group.registry.id
+        assert report.cluster == member.registry.id
 
 
 async def test_failed_recovery_leaves_the_member_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry.id
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry.id
 
         def full(*_: object) -> None:
             raise StartError("no room", "make some")
 
         with monkeypatch.context() as patch:
-            patch.setattr(group.files, "create_bootstrap_log", full)
+            patch.setattr(member.files, "create_bootstrap_log", full)
             with pytest.raises(StartError, match="no room"):
-                await ClusterOperations(group).recover((), BY)
-        await group.wait_until(lambda: group.has_leader, 30)
-        assert group.registry.id == before
-        await group.propose(put("10.0.0.2:80"))
-        told = await ClusterOperations(group).recover((), BY)
-        assert told["cluster"] != before
+                await ClusterOperations(member).recover((), BY)
+        await member.wait_until(lambda: member.has_leader, 30)
+        assert member.registry.id == before
+        await member.propose(put("10.0.0.2:80"))
+        result = await ClusterOperations(member).recover((), BY)
+        assert result["cluster"] != before
 
 
 async def test_halted_member_cannot_be_used_for_recovery(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        group.halted = HaltReason("halted", "an entry is not known")
+    async with alone(tmp_path / "d") as member:
+        member.halted = HaltReason("halted", "an entry is not known")
         with pytest.raises(RefusedError, match="not participating"):
-            await ClusterOperations(group).recover((), BY)
+            await ClusterOperations(member).recover((), BY)
 
 
 async def test_new_cluster_is_shown_immediately_after_recovery(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
         shown: list[int] = []
-        group.subscribe(lambda registry: shown.append(registry.revision))
-        told = await ClusterOperations(group).recover((), BY)
+        member.subscribe(lambda registry: shown.append(registry.revision))
+        result = await ClusterOperations(member).recover((), BY)
         await asyncio.sleep(0)
-        assert shown[-1] == told["revision"]
+        assert shown[-1] == result["revision"]
 
 
 async def test_log_of_another_member_is_not_used(tmp_path: Path) -> None:
     """The raft/ directory was copied from another machine."""
     for name in ("d", "e"):
-        async with alone(tmp_path / name) as group:
-            await group.propose(file("10.0.0.1:80"))
+        async with alone(tmp_path / name) as member:
+            await member.propose(file("10.0.0.1:80"))
     (tmp_path / "d" / "raft").rename(tmp_path / "old")
     (tmp_path / "e" / "raft").rename(tmp_path / "d" / "raft")
-    async with alone(tmp_path / "d") as group:
-        standing = ClusterOperations(group).status()
-        assert standing.state == "damaged"
-        assert "member.json" in standing.detail
-        assert backends(group) == {"10.0.0.1:80"}
+    async with alone(tmp_path / "d") as member:
+        status = ClusterOperations(member).status()
+        assert status.state == "damaged"
+        assert "member.json" in status.detail
+        assert backends(member) == {"10.0.0.1:80"}
 
 
 async def test_log_without_a_member_file_is_reused(tmp_path: Path) -> None:
     """The member ID is in the log. A new ID would lose this member's votes and acknowledgements."""
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        id_, member = group.registry.id, group.identity and group.identity.member
+    async with alone(tmp_path / "d") as cluster:
+        await cluster.propose(file("10.0.0.1:80"))
+        id_, member = cluster.registry.id, cluster.identity and cluster.identity.member
     (tmp_path / "d" / "member.json").unlink()
-    async with alone(tmp_path / "d") as group:
-        assert group.registry.id == id_
-        assert group.identity is not None
-        assert group.identity.member == member
-        await group.propose(put("10.0.0.2:80"))
+    async with alone(tmp_path / "d") as cluster:
+        assert cluster.registry.id == id_
+        assert cluster.identity is not None
+        assert cluster.identity.member == member
+        await cluster.propose(put("10.0.0.2:80"))
 
 
 async def test_log_directory_without_segments_is_not_a_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry
     for path in (tmp_path / "d" / "raft").iterdir():
         if path.name not in ("reserve", "lock"):
             path.unlink()
     with caplog.at_level(logging.WARNING):
-        async with alone(tmp_path / "d") as group:
-            assert backends(group) == {"10.0.0.1:80"}
-            assert group.registry.id != before.id
+        async with alone(tmp_path / "d") as member:
+            assert backends(member) == {"10.0.0.1:80"}
+            assert member.registry.id != before.id
 
 
 @pytest.mark.parametrize("first", [None, "raft", "paxos"])
 async def test_cluster_keeps_its_initial_election_algorithm(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, first: str | None
 ) -> None:
-    async def rule_with(told: str | None) -> str:
+    async def rule_with(expected: str | None) -> str:
         """Start with a configured algorithm, and return the effective one from the registry."""
         address = "127.0.0.1:1"
-        said = {"listen": address, "members": {"a": address}, "election": told}
-        config = ClusterConfig.model_validate(said)
-        group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
-        await group.open()
-        assert isinstance(group.replica, RaftReplica)
-        assert group.replica.node.config.election == group.registry.election
-        await group.close()
-        return group.registry.election
+        settings = {"listen": address, "members": {"a": address}, "election": expected}
+        config = ClusterConfig.model_validate(settings)
+        member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
+        await member.open()
+        assert isinstance(member.replica, RaftReplica)
+        assert member.replica.node.config.election == member.registry.election
+        await member.close()
+        return member.registry.election
 
     founded = await rule_with(first)
     assert founded == (first or DEFAULT_ELECTION)

@@ -21,7 +21,7 @@ EMPTY = {address: IdentityReport(name) for name, address in LISTED.items()}
 
 
 def without(name: str) -> dict[str, IdentityReport]:
-    return {address: answer for address, answer in EMPTY.items() if answer.name != name}
+    return {address: reply for address, reply in EMPTY.items() if reply.name != name}
 
 
 def test_first_name_bootstraps_if_all_others_are_empty() -> None:

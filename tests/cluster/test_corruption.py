@@ -27,32 +27,32 @@ from lb.storage.data_dir import lock_data_dir
 
 
 async def test_damaged_log_keeps_serving_and_commits_nothing(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        await group.propose(put("10.0.0.2:80"))
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        await member.propose(put("10.0.0.2:80"))
     log = tmp_path / "d" / "raft" / "wal-0000000001"
     data = bytearray(log.read_bytes())
     data[600] ^= 1
     log.write_bytes(data)
     os.utime(tmp_path / "d" / "last-good.json", (900, 900))  # The current time is 1,000.
 
-    async with alone(tmp_path / "d") as group:
-        standing = ClusterOperations(group).status()
-        assert standing.state == standing.role == "damaged"
-        assert 100 <= standing.age_s < 200  # Measured from the write, not from startup.
-        assert "wal-0000000001, byte " in standing.detail
-        assert "remove raft/ from its data_dir" in standing.detail
-        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+    async with alone(tmp_path / "d") as member:
+        status = ClusterOperations(member).status()
+        assert status.state == status.role == "damaged"
+        assert 100 <= status.age_s < 200  # Measured from the write, not from startup.
+        assert "wal-0000000001, byte " in status.detail
+        assert "remove raft/ from its data_dir" in status.detail
+        assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80"}
         with pytest.raises(NoQuorum, match="not participating"):
-            await group.propose(put("10.0.0.3:80"))
+            await member.propose(put("10.0.0.3:80"))
 
 
 async def test_failed_disk_is_not_read_again(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-    async with alone(tmp_path / "d", "the disk failed") as group:
-        assert ClusterOperations(group).status().state == "damaged"
-        assert backends(group) == {"10.0.0.1:80"}
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+    async with alone(tmp_path / "d", "the disk failed") as member:
+        assert ClusterOperations(member).status().state == "damaged"
+        assert backends(member) == {"10.0.0.1:80"}
 
 
 @pytest.fixture
@@ -74,8 +74,8 @@ async def test_serving_instance_continues_on_a_read_only_disk(own_disk: Path) ->
     """Otherwise health checks and the admin API would be down until the disk is fixed."""
     directory = own_disk / "d"
     lock_data_dir(directory, wait=0).release()
-    async with alone(directory) as group:
-        await group.propose(file("10.0.0.1:80"))
+    async with alone(directory) as member:
+        await member.propose(file("10.0.0.1:80"))
     to_be_read_only(own_disk)
     with pytest.raises(StartError, match="Read-only"):
         lock_data_dir(directory, wait=0)
@@ -83,129 +83,129 @@ async def test_serving_instance_continues_on_a_read_only_disk(own_disk: Path) ->
         async with alone(directory):
             pass
     with lock_data_dir(directory, wait=0, serving=True):
-        async with alone(directory, serving=True) as group:
-            standing = ClusterOperations(group).status()
-            assert (standing.state, backends(group)) == ("damaged", {"10.0.0.1:80"})
-            assert "Read-only" in standing.detail
+        async with alone(directory, serving=True) as member:
+            status = ClusterOperations(member).status()
+            assert (status.state, backends(member)) == ("damaged", {"10.0.0.1:80"})
+            assert "Read-only" in status.detail
 
 
 # Detected by a marker in the log, or by other members.
-@pytest.mark.parametrize("told", ["", "the disk failed"])
+@pytest.mark.parametrize("message", ["", "the disk failed"])
 async def test_data_synced_before_a_failed_sync_outlives_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, message: str
 ) -> None:
     """`last-good.json` is written some time after a change, and the process exited first."""
     addresses = [f"10.0.0.{number}:80" for number in range(1, 7)]
     with monkeypatch.context() as patch:
         patch.setattr(LastGoodFile, "schedule_write", lambda *_: None)
-        async with alone(tmp_path / "d") as group:
-            await group.propose(file(addresses[0]))
+        async with alone(tmp_path / "d") as member:
+            await member.propose(file(addresses[0]))
             for address in addresses[1:]:
-                await group.propose(put(address))
-    if not told:
+                await member.propose(put(address))
+    if not message:
         (tmp_path / "d" / "raft" / "sync-failed").write_text("a sync failed")
-    async with alone(tmp_path / "d", told) as group:
-        assert ClusterOperations(group).status().state == "damaged"
-        assert backends(group) == set(addresses)
+    async with alone(tmp_path / "d", message) as member:
+        assert ClusterOperations(member).status().state == "damaged"
+        assert backends(member) == set(addresses)
     shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
-    async with alone(tmp_path / "d") as group:
-        assert backends(group) == set(addresses)
-        await group.propose(put("10.0.0.9:80"))
+    async with alone(tmp_path / "d") as member:
+        assert backends(member) == set(addresses)
+        await member.propose(put("10.0.0.9:80"))
 
 
 async def test_wiped_member_bootstraps_from_the_last_good_registry(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry
     for path in (tmp_path / "d" / "raft").iterdir():
         path.unlink()
     (tmp_path / "d" / "raft").rmdir()
 
-    async with alone(tmp_path / "d", "the disk failed") as group:
-        assert backends(group) == {"10.0.0.1:80"}
-        assert group.registry.id != before.id
-        assert group.registry.revision >= before.revision + 1_000_000
-        await group.propose(put("10.0.0.2:80"))
+    async with alone(tmp_path / "d", "the disk failed") as member:
+        assert backends(member) == {"10.0.0.1:80"}
+        assert member.registry.id != before.id
+        assert member.registry.revision >= before.revision + 1_000_000
+        await member.propose(put("10.0.0.2:80"))
 
 
 async def test_torn_write_copy_does_not_count_as_a_log(tmp_path: Path) -> None:
     """An operator who removes the log files may leave the copy of a torn write behind."""
-    async with alone(tmp_path) as group:
-        await group.propose(file("10.0.0.1:80"))
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
     for name in os.listdir(tmp_path / "raft"):
         os.unlink(tmp_path / "raft" / name)
     (tmp_path / "raft" / "wal-0000000001.broken").write_bytes(b"torn")
-    async with alone(tmp_path) as group:
-        assert backends(group) == {"10.0.0.1:80"}
-        await group.propose(put("10.0.0.2:80"))
+    async with alone(tmp_path) as member:
+        assert backends(member) == {"10.0.0.1:80"}
+        await member.propose(put("10.0.0.2:80"))
 
 
 async def test_surviving_member_becomes_a_single_member_cluster(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry
-        told = await ClusterOperations(group).recover((), BY)
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry
+        result = await ClusterOperations(member).recover((), BY)
 
-        assert told["revision"] >= before.revision + 1_000_000
-        assert told["cluster"] == group.registry.id != before.id
-        assert backends(group) == {"10.0.0.1:80"}
-        await group.wait_until(lambda: group.has_leader, 5)
-        await group.propose(put("10.0.0.2:80"))
-    async with alone(tmp_path / "d") as group:
-        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+        assert result["revision"] >= before.revision + 1_000_000
+        assert result["cluster"] == member.registry.id != before.id
+        assert backends(member) == {"10.0.0.1:80"}
+        await member.wait_until(lambda: member.has_leader, 5)
+        await member.propose(put("10.0.0.2:80"))
+    async with alone(tmp_path / "d") as member:
+        assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80"}
         assert (tmp_path / "d" / "raft.lost-1").is_dir()
 
 
 async def test_recovery_keeps_everything_that_was_served(tmp_path: Path) -> None:
     """After restarting alone, a member may not know that its newest entries are committed."""
     old, new = tmp_path / "old", tmp_path / "new"
-    async with alone(old) as group:
-        await group.propose(file("10.0.0.1:80"))
+    async with alone(old) as member:
+        await member.propose(file("10.0.0.1:80"))
     shutil.copytree(old, new)
-    async with alone(new) as group:
-        await group.propose(put("10.0.0.2:80"))
+    async with alone(new) as member:
+        await member.propose(put("10.0.0.2:80"))
     shutil.copy(new / LAST_GOOD_FILE, old)
-    async with alone(old) as group:
-        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
-        await ClusterOperations(group).recover((), BY)
-        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+    async with alone(old) as member:
+        assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80"}
+        await ClusterOperations(member).recover((), BY)
+        assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
 async def test_rolled_back_log_is_detected_by_the_last_good_registry(tmp_path: Path) -> None:
     """A single member has no other source, so none of the saved state may be lost later."""
     old, new = tmp_path / "old", tmp_path / "new"
-    async with alone(old) as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry
+    async with alone(old) as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry
     shutil.copytree(old, new)
-    async with alone(new) as group:
+    async with alone(new) as member:
         for weight in range(2, 9):
-            await group.propose(put("10.0.0.2:80", weight))
-        told = group.registry.revision
+            await member.propose(put("10.0.0.2:80", weight))
+        revision = member.registry.revision
     shutil.copy(new / LAST_GOOD_FILE, old)
-    async with alone(old) as group:
-        assert group.registry.id != before.id
-        assert (await group.propose(put("10.0.0.3:80"))).revision > told + 1_000_000
-        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"}
+    async with alone(old) as member:
+        assert member.registry.id != before.id
+        assert (await member.propose(put("10.0.0.3:80"))).revision > revision + 1_000_000
+        assert backends(member) == {"10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"}
         assert (old / "raft.older-1").is_dir()
 
 
 async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        assert group.identity is not None
-        kept, identity = group.registry, group.identity
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        assert member.identity is not None
+        kept, identity = member.registry, member.identity
     other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
     kept = replace(kept, revision=99, members={**kept.members, 2: other})
     LastGoodFile(tmp_path / "d").write(kept, ("log", 1_000, 1))
     for _ in range(2):  # The state survives a restart.
-        async with alone(tmp_path / "d") as group:
-            standing = ClusterOperations(group).status()
-            assert standing.state == "halted"
-            assert "is older than its last-good.json" in standing.detail
-            assert "remove raft/" in standing.detail
-            assert group.files.read() == identity
-            assert group.registry == kept
+        async with alone(tmp_path / "d") as member:
+            status = ClusterOperations(member).status()
+            assert status.state == "halted"
+            assert "is older than its last-good.json" in status.detail
+            assert "remove raft/" in status.detail
+            assert member.files.read() == identity
+            assert member.registry == kept
 
 
 async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) -> None:
@@ -215,10 +215,10 @@ async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) ->
     kept = Registry(id="0" * 32, revision=99, members=before)
     LastGoodFile(tmp_path).write(kept, ("log", 1_000, 5))
     IdentityAndLogFiles(tmp_path).create_empty_log(MemberIdentity(kept.id, 7, MemberStage.JOINING))
-    async with alone(tmp_path) as group:
-        assert group.halted is None
-        assert group.replica is not None
-        assert group.registry == kept
+    async with alone(tmp_path) as member:
+        assert member.halted is None
+        assert member.replica is not None
+        assert member.registry == kept
 
 
 async def test_member_keeps_working_if_recovery_finds_a_full_disk(
@@ -227,36 +227,36 @@ async def test_member_keeps_working_if_recovery_finds_a_full_disk(
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "no room")
 
-    async with alone(tmp_path) as group:
-        await group.propose(file("10.0.0.1:80"))
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
         with monkeypatch.context() as patch:
-            patch.setattr(group.files, "move_log_aside", full)
+            patch.setattr(member.files, "move_log_aside", full)
             with pytest.raises(RefusedError, match="no room"):
-                await ClusterOperations(group).recover((), BY)
-        await group.wait_until(lambda: group.has_leader, 5)
-        await group.propose(put("10.0.0.2:80"))
+                await ClusterOperations(member).recover((), BY)
+        await member.wait_until(lambda: member.has_leader, 5)
+        await member.propose(put("10.0.0.2:80"))
 
 
 async def test_cancelled_caller_leaves_no_partial_recovery(tmp_path: Path) -> None:
-    async with alone(tmp_path) as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry.id
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry.id
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
-                await ClusterOperations(group).recover((), BY)
-        await group.wait_until(lambda: group.has_leader and group.registry.id != before, 5)
-        await group.propose(put("10.0.0.2:80"))
+                await ClusterOperations(member).recover((), BY)
+        await member.wait_until(lambda: member.has_leader and member.registry.id != before, 5)
+        await member.propose(put("10.0.0.2:80"))
 
 
 async def test_shutdown_waits_for_a_running_recovery(tmp_path: Path) -> None:
     """Otherwise a log would be opened without its lock, and its threads would block exit."""
-    async with alone(tmp_path) as group:
-        await group.propose(file("10.0.0.1:80"))
-        recovery = asyncio.create_task(ClusterOperations(group).recover((), BY))
-        while group.replica is not None:  # noqa: ASYNC110  # No event signals this.
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
+        recovery = asyncio.create_task(ClusterOperations(member).recover((), BY))
+        while member.replica is not None:  # noqa: ASYNC110  # No event signals this.
             await asyncio.sleep(0)
-    assert group.replica is None
-    assert (await recovery)["cluster"] == group.registry.id
+    assert member.replica is None
+    assert (await recovery)["cluster"] == member.registry.id
 
 
 async def test_repeated_recovery_requests_recover_once(
@@ -265,25 +265,25 @@ async def test_repeated_recovery_requests_recover_once(
     """A caller that retries before getting a response must not break up the new cluster."""
 
     async def look_for(*_: object) -> None:
-        await asyncio.wait_for(asked.wait(), 5)
+        await asyncio.wait_for(requested.wait(), 5)
 
     monkeypatch.setattr(recovery, "probe_member", look_for)
-    async with alone(tmp_path) as group:
-        await group.propose(file("10.0.0.1:80"))
-        assert isinstance(group.replica, RaftReplica)
+    async with alone(tmp_path) as member:
+        await member.propose(file("10.0.0.1:80"))
+        assert isinstance(member.replica, RaftReplica)
         other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
-        machine = group.replica.machine
+        machine = member.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
-        group.active.update(machine.registry)
-        asked = asyncio.Event()
-        operations = ClusterOperations(group)
+        member.active.update(machine.registry)
+        requested = asyncio.Event()
+        operations = ClusterOperations(member)
         with monkeypatch.context() as patch:
-            patch.setattr(group, "peers", SimpleNamespace(set_members=lambda _: None, connected={}))
+            patch.setattr(member, "peers", SimpleNamespace(set_members=lambda _: None, connected={}))
             both = [asyncio.ensure_future(operations.recover(("b",), BY)) for _ in range(2)]
             await asyncio.wait(both, timeout=0.0)
-            asked.set()
+            requested.set()
             first, second = await asyncio.gather(*both, return_exceptions=True)
         assert isinstance(first, dict), first
         assert isinstance(second, RefusedError)
-        assert group.registry.id == first["cluster"]
+        assert member.registry.id == first["cluster"]
         assert sum(name.startswith("raft.lost") for name in os.listdir(tmp_path)) == 1

@@ -220,8 +220,8 @@ async def test_member_reports_a_store_known_to_be_full(monkeypatch: pytest.Monke
         with pytest.raises(WriteNotStored, match="no room"):
             await other.write("first")
         writes = (other.write(f"u{number}") for number in range(20))
-        said = await asyncio.gather(*writes, return_exceptions=True)
-        assert {type(each) for each in said} == {WriteNotStored}
+        results = await asyncio.gather(*writes, return_exceptions=True)
+        assert {type(each) for each in results} == {WriteNotStored}
 
 
 async def test_unreadable_batch_from_another_member_is_rejected() -> None:
@@ -398,16 +398,16 @@ async def test_leader_cut_off_from_the_store_is_replaced(monkeypatch: pytest.Mon
 
 async def test_call_during_close_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """A cancellation would stop the calling task permanently."""
-    asked = asyncio.Event()
+    requested = asyncio.Event()
 
     async def newest(_: MemoryJournal) -> int:
-        asked.set()
+        requested.set()
         return await asyncio.Event().wait()
 
     async with boxes(Store()) as (a, _):
         monkeypatch.setattr(MemoryJournal, "last_position", newest)
         asking = asyncio.ensure_future(a.replica.read_barrier())
-        await asked.wait()
+        await requested.wait()
         await a.replica.close()
         with pytest.raises(NoQuorum, match="has stopped"):
             await asking

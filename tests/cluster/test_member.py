@@ -61,12 +61,12 @@ async def alone(
     directory: Path, failed_disk: str = "", *, serving: bool = False
 ) -> AsyncIterator[ClusterMember]:
     directory.mkdir(exist_ok=True)  # noqa: ASYNC240  # Blocking is harmless in a test.
-    group = ClusterMember(directory, "a", lambda: None, lambda: 1_000.0)
+    member = ClusterMember(directory, "a", lambda: None, lambda: 1_000.0)
     try:
-        await group.open(failed_disk, serving=serving)
-        yield group
+        await member.open(failed_disk, serving=serving)
+        yield member
     finally:
-        await group.close()
+        await member.close()
 
 
 async def test_failing_subscriber_does_not_block_registry_updates(tmp_path: Path) -> None:
@@ -74,12 +74,12 @@ async def test_failing_subscriber_does_not_block_registry_updates(tmp_path: Path
         raise ValueError("a bug")
 
     seen = list[Registry]()
-    async with alone(tmp_path / "a") as group:
+    async with alone(tmp_path / "a") as member:
         mistakes = list[object]()
         asyncio.get_running_loop().set_exception_handler(lambda _, about: mistakes.append(about))
-        group.subscribe_applied(fails)
-        group.subscribe(seen.append)
-        await group.propose(file("10.0.0.1:80"))
+        member.subscribe_applied(fails)
+        member.subscribe(seen.append)
+        await member.propose(file("10.0.0.1:80"))
         async with asyncio.timeout(10):
             await async_until(lambda: bool(seen))
         assert seen[-1].upstreams.keys() == {"app"}
@@ -95,21 +95,21 @@ def put(address: str, weight: int = 2) -> PutBackend:
     return PutBackend(upstream="app", by=BY, at=1.0, key=address, fields=BackendFields(weight=weight))
 
 
-def backends(group: ClusterMember) -> set[str]:
-    return set(group.registry.upstreams["app"].backends)
+def backends(member: ClusterMember) -> set[str]:
+    return set(member.registry.upstreams["app"].backends)
 
 
 async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        standing = ClusterOperations(group).status()
-        assert (standing.role, standing.leader, standing.state) == ("leader", "a", "ok")
-        assert standing.quorum
-        assert [each.name for each in standing.members] == ["a"]
-        assert (await group.propose(file("10.0.0.1:80"))).revision == 1
-        id_ = group.registry.id
-    async with alone(tmp_path / "d") as group:
-        assert group.registry.id == id_
-        assert backends(group) == {"10.0.0.1:80"}
+    async with alone(tmp_path / "d") as member:
+        status = ClusterOperations(member).status()
+        assert (status.role, status.leader, status.state) == ("leader", "a", "ok")
+        assert status.quorum
+        assert [each.name for each in status.members] == ["a"]
+        assert (await member.propose(file("10.0.0.1:80"))).revision == 1
+        id_ = member.registry.id
+    async with alone(tmp_path / "d") as member:
+        assert member.registry.id == id_
+        assert backends(member) == {"10.0.0.1:80"}
 
 
 def lock(name: str) -> AcquireLock:
@@ -117,33 +117,35 @@ def lock(name: str) -> AcquireLock:
 
 
 async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
+    async with alone(tmp_path / "d") as member:
         with next_version():
-            await group.propose(file("10.0.0.1:80"))
-            assert group.registry.feature_level == FEATURE_LEVEL, "the previous version could still take over"
-            assert (await group.propose(lock("x"))).refusal is None
-            assert group.registry.feature_level == NEXT
+            await member.propose(file("10.0.0.1:80"))
+            assert member.registry.feature_level == FEATURE_LEVEL, (
+                "the previous version could still take over"
+            )
+            assert (await member.propose(lock("x"))).refusal is None
+            assert member.registry.feature_level == NEXT
 
 
 async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the first use of a new feature right after an upgrade would be rejected."""
-    async with alone(tmp_path / "d") as group:
-        assert isinstance(group.replica, RaftReplica)
-        before = group.replica.machine.registry
+    async with alone(tmp_path / "d") as member:
+        assert isinstance(member.replica, RaftReplica)
+        before = member.replica.machine.registry
         other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
-        group.replica.machine.registry = replace(before, members={**before.members, 2: other})
+        member.replica.machine.registry = replace(before, members={**before.members, 2: other})
         reports = {"b": status_report(feature_level=NEXT)}
 
         async def call_all_members(*_: object) -> Replies[StatusReport]:
             return Replies(reports, {})
 
-        monkeypatch.setattr(group, "call_all_members", call_all_members)
-        asyncio.get_running_loop().call_later(0.2, lambda: group.monitor.reports.update(reports))
+        monkeypatch.setattr(member, "call_all_members", call_all_members)
+        asyncio.get_running_loop().call_later(0.2, lambda: member.monitor.reports.update(reports))
         with next_version():
-            assert (await group.propose(lock("x"))).refusal is None
-            assert group.registry.feature_level == NEXT
+            assert (await member.propose(lock("x"))).refusal is None
+            assert member.registry.feature_level == NEXT
 
 
 async def test_restart_without_a_quorum_is_logged(
@@ -161,12 +163,12 @@ async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) 
     config = ClusterConfig(listen="127.0.0.1:9", members=members)
     directory = tmp_path / "d"
     directory.mkdir()
-    group = ClusterMember(directory, "a", lambda: config, lambda: 1_000.0)
+    member = ClusterMember(directory, "a", lambda: config, lambda: 1_000.0)
     began = asyncio.get_running_loop().time()
-    await group.open()
+    await member.open()
     assert asyncio.get_running_loop().time() - began < SELF_ELECTION_TIMEOUT_S / 2
-    assert ClusterOperations(group).status().state == "forming"
-    await group.close()
+    assert ClusterOperations(member).status().state == "forming"
+    await member.close()
 
 
 @pytest.mark.parametrize("others", [DISK_NEARLY_FULL, ""])
@@ -174,20 +176,20 @@ async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others: str
 ) -> None:
     """A full leader drops the write, and this member would never learn the outcome."""
-    async with alone(tmp_path) as group:
-        assert isinstance(group.replica, RaftReplica)
+    async with alone(tmp_path) as member:
+        assert isinstance(member.replica, RaftReplica)
         other = Member(2, "b", "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
-        machine = group.replica.machine
+        machine = member.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
-        group.active.update(machine.registry)
-        group.monitor.reports = {"b": status_report(disk_problem=others)}
+        member.active.update(machine.registry)
+        member.monitor.reports = {"b": status_report(disk_problem=others)}
         monkeypatch.setattr(RaftReplica, "is_leader", False)
         monkeypatch.setattr(RaftReplica, "disk_problem", DISK_NEARLY_FULL)
         if others:
             with pytest.raises(WriteNotStored, match="nearly full"):
-                await group.propose(file("10.0.0.1:80"))
+                await member.propose(file("10.0.0.1:80"))
         else:
-            await group.propose(file("10.0.0.1:80"))
+            await member.propose(file("10.0.0.1:80"))
         monkeypatch.undo()
 
 
@@ -195,54 +197,54 @@ async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
 async def test_leader_continues_above_the_revisions_of_all_members(
     tmp_path: Path, known: int, raised: bool
 ) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        group.monitor.reports = {
-            "b": status_report(last_good=RegistryVersion(group.registry.id, known)),
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        member.monitor.reports = {
+            "b": status_report(last_good=RegistryVersion(member.registry.id, known)),
             "c": status_report(last_good=RegistryVersion("another cluster", 5_000)),
         }
-        await group.monitor.bump_revision_if_behind()
-        assert (group.registry.revision >= known + 1_000_000) is raised
-        once = group.registry.revision
-        await group.monitor.bump_revision_if_behind()
-        assert group.registry.revision == once
+        await member.monitor.bump_revision_if_behind()
+        assert (member.registry.revision >= known + 1_000_000) is raised
+        once = member.registry.revision
+        await member.monitor.bump_revision_if_behind()
+        assert member.registry.revision == once
 
 
 async def test_election_algorithm_changes_once_all_members_configure_it(tmp_path: Path) -> None:
     address = "127.0.0.1:1"
     config = ClusterConfig.model_validate({"listen": address, "members": {"a": address}, "election": "raft"})
-    async with alone(tmp_path) as group:
-        group.config = lambda: config
-        assert isinstance(group.replica, RaftReplica)
+    async with alone(tmp_path) as member:
+        member.config = lambda: config
+        assert isinstance(member.replica, RaftReplica)
         other = Member(2, "b", "", voter=False, changed=ChangeStamp(BY, 0, 0.0))
-        machine = group.replica.machine
+        machine = member.replica.machine
         machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
         for reports in ({}, {"b": status_report()}, {"b": status_report(election="paxos")}):
-            group.monitor.reports = reports
-            await group.monitor.update_election_algorithm()
-            assert group.replica.node.config.election == "paxos"
-        group.monitor.reports = {"b": status_report(election="raft")}
-        await group.monitor.update_election_algorithm()
-        assert group.registry.election == "raft"
-        assert group.replica.node.config.election == "raft"
+            member.monitor.reports = reports
+            await member.monitor.update_election_algorithm()
+            assert member.replica.node.config.election == "paxos"
+        member.monitor.reports = {"b": status_report(election="raft")}
+        await member.monitor.update_election_algorithm()
+        assert member.registry.election == "raft"
+        assert member.replica.node.config.election == "raft"
 
 
 async def test_recovery_rejects_a_wrong_list_of_lost_members(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
+    async with alone(tmp_path / "d") as member:
         with pytest.raises(RefusedError, match="--lost must list all other voting members"):
-            await ClusterOperations(group).recover(("b",), BY)
-        await group.propose(file("10.0.0.1:80"))
+            await ClusterOperations(member).recover(("b",), BY)
+        await member.propose(file("10.0.0.1:80"))
 
 
 async def test_interrupted_bootstrap_is_restarted(tmp_path: Path) -> None:
     async with alone(tmp_path / "d"):
         pass
     identity = tmp_path / "d" / "member.json"
-    group = ClusterMember(tmp_path / "d", "a", lambda: None, lambda: 1.0)
-    kept = group.files.read()
+    member = ClusterMember(tmp_path / "d", "a", lambda: None, lambda: 1.0)
+    kept = member.files.read()
     assert kept is not None
     assert identity.exists()
-    group.files.write(replace(kept, stage=MemberStage.BOOTSTRAPPING))
+    member.files.write(replace(kept, stage=MemberStage.BOOTSTRAPPING))
     async with alone(tmp_path / "d") as again:
         assert again.has_leader
         assert again.registry.id != kept.cluster
@@ -278,39 +280,39 @@ async def test_acknowledged_writes_survive_a_kill_at_any_moment(tmp_path: Path) 
     command = [sys.executable, "-c", CHILD, str(directory), str(tests), str(tests.parent)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: ASYNC220
         assert process.stdout
-        answered = [int(process.stdout.readline()) for _ in range(20)]
+        acknowledged = [int(process.stdout.readline()) for _ in range(20)]
         process.send_signal(signal.SIGKILL)
-        answered += [int(line) for line in process.stdout.read().split("\n")[:-1]]
-    async with alone(directory) as group:
-        assert answered[-1] <= group.registry.revision <= answered[-1] + 1
+        acknowledged += [int(line) for line in process.stdout.read().split("\n")[:-1]]
+    async with alone(directory) as member:
+        assert acknowledged[-1] <= member.registry.revision <= acknowledged[-1] + 1
 
 
 async def test_member_halted_for_divergence_stays_halted_after_restart(tmp_path: Path) -> None:
     why = "its registry differs from the leader's as of revision 1000; remove raft/"
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        assert group.identity is not None
-        group.identity = group.files.record_halt(group.identity, why)
-    async with alone(tmp_path / "d") as group:
-        standing = ClusterOperations(group).status()
-        assert (standing.state, standing.detail) == ("halted", why)
-        assert backends(group) == {"10.0.0.1:80"}  # Traffic continues with the last good registry.
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        assert member.identity is not None
+        member.identity = member.files.record_halt(member.identity, why)
+    async with alone(tmp_path / "d") as member:
+        status = ClusterOperations(member).status()
+        assert (status.state, status.detail) == ("halted", why)
+        assert backends(member) == {"10.0.0.1:80"}  # Traffic continues with the last good registry.
         with pytest.raises(NoQuorum, match="not participating"):
-            await group.propose(put("10.0.0.3:80"))
+            await member.propose(put("10.0.0.3:80"))
     shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
-    async with alone(tmp_path / "d") as group:
-        assert ClusterOperations(group).status().state == "ok"
-        await group.propose(put("10.0.0.3:80"))
+    async with alone(tmp_path / "d") as member:
+        assert ClusterOperations(member).status().state == "ok"
+        await member.propose(put("10.0.0.3:80"))
 
 
-async def _hashed(group: ClusterMember) -> DivergenceCheck:
+async def _hashed(member: ClusterMember) -> DivergenceCheck:
     """Trigger the registry hash, which needs two checks without a write between them."""
-    await group.propose(file("10.0.0.1:80"))
+    await member.propose(file("10.0.0.1:80"))
     for _ in range(2):
-        assert not group.monitor.divergence.export_hashes()
-        await group.monitor.halt_if_diverged()
-    assert len(group.monitor.divergence.export_hashes()) == 1
-    return group.monitor.divergence
+        assert not member.monitor.divergence.export_hashes()
+        await member.monitor.halt_if_diverged()
+    assert len(member.monitor.divergence.export_hashes()) == 1
+    return member.monitor.divergence
 
 
 @pytest.mark.parametrize(
@@ -329,90 +331,90 @@ async def _hashed(group: ClusterMember) -> DivergenceCheck:
 async def test_only_a_member_that_differs_from_the_majority_is_diverged(
     tmp_path: Path, others: dict[str, str], outvoted: int, undecided: int
 ) -> None:
-    async with alone(tmp_path / "d") as group:
-        ours = (await _hashed(group)).export_hashes()
+    async with alone(tmp_path / "d") as member:
+        ours = (await _hashed(member)).export_hashes()
         hashes = {
             name: ours if each == "ours" else dict.fromkeys(ours, each) for name, each in others.items()
         }
-        found = group.monitor.divergence.compare_hashes("a", hashes, {"a", "b", "c"})
+        found = member.monitor.divergence.compare_hashes("a", hashes, {"a", "b", "c"})
         assert (found.outvoted, found.undecided) == (outvoted, undecided)
         differ = {name for name, each in others.items() if each != "ours"}
         assert set(found.others) == (differ if outvoted or undecided else set())
 
 
 async def test_outvoted_member_halts_permanently_even_as_leader(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        [index] = (await _hashed(group)).export_hashes()
+    async with alone(tmp_path / "d") as member:
+        [index] = (await _hashed(member)).export_hashes()
         voters = {
             id_: Member(id_, name, "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
             for id_, name in enumerate("abc", 1)
         }
-        group.active.registry = replace(group.registry, members=voters)
-        group.monitor.reports = {
-            "b": status_report(log_id=group.monitor.divergence.log, registry_hashes={index: "another"})
+        member.active.registry = replace(member.registry, members=voters)
+        member.monitor.reports = {
+            "b": status_report(log_id=member.monitor.divergence.log, registry_hashes={index: "another"})
         }
-        await group.monitor.halt_if_diverged()
-        assert group.replica is not None
-        assert group.replica.running  # Perhaps b is wrong.
-        detail = ClusterOperations(group).status().detail
+        await member.monitor.halt_if_diverged()
+        assert member.replica is not None
+        assert member.replica.running  # Perhaps b is wrong.
+        detail = ClusterOperations(member).status().detail
         assert "registries of a and b differ" in detail
         assert "neither version has a majority of voters" in detail
 
-        group.monitor.reports["c"] = status_report(
-            log_id=group.monitor.divergence.log, registry_hashes={index: "another"}
+        member.monitor.reports["c"] = status_report(
+            log_id=member.monitor.divergence.log, registry_hashes={index: "another"}
         )
-        await group.monitor.halt_if_diverged()
-        assert not group.replica.is_leader
-        assert group.identity is not None
-        assert "differs from that of most voters (b, c) at rev" in group.identity.halt_reason
-        again = group.files.read()
+        await member.monitor.halt_if_diverged()
+        assert not member.replica.is_leader
+        assert member.identity is not None
+        assert "differs from that of most voters (b, c) at rev" in member.identity.halt_reason
+        again = member.files.read()
         assert again is not None
-        assert again.halt_reason == group.identity.halt_reason
+        assert again.halt_reason == member.identity.halt_reason
 
 
 async def test_members_on_another_log_do_not_count_for_divergence(tmp_path: Path) -> None:
     """During a move to a store, some members still use the old log: its indexes are unrelated."""
-    async with alone(tmp_path / "d") as group:
-        [index] = (await _hashed(group)).export_hashes()
+    async with alone(tmp_path / "d") as member:
+        [index] = (await _hashed(member)).export_hashes()
         voters = {
             id_: Member(id_, name, "", voter=True, changed=ChangeStamp(BY, 0, 0.0))
             for id_, name in enumerate("abc", 1)
         }
-        group.active.registry = replace(group.registry, members=voters)
-        own = await ClusterOperations(group)._handle_status(GetStatus())
+        member.active.registry = replace(member.registry, members=voters)
+        own = await ClusterOperations(member)._handle_status(GetStatus())
         report = replace(own, registry_hashes={index: "another"})
-        moved = replace(report, log_id=f"{group.registry.id} etcd://10.0.0.9")
-        group.monitor.reports = {"b": moved, "c": moved}
-        await group.monitor.halt_if_diverged()
-        assert group.halted is None
-        assert not group.monitor.mismatch
+        moved = replace(report, log_id=f"{member.registry.id} etcd://10.0.0.9")
+        member.monitor.reports = {"b": moved, "c": moved}
+        await member.monitor.halt_if_diverged()
+        assert member.halted is None
+        assert not member.monitor.mismatch
 
-        group.monitor.reports = {"b": report, "c": report}
-        await group.monitor.halt_if_diverged()
-        assert "differs from that of most voters" in ClusterOperations(group).status().detail
+        member.monitor.reports = {"b": report, "c": report}
+        await member.monitor.halt_if_diverged()
+        assert "differs from that of most voters" in ClusterOperations(member).status().detail
 
 
 async def test_lease_not_yet_applied_by_the_leader_is_not_denied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower already acknowledged the registration, but the leader's disk is slower."""
-    async with alone(tmp_path / "d") as group:
-        await group.propose(file("10.0.0.1:80"))
-        before = group.registry
+    async with alone(tmp_path / "d") as member:
+        await member.propose(file("10.0.0.1:80"))
+        before = member.registry
         leased = replace(put("10.0.0.2:80"), fields=BackendFields(ttl=15.0))
-        await group.propose(leased)
-        assert isinstance(group.replica, RaftReplica)
-        machine, after = group.replica.machine, group.registry
+        await member.propose(leased)
+        assert isinstance(member.replica, RaftReplica)
+        machine, after = member.replica.machine, member.registry
         machine.registry = before
 
         async def confirm() -> None:
             machine.registry = after
 
-        monkeypatch.setattr(group.replica, "read_barrier", confirm)
-        lease = await ClusterOperations(group).call_leader(RenewBackendLease("app", "10.0.0.2:80", BY))
+        monkeypatch.setattr(member.replica, "read_barrier", confirm)
+        lease = await ClusterOperations(member).call_leader(RenewBackendLease("app", "10.0.0.2:80", BY))
         assert lease.ttl == 15.0
         with pytest.raises(RefusedError, match="no leased backend"):
-            await ClusterOperations(group).call_leader(RenewBackendLease("app", "10.0.0.1:80", BY))
+            await ClusterOperations(member).call_leader(RenewBackendLease("app", "10.0.0.1:80", BY))
 
 
 async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Path) -> None:
@@ -420,9 +422,9 @@ async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Pa
     noise = random.Random(1).randbytes(2 << 20).hex()
     upstreams = {"app": {"noise": noise}}
     restore = Restore(upstream="", by=BY, at=1.0, content={"upstreams": upstreams})
-    async with alone(tmp_path / "d") as group:
+    async with alone(tmp_path / "d") as member:
         with pytest.raises(RefusedError, match="the limit for one entry is 1048576") as refused:
-            await group.propose(restore)
+            await member.propose(restore)
         assert error_to_api_problem(refused.value).status == 413
 
 
@@ -448,19 +450,19 @@ async def test_consecutive_reloads_connect_to_a_new_store_once(
             await self.closed.wait()
 
     config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
-    group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
-    await group.open()
-    await group.serve(socket.create_server(("127.0.0.1", 0)), [])
-    group.replica = cast("Replica", Leaving())
+    member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    await member.open()
+    await member.serve(socket.create_server(("127.0.0.1", 0)), [])
+    member.replica = cast("Replica", Leaving())
     for path in "bc":
         config = config.model_copy(update={"store": f"etcd://127.0.0.1:1/{path}"})
-        group.apply_config()
+        member.apply_config()
         await turns()
     Leaving.closed.set()
-    await async_until(lambda: group.bootstrap in looked)
+    await async_until(lambda: member.bootstrap in looked)
     await turns()
-    await group.close()
-    assert looked.count(cast("StoreBootstrap", group.bootstrap)) == 1
+    await member.close()
+    assert looked.count(cast("StoreBootstrap", member.bootstrap)) == 1
 
 
 async def test_serving_instance_waits_for_unreadable_certificates(
@@ -473,18 +475,18 @@ async def test_serving_instance_waits_for_unreadable_certificates(
     tls = {"cert": str(files.cert), "key": str(files.key), "ca": str(files.ca)}
     own = {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1"}}
     config = ClusterConfig.model_validate({**own, "tls": tls})
-    group = ClusterMember(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
+    member = ClusterMember(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
     (tmp_path / "d").mkdir()
-    await group.open()
+    await member.open()
     sock = socket.create_server(("127.0.0.1", 0))
     with pytest.raises(OperatorError, match=r"a\.key"):
-        await group.serve(sock, [])
-    await group.serve(sock, [], serving=True)
-    assert "a.key" in group.transport_error
-    assert group.peers is None
+        await member.serve(sock, [])
+    await member.serve(sock, [], serving=True)
+    assert "a.key" in member.transport_error
+    assert member.peers is None
     (tmp_path / "away").rename(files.key)
-    await async_until(lambda: group.peers is not None and not group.transport_error)
-    await group.close()
+    await async_until(lambda: member.peers is not None and not member.transport_error)
+    await member.close()
 
 
 async def test_no_task_starts_after_close(tmp_path: Path) -> None:
@@ -504,39 +506,39 @@ async def test_store_removed_by_a_reload_is_not_used(tmp_path: Path, monkeypatch
     store = Store()
     monkeypatch.setattr(store_bootstrap, "create_journal", lambda _: MemoryJournal(store))
     config = ClusterConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
-    group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
-    await group.open()
-    settle = group.files.switch_to_store
+    member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    await member.open()
+    settle = member.files.switch_to_store
 
     def reloaded_meanwhile(identity: MemberIdentity) -> None:
         settle(identity)
-        group.bootstrap = StoreBootstrap(group)
+        member.bootstrap = StoreBootstrap(member)
 
-    monkeypatch.setattr(group.files, "switch_to_store", reloaded_meanwhile)
-    await group.bootstrap.run()
-    assert group.replica is None
-    await group.close()
+    monkeypatch.setattr(member.files, "switch_to_store", reloaded_meanwhile)
+    await member.bootstrap.run()
+    assert member.replica is None
+    await member.close()
 
 
 async def test_no_bootstrap_after_a_reload_configures_a_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = ClusterConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
-    group = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
-    await group.open()
+    member = ClusterMember(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    await member.open()
 
     async def ask(address: str) -> IdentityReport:
-        group.bootstrap = StoreBootstrap(group)
+        member.bootstrap = StoreBootstrap(member)
         return IdentityReport("b")
 
-    monkeypatch.setattr(group.bootstrap, "query_instance", ask)
-    await group.bootstrap.run()
-    assert group.replica is None
-    await group.close()
+    monkeypatch.setattr(member.bootstrap, "query_instance", ask)
+    await member.bootstrap.run()
+    assert member.replica is None
+    await member.close()
 
 
 async def test_registry_migrates_to_one_store_at_a_time(tmp_path: Path) -> None:
-    async with alone(tmp_path / "d") as group:
-        await group.propose(MigrateRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
+    async with alone(tmp_path / "d") as member:
+        await member.propose(MigrateRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
         with pytest.raises(RefusedError, match="was migrated to etcd"):
-            await migrate_registry(group, "etcd://127.0.0.1:1/b", BY)
+            await migrate_registry(member, "etcd://127.0.0.1:1/b", BY)

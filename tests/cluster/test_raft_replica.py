@@ -75,8 +75,8 @@ class ReplicaHost:
         self.files.create_empty_log(MemberIdentity(GROUP, self.member, MemberStage.JOINING))
 
     def start(self) -> RaftReplica:
-        def take(news: Sequence[AppliedEntry]) -> None:
-            self.applied += news
+        def take(entries: Sequence[AppliedEntry]) -> None:
+            self.applied += entries
 
         outside = ReplicaCallbacks(
             send=lambda to, data: self._wires.send(self.member, to, data),
@@ -116,8 +116,8 @@ def put(key: str, weight: int = 1) -> Command:
 
 
 def file(*addresses: str) -> Command:
-    said = tuple(FileBackend(address) for address in addresses)
-    return ApplyFile(upstream="app", by=Actor(), at=1.0, previous=None, declared=said)
+    reported = tuple(FileBackend(address) for address in addresses)
+    return ApplyFile(upstream="app", by=Actor(), at=1.0, previous=None, declared=reported)
 
 
 def backends(replica: RaftReplica) -> set[str]:

@@ -245,9 +245,9 @@ async def test_abandoned_waiters_are_freed() -> None:
     waiting = PendingProposals()
     for number in range(10):
         ctx = waiting.new_request_id()
-        answer = waiting.add_proposal(ctx)
+        future = waiting.add_proposal(ctx)
         waiting.record_position(ProposalPosition(ctx, 100 + number // 2, 3), 0)
         assert len(waiting)
-        answer.cancel()  # The wait timed out before the log reached that index.
+        future.cancel()  # The wait timed out before the log reached that index.
         waiting.discard(ctx)
     assert len(waiting) == 0

@@ -81,10 +81,10 @@ async def test_idle_member_rarely_wakes_and_counts_every_tick(
         ticked(replica)
 
     def note(replica: RaftReplica, messages: object) -> None:
-        news = list(messages)  # type: ignore[call-overload]
-        if any(each.type is MessageType.HEARTBEAT and each.to == 2 for each in news):
+        received = list(messages)  # type: ignore[call-overload]
+        if any(each.type is MessageType.HEARTBEAT and each.to == 2 for each in received):
             beats.append(asyncio.get_running_loop().time())
-        sent(replica, news)
+        sent(replica, received)
 
     monkeypatch.setattr(RaftReplica, "_on_tick_timer", count)
     monkeypatch.setattr(RaftReplica, "send", note)

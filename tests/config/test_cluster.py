@@ -33,14 +33,14 @@ TLS = 'tls = { cert = "a.pem", key = "a.key", ca = "ca.pem" }\n'
 
 
 def test_valid_cluster_section(workdir: ConfigDir) -> None:
-    group = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
+    cluster = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
 
-    assert group is not None
-    assert group.listen == "10.0.0.1:9901"
-    assert list(group.members) == ["a", "b", "c"]
-    assert (group.join, group.voter, group.voters) == ([], "auto", 3)
-    assert (group.security, group.secret) == ("secret", (LONG,))
-    assert LONG not in repr(group)
+    assert cluster is not None
+    assert cluster.listen == "10.0.0.1:9901"
+    assert list(cluster.members) == ["a", "b", "c"]
+    assert (cluster.join, cluster.voter, cluster.voters) == ([], "auto", 3)
+    assert (cluster.security, cluster.secret) == ("secret", (LONG,))
+    assert LONG not in repr(cluster)
 
 
 def test_default_is_a_single_member_cluster(workdir: ConfigDir) -> None:
@@ -174,14 +174,14 @@ def test_questionable_cluster_settings_cause_warnings(workdir: ConfigDir, text: 
 
 
 @pytest.mark.parametrize(
-    ("voters", "says"), [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")]
+    ("voters", "message"), [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")]
 )
 def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
-    workdir: ConfigDir, voters: int, says: str
+    workdir: ConfigDir, voters: int, message: str
 ) -> None:
     (problem,) = workdir.errors(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\nvoters = {voters}\n')
 
-    assert says in problem.message
+    assert message in problem.message
 
 
 def test_instance_not_listed_in_members_can_only_join(workdir: ConfigDir) -> None:
@@ -206,11 +206,11 @@ def test_a_certificate_of_the_group_that_fits(workdir: ConfigDir) -> None:
 def test_two_line_secret_supports_rotation(workdir: ConfigDir) -> None:
     workdir.write("new-0123456789abcdef\nold-0123456789abcdef\n", "cluster.secret")
     (workdir.path / "cluster.secret").chmod(0o600)
-    group = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
-    assert group is not None
+    cluster = workdir.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
+    assert cluster is not None
 
-    assert group.secret == ("new-0123456789abcdef", "old-0123456789abcdef")
-    assert group.secret_file == str(workdir.path / "cluster.secret")
+    assert cluster.secret == ("new-0123456789abcdef", "old-0123456789abcdef")
+    assert cluster.secret_file == str(workdir.path / "cluster.secret")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
 
 
 @pytest.mark.parametrize(
-    ("guarded", "rest", "says"),
+    ("guarded", "rest", "message"),
     [
         ("path = '/admin'", REST, 'add "~^/admin" to its path'),
         ("path = ['/x/', '/v1.0/admin']", REST, 'add "~^/v1[.]0/admin" to its path'),
@@ -23,7 +23,7 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
         ("path = '/admin'", REST.replace("'app'", "{ app = '50%', other = '50%' }"), "route.rest"),
     ],
 )
-def test_bypassable_guard_causes_a_warning(workdir: ConfigDir, guarded: str, rest: str, says: str) -> None:
+def test_bypassable_guard_causes_a_warning(workdir: ConfigDir, guarded: str, rest: str, message: str) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     other = OTHER if "other" in rest else ""
 
@@ -32,7 +32,7 @@ def test_bypassable_guard_causes_a_warning(workdir: ConfigDir, guarded: str, res
     assert warning.startswith("route.admin: ip_filter protects ")
     assert 'unlike in nginx, not "' in warning
     assert '/admin.php": ' in warning
-    assert says in warning
+    assert message in warning
 
 
 @pytest.mark.parametrize(

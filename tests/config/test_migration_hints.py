@@ -94,7 +94,7 @@ def test_no_hint_is_for_a_valid_key() -> None:
 def test_location_is_sent_verbatim(workdir: ConfigDir, location: str) -> None:
     text = f'{LISTENER}[route.a]\nrespond = {{ status = 308, location = "{location}" }}'
 
-    answer = workdir.load(text).config.route["a"].respond
+    respond = workdir.load(text).config.route["a"].respond
 
-    assert answer is not None
-    assert answer.location == location
+    assert respond is not None
+    assert respond.location == location

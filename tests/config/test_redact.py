@@ -72,11 +72,11 @@ LINES = {
 @pytest.mark.parametrize("line", LINES.values(), ids=LINES)
 def test_no_error_shows_a_secret(workdir: ConfigDir, line: str) -> None:
     text = f'[upstream.app]\nbackends = []\n[listener.web]\naddress = ":1"\nplugins = {line}\n'
-    said = "\n".join(map(str, workdir.errors(text)))
+    output = "\n".join(map(str, workdir.errors(text)))
 
-    assert said
+    assert output
     for piece in (MARK[:9], "1234567"):
-        assert piece not in said
+        assert piece not in output
 
 
 def test_mistake_is_shown_without_any_secret(workdir: ConfigDir) -> None:
@@ -163,9 +163,9 @@ def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
     assert config.cluster is not None
     several = (config.acme.secret, config.cluster.secret, config.cluster.store_password)
     for each in (*several, *config.cluster.secret, config.admin.tokens[0].token, config):
-        for said in (f"{each}", "%s %r" % (each, each), str(each), repr([each])):  # noqa: UP031
-            assert MARK not in said
-            assert "sha256" not in said
+        for output in (f"{each}", "%s %r" % (each, each), str(each), repr([each])):  # noqa: UP031
+            assert MARK not in output
+            assert "sha256" not in output
     assert reveal(config.acme.secret) == MARK
     assert config.cluster.secret[1].encode() == f"{MARK}-2".encode()
 

@@ -192,8 +192,8 @@ def test_rollout_cannot_expose_environment_variables(workdir: ConfigDir, use: st
     """A user who may roll out could read them from a public listener or from the response."""
     workdir.write("", "users")
     use = use.replace("FILE", str(workdir.path / "users"))
-    group = f'[cluster]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
-    workdir.write(OWN_FILE + group)
+    section = f'[cluster]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
+    workdir.write(OWN_FILE + section)
     rolled_out = rolled(f"{PLAIN}{use}\n")
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {**ENVIRON, "X": SECRET}, rolled_out=lambda _: rolled_out)

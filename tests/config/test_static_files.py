@@ -31,7 +31,7 @@ def test_state_and_output_files_are_private(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("more", "message"),
     [
         ('fallback = "/a.html"\nupstream = "app"', "both fallback and upstream"),
         ("respond = { status = 404 }", "both files and respond"),
@@ -58,8 +58,8 @@ def test_state_and_output_files_are_private(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_incompatible_keys_are_rejected(tmp_path: Path, more: str, said: str) -> None:
-    with pytest.raises(ConfigErrors, match=said):
+def test_incompatible_keys_are_rejected(tmp_path: Path, more: str, message: str) -> None:
+    with pytest.raises(ConfigErrors, match=message):
         loaded(tmp_path, f'{ROUTE}{more}\n[upstream.app]\nbackends = ["127.0.0.1:1"]\n')
 
 

@@ -30,7 +30,7 @@ TRUSTED = "listener.web.trusted_proxies"
 
 
 def file_with(key: str, value: str) -> str:
-    return "\n".join(f"{each} = {said}" for each, said in {**FILE, key: value}.items())
+    return "\n".join(f"{each} = {setting}" for each, setting in {**FILE, key: value}.items())
 
 
 @pytest.mark.parametrize(

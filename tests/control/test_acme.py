@@ -120,8 +120,8 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     certificates = CertificateStore(wall_time, lambda: None)
     await certificates.preload(config)
     certificates.activate(config)
-    group = ClusterMember(str(tmp_path), "a", lambda: None, wall_time)
-    one = AcmeManager(group, certificates, lambda: config, lambda: True, wall_time)
+    member = ClusterMember(str(tmp_path), "a", lambda: None, wall_time)
+    one = AcmeManager(member, certificates, lambda: config, lambda: True, wall_time)
     running = asyncio.create_task(one.run())
     try:
         await asyncio.wait_for(async_until(lambda: bool(certificates.failed)), WAIT_TIMEOUT_S)
@@ -175,8 +175,8 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     monkeypatch.setattr(AcmeManager, "_cert_paths", lambda _: {name: ("a.pem", "a.key")})
     pair = replace(lasts(left), pem=b"# https://x/dir\n")
     certificates: Any = SimpleNamespace(served_cert=lambda _: pair, has_file_error=lambda _: False)
-    group: Any = SimpleNamespace(name="a", propose=propose, call_all_members=no_reply)
-    one = AcmeManager(group, certificates, lambda: config, lambda: True, lambda: NOW)
+    member: Any = SimpleNamespace(name="a", propose=propose, call_all_members=no_reply)
+    one = AcmeManager(member, certificates, lambda: config, lambda: True, lambda: NOW)
     await one._obtain_certificate(name, AcmeAccount(SECRET.encode()))
 
     assert asked == [name] * ordered
@@ -259,9 +259,9 @@ async def test_reload_ends_the_backoff_if_it_changes_the_challenge_type() -> Non
 
 def test_non_acme_response_gives_a_readable_error() -> None:
     """As during CA maintenance."""
-    answer = Response()
-    answer.status_code, answer.reason = 503, "Service Unavailable"
-    assert format_error(errors.ClientError(answer)) == "the CA returned 503 Service Unavailable"
+    response = Response()
+    response.status_code, response.reason = 503, "Service Unavailable"
+    assert format_error(errors.ClientError(response)) == "the CA returned 503 Service Unavailable"
 
 
 def test_members_derive_the_same_account_from_their_secret() -> None:

@@ -100,14 +100,14 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.asked.append(self.path)
-        status, fields, said = self.server.say(self.path, body)
+        status, fields, content = self.server.say(self.path, body)
         self.send_response(status)
-        named = {"Replay-Nonce": "bm9uY2U", "Content-Length": str(len(said)), **fields}
+        named = {"Replay-Nonce": "bm9uY2U", "Content-Length": str(len(content)), **fields}
         for name, value in named.items():
             self.send_header(name, value)
         self.end_headers()
         if self.command != "HEAD":
-            self.wfile.write(said)
+            self.wfile.write(content)
 
     do_POST = do_HEAD = do_GET  # noqa: N815 - their names
 
@@ -198,9 +198,9 @@ def test_endless_response_is_not_read(faulty_ca: FaultyCa, path: str) -> None:
 def test_waiting_for_the_ca_is_limited(faulty_ca: FaultyCa) -> None:
     """A CA may ask for a retry in a year."""
     order_of = faulty_ca.say
-    says = json.loads(order_of("/order", b"")[2]) | {"status": "processing"}
+    order = json.loads(order_of("/order", b"")[2]) | {"status": "processing"}
     place = {"Location": f"{faulty_ca.url}/order", "Retry-After": "31536000"}
-    faulty_ca.overrides["/order"] = lambda: answer(says, 201, **place)
+    faulty_ca.overrides["/order"] = lambda: answer(order, 201, **place)
     before = signal.signal(signal.SIGALRM, _raise_timeout)
     signal.alarm(4)
     try:

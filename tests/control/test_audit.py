@@ -121,10 +121,10 @@ def _without_backends(log: Log) -> dict[str, str]:
 
 def test_every_kind_of_write_has_a_message() -> None:
     log = Log(knows_app=False)
-    said = (FileBackend("a:1", None, 1, False),)
+    backends = (FileBackend("a:1", None, 1, False),)
     lines = {
-        "apply-file": log.write(ApplyFile(**common(by=FILE, previous=(), declared=said))),
-        "sync-file": log.write(SyncFile(**common(by=FILE, declared=(*said, FileBackend("b:1", "n", 2))))),
+        "apply-file": log.write(ApplyFile(**common(by=FILE, previous=(), declared=backends))),
+        "sync-file": log.write(SyncFile(**common(by=FILE, declared=(*backends, FileBackend("b:1", "n", 2))))),
         "put-backend": log.write(PutBackend(**common(key="c:1", fields=BackendFields(ttl=15.0)))),
         "patch-backend": log.write(
             PatchBackend(**common(key="a:1", fields=BackendFields(state=State.DRAINING)))
@@ -186,8 +186,8 @@ def test_rollouts_are_logged() -> None:
     offer = ProposeRollout(name="x.toml", config="x = 1", voters=("a",), by=Actor(member="a"), at=AT)
     lines["propose-rollout"] = log.write(offer)
     of: dict[str, Any] = {"rollout": log.machine.registry.revision, "by": Actor(member="a"), "at": AT}
-    says = DeclaredBackends({"web": (FileBackend("d:1"),)})
-    lines["vote-on-rollout"] = log.write(VoteOnRollout(digest=says.digest(), declared=says, **of))
+    declared = DeclaredBackends({"web": (FileBackend("d:1"),)})
+    lines["vote-on-rollout"] = log.write(VoteOnRollout(digest=declared.digest(), declared=declared, **of))
     lines["end-rollout"] = log.write(EndRollout(action="rollback", **of))
     rollout = f"audit: rollout {of['rollout']} (x.toml) is"
     assert lines["propose-rollout"].startswith(f"{rollout} voting, 0 of 1 have voted; ")
@@ -232,11 +232,11 @@ def _reply() -> Any:
 
 def test_line_length_is_limited() -> None:
     log = Log()
-    said = tuple(FileBackend(f"a:{number}", None, 1, False) for number in range(1, 101))
+    backends = tuple(FileBackend(f"a:{number}", None, 1, False) for number in range(1, 101))
     labels = {f"{index:02}" + "k" * 60: "v" * 250 for index in range(8)}
 
-    added = log.write(ApplyFile(**common(previous=(), declared=said)))
-    edits = tuple((each.address, BackendFields(labels=labels)) for each in said)
+    added = log.write(ApplyFile(**common(previous=(), declared=backends)))
+    edits = tuple((each.address, BackendFields(labels=labels)) for each in backends)
     line = log.write(PatchUpstream(**common(edits=edits)))
     by = Actor(token="t", member="a", note="n" * 10_000)
 
@@ -251,16 +251,16 @@ def test_line_length_is_limited() -> None:
 
 def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixture) -> None:
     log = Log(knows_app=False)
-    said = (FileBackend("a:1"),)
+    backends = (FileBackend("a:1"),)
     commands = [
-        ApplyFile(**common(upstream=f"u{number}", by=FILE, previous=None, declared=said))
+        ApplyFile(**common(upstream=f"u{number}", by=FILE, previous=None, declared=backends))
         for number in range(BATCH_THRESHOLD + 1)
     ]
-    news = [log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands]
+    entries = [log.entry(EntryKind.NORMAL, encode_command(each)) for each in commands]
 
-    write_audit_lines([*news[:BATCH_THRESHOLD], log.entry(EntryKind.NORMAL, encode_command(PATCH))])
+    write_audit_lines([*entries[:BATCH_THRESHOLD], log.entry(EntryKind.NORMAL, encode_command(PATCH))])
     few = caplog.records.pop().getMessage().splitlines()
-    write_audit_lines(news)
+    write_audit_lines(entries)
     [line] = caplog.records.pop().getMessage().splitlines()
 
     assert len(few) == BATCH_THRESHOLD + 1

@@ -98,8 +98,8 @@ class SharedStore:
 class SyncedInstance:
     """One instance with its data_dir."""
 
-    def __init__(self, group: SharedStore, data_dir: Path, member: str = "a") -> None:
-        self.group = group
+    def __init__(self, store: SharedStore, data_dir: Path, member: str = "a") -> None:
+        self.group = store
         self.data_dir = data_dir
         self.member = member
         data_dir.mkdir(exist_ok=True)
@@ -204,9 +204,9 @@ def test_earlier_changes_are_reported_when_an_upstream_returns(
     ):
         group.registry, _ = apply(group.registry, write)
 
-    [told] = runtime_change_warnings((), file, group.registry)
-    assert "lb backend list app" in told
-    assert "a was removed, b is disabled, c was added" in told
+    [warning] = runtime_change_warnings((), file, group.registry)
+    assert "lb backend list app" in warning
+    assert "a was removed, b is disabled, c was added" in warning
     assert not [*runtime_change_warnings({"app"}, file, group.registry)]
 
 
@@ -454,7 +454,7 @@ class CutDisk(AtomicFileIo):
         super().rename(source, target)
 
 
-async def live(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], answered: list[str]) -> None:
+async def live(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], acknowledged: list[str]) -> None:
     """Start, then load each config in turn and set a weight through the API after each."""
     store = FileStore(data_dir, disk)
     memory = LastAppliedStore.open(data_dir, disk)
@@ -463,20 +463,20 @@ async def live(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], answere
         plans = plan_apply_file_commands(memory, says(app=file), store.registry, by=by, at=at)
         outcome = await propose_file_commands(store, memory, plans)
         assert not outcome.stale()
-        answered.append(f"file {number}")
+        acknowledged.append(f"file {number}")
         key, fields = "xy"[number % 2], BackendFields(weight=10 + number)
         write = PatchBackend(upstream="app", by=by, at=at, key=key, fields=fields)
         reply = await store.propose(write)
         assert reply.refusal is None
-        answered.append(f"{key}={10 + number}")
+        acknowledged.append(f"{key}={10 + number}")
 
 
-def life(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], answered: list[str]) -> bool:
+def life(data_dir: Path, disk: AtomicFileIo, files: Sequence[str], acknowledged: list[str]) -> bool:
     """Return whether the run finished. A power cut is not reported to the loop."""
 
     async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _loop, _context: None)
-        await live(data_dir, disk, files, answered)
+        await live(data_dir, disk, files, acknowledged)
 
     try:
         asyncio.run(main())
@@ -493,14 +493,14 @@ def test_a_crash_at_any_step_is_harmless(tmp_path: Path, then: str) -> None:
     for step in itertools.count():
         data_dir = tmp_path / str(step)
         data_dir.mkdir()
-        answered: list[str] = []
-        whole = life(data_dir, CutDisk(step), FILES, answered)
+        acknowledged: list[str] = []
+        whole = life(data_dir, CutDisk(step), FILES, acknowledged)
 
         store, memory = FileStore(data_dir), LastAppliedStore.open(data_dir)
         assert not memory.warning
         known = store.registry
-        told = sum(each.startswith("file") for each in answered)
-        assert known.revision >= len(answered)  # Every acknowledged write is present.
+        acknowledged_files = sum(each.startswith("file") for each in acknowledged)
+        assert known.revision >= len(acknowledged)  # Every acknowledged write is present.
         plans = plan_apply_file_commands(memory, says(app=then), known, by=BY, at=float(next(TIMES)))
         outcome = asyncio.run(propose_file_commands(store, memory, plans))
 
@@ -513,9 +513,9 @@ def test_a_crash_at_any_step_is_harmless(tmp_path: Path, then: str) -> None:
             key: weight for key, weight in wanted.items() if key not in "xy"
         }
         assert weights.keys() == wanted.keys()
-        for each in (each for each in answered if "=" in each):
+        for each in (each for each in acknowledged if "=" in each):
             key, _, weight = each.partition("=")
-            assert weights[key] >= int(weight), (step, told)  # No restart undid it.
+            assert weights[key] >= int(weight), (step, acknowledged_files)  # No restart undid it.
         if whole:
             assert step > 20
             return

@@ -305,7 +305,7 @@ def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
         }
     )
     names = {"bad": ("a.example",), "good": ("a.example",), "alone": ("b.example",)}
-    pairs = {(name, name): CertificateRef(name, said) for name, said in names.items()}
+    pairs = {(name, name): CertificateRef(name, details) for name, details in names.items()}
     bad = frozenset({("bad", "bad"), ("alone", "alone")})
 
     tls = build_worker_config(config, "n", "v", LoadedCertificates(pairs, out_of_date=bad)).listeners[0].tls
@@ -380,13 +380,13 @@ async def probe(origin_cert: trustme.LeafCert, name: str, **fields: Any) -> Prob
     server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context)
     port = server.sockets[0].getsockname()[1]
     trusting = ssl.create_default_context(cadata=CA.cert_pem.bytes().decode())
-    asker = ProbeClient()
+    client = ProbeClient()
     try:
         check = Check.model_validate({"path": "/", **fields})
         address = f"https://127.0.0.1:{port}"
-        return await asker.probe(ProbeTarget("app", address, "a.example:443", check, trusting, name))
+        return await client.probe(ProbeTarget("app", address, "a.example:443", check, trusting, name))
     finally:
-        await asker.close()
+        await client.close()
         server.close()
         await server.wait_closed()
 
@@ -399,10 +399,10 @@ async def test_probe_uses_tls() -> None:
     ("cert", "cure"), [(OTHER, "tls.server_name"), (trustme.CA().issue_cert("a.example"), "tls.ca")]
 )
 async def test_probe_rejects_an_untrusted_certificate(cert: trustme.LeafCert, cure: str) -> None:
-    answer = await probe(cert, "a.example")
-    assert not answer.ok
-    assert "certificate verification failed: " in answer.reason
-    assert f"; set the upstream's {cure} to " in answer.reason
+    result = await probe(cert, "a.example")
+    assert not result.ok
+    assert "certificate verification failed: " in result.reason
+    assert f"; set the upstream's {cure} to " in result.reason
 
 
 async def test_tls_probe_of_a_plain_port_reports_the_mismatch() -> None:
@@ -414,10 +414,10 @@ async def test_tls_probe_of_a_plain_port_reports_the_mismatch() -> None:
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         address = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         check = Check.model_validate({"path": "/"})
-        asker = ProbeClient()
+        client = ProbeClient()
         subject = ProbeTarget("app", address, "a", check, ssl.create_default_context(), "a")
-        reason = (await asker.probe(subject)).reason
-        await asker.close()
+        reason = (await client.probe(subject)).reason
+        await client.close()
     assert reason.startswith("TLS handshake failed: ")
     assert reason.endswith("remove https:// or set health.tls = false")
 

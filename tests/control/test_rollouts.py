@@ -70,14 +70,14 @@ def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(tmp_path: Path) -> N
 
 
 async def offer_too_much(workdir: Path) -> None:
-    group, reloader = SingleMemberCluster(), Reloader(workdir)
-    parts: Any = (group, reloader, Parser(), lambda: 1.0, lambda *_: None)
+    cluster, reloader = SingleMemberCluster(), Reloader(workdir)
+    parts: Any = (cluster, reloader, Parser(), lambda: 1.0, lambda *_: None)
     rollouts = RolloutManager(*parts)
-    group.on_change = rollouts.on_registry_change
+    cluster.on_change = rollouts.on_registry_change
     running = asyncio.get_running_loop().create_task(rollouts.run())
 
     await asyncio.wait_for(reloader.letting_go.wait(), WAIT_TIMEOUT_S)
-    [rollout] = group.registry.rollouts
+    [rollout] = cluster.registry.rollouts
     assert rollout.reason == f"a: an upstream can have at most {BACKENDS_MAX} backends"
 
     running.cancel()

@@ -33,7 +33,7 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "written", "stays", "says"),
+    ("before", "after", "written", "stays", "message"),
     [
         (OLD, NEW, 200.0, False, "route r uses the config file again"),
         (OLD, OLD.replace(":1", ":3"), 200.0, True, ""),
@@ -42,18 +42,18 @@ def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
     ],
 )
 async def test_reload_ends_a_split_only_if_its_route_changed(
-    workdir: ConfigDir, before: str, after: str, written: float, stays: bool, says: str
+    workdir: ConfigDir, before: str, after: str, written: float, stays: bool, message: str
 ) -> None:
     store = MemoryStore()
     split = SetSplits(splits=(("r", (("new", 1.0),)),), by=BY, at=100.0)
     assert (await store.propose(split)).refusal is None
 
     running = workdir.load(before).config
-    told = await reset_superseded_splits(store, running, workdir.load(after), written, BY, 300.0)
+    messages = await reset_superseded_splits(store, running, workdir.load(after), written, BY, 300.0)
 
     assert ("r" in store.registry.splits) is stays
-    assert says in " ".join(told)
-    assert bool(told) is bool(says)
+    assert message in " ".join(messages)
+    assert bool(messages) is bool(message)
 
 
 @pytest.mark.parametrize(("routes_max", "writes"), [(1, 2), (2, 1)])

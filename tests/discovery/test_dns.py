@@ -115,7 +115,7 @@ def test_aaaa_is_skipped_without_an_ipv6_route(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize(
-    ("trouble", "kind", "words"),
+    ("failure", "kind", "words"),
     [
         ("NXDOMAIN", NoSuchNameError, "the name does not exist (NXDOMAIN)"),
         ("SERVFAIL", LookupFailedError, "all DNS servers failed: "),
@@ -124,12 +124,12 @@ def test_aaaa_is_skipped_without_an_ipv6_route(monkeypatch: pytest.MonkeyPatch) 
     ],
 )
 def test_server_failures_raise_the_matching_error(
-    trouble: str, kind: type[LookupFailedError], words: str, monkeypatch: pytest.MonkeyPatch
+    failure: str, kind: type[LookupFailedError], words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(naming, "SERVER_TIMEOUT_S", 0.2)
     monkeypatch.setattr(naming, "QUERY_TIMEOUT_S", 0.4)
     with DnsServer() as server:
-        server.trouble = trouble
+        server.trouble = failure
         with pytest.raises(LookupFailedError) as caught:
             ask(server, "app.test")
     assert type(caught.value) is kind
@@ -208,12 +208,12 @@ async def test_configured_name_servers_are_used() -> None:
         assert (await names("app.test")).addresses == ("10.0.0.2",)
 
 
-@pytest.mark.parametrize("said", ["nameserver ns1.example", "search a..b", "nameserver \udcff"])
+@pytest.mark.parametrize("message", ["nameserver ns1.example", "search a..b", "nameserver \udcff"])
 async def test_invalid_line_in_the_system_file_does_not_break_lookups(
-    said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     conf = tmp_path / "resolv.conf"
-    conf.write_text(f"{said}\nnameserver 127.0.0.1\n", errors="surrogateescape")
+    conf.write_text(f"{message}\nnameserver 127.0.0.1\n", errors="surrogateescape")
     monkeypatch.setattr(naming, "RESOLV_CONF", str(conf))
     (tmp_path / "hosts").write_text("")
     names = DnsClient(hosts=str(tmp_path / "hosts"))

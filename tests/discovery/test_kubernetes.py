@@ -159,8 +159,8 @@ async def cluster(
     url = f"http://127.0.0.1:{runner.addresses[0][1]}{prefix}"
     client.configure(Kubernetes(server=url, token_file=str(workdir / "token")))
     try:
-        async with aclosing(client.watch_service(address)) as answers:
-            yield api, answers
+        async with aclosing(client.watch_service(address)) as responses:
+            yield api, responses
     finally:
         api.events.put_nowait(None)
         await runner.cleanup()
@@ -169,16 +169,16 @@ async def cluster(
 async def test_change_is_reported_once_and_immediately(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
-        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
+        assert (await anext(responses)).addresses == ("10.0.0.1:80",)
         api.tell("MODIFIED", slice_of("a", "10.0.0.1", "10.0.0.2", ready=True, version="8"))
-        assert (await anext(answers)).addresses == ("10.0.0.1:80", "10.0.0.2:80")
+        assert (await anext(responses)).addresses == ("10.0.0.1:80", "10.0.0.2:80")
         api.tell("MODIFIED", slice_of("a", "10.0.0.2", "10.0.0.1", version="9"))  # No change.
         api.tell("ADDED", slice_of("b", "10.0.0.3"))
-        assert len((await anext(answers)).addresses) == 3
+        assert len((await anext(responses)).addresses) == 3
         api.tell("DELETED", slice_of("b"))
         api.tell("MODIFIED", slice_of("a"))
-        assert (await anext(answers)).addresses == ()
+        assert (await anext(responses)).addresses == ()
 
     listed, watched = api.asked
     assert listed["path"] == "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices"
@@ -191,8 +191,8 @@ async def test_change_is_reported_once_and_immediately(
 async def test_state_is_listed_again_however_a_watch_ends(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: str
 ) -> None:
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
-        await anext(answers)
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
+        await anext(responses)
         api.slices = [slice_of("new", "10.0.0.9")]
         match end:
             case "410":
@@ -205,7 +205,7 @@ async def test_state_is_listed_again_however_a_watch_ends(
             case _:  # Deleted and recreated.
                 api.tell("DELETED", slice_of("a"))
 
-        assert (await anext(answers)).addresses == ("10.0.0.9:80",)
+        assert (await anext(responses)).addresses == ("10.0.0.9:80",)
         assert api.lists >= 2
 
 
@@ -213,35 +213,35 @@ async def test_unchanged_service_is_reported_with_each_list(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Otherwise a service recreated after a quiet hour would lose its pods immediately."""
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
-        first = await anext(answers)
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
+        first = await anext(responses)
         api.events.put_nowait(None)
-        assert await anext(answers) == first
+        assert await anext(responses) == first
 
 
 @pytest.mark.parametrize(
-    ("status", "says"), [(401, "token"), (403, "a Role in namespace shop"), (500, "500: because")]
+    ("status", "message"), [(401, "token"), (403, "a Role in namespace shop"), (500, "500: because")]
 )
 async def test_api_rejection_includes_a_hint(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, status: int, says: str
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, status: int, message: str
 ) -> None:
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
         api.status = status
-        with pytest.raises(LookupFailedError, match=says):
-            await anext(answers)
+        with pytest.raises(LookupFailedError, match=message):
+            await anext(responses)
 
 
 async def test_missing_service_and_unreachable_server_are_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
         api.slices = []
         with pytest.raises(NoSuchNameError, match="shop has no service web"):
-            await anext(answers)
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
+            await anext(responses)
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
         api.is_another = True
         with pytest.raises(LookupFailedError, match="not a valid Kubernetes API response"):
-            await anext(answers)
+            await anext(responses)
     client = KubernetesClient()
     client.configure(Kubernetes(server="http://127.0.0.1:1"))
     with pytest.raises(LookupFailedError, match="cannot query the Kubernetes API server"):
@@ -290,44 +290,44 @@ def test_a_malformed_endpoint_is_skipped(bad: object) -> None:
 async def test_a_malformed_slice_is_skipped_in_a_list_and_in_a_watch(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, bad: dict[str, Any]
 ) -> None:
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
         api.slices.insert(0, slice_of("b", "10.0.0.9") | bad)
-        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
+        assert (await anext(responses)).addresses == ("10.0.0.1:80",)
         api.tell("MODIFIED", api.slices[0])
         api.events.put_nowait(b"[]\n")
         api.tell("MODIFIED", slice_of("a", "10.0.0.2"))
-        assert (await anext(answers)).addresses == ("10.0.0.2:80",)
+        assert (await anext(responses)).addresses == ("10.0.0.2:80",)
         assert api.lists == 1
 
 
 async def test_service_port_number_follows_a_renamed_port(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    async with cluster(monkeypatch, tmp_path, "kubernetes://shop/web:8000", "/k8s/c1") as (api, answers):
+    async with cluster(monkeypatch, tmp_path, "kubernetes://shop/web:8000", "/k8s/c1") as (api, responses):
         api.spec = ports({"http": 8000})
-        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
+        assert (await anext(responses)).addresses == ("10.0.0.1:80",)
         api.spec = ports({"web": 8000})
         api.tell("MODIFIED", slice_of("a", "10.0.0.1") | ports({"web": 81}))
-        assert (await anext(answers)).addresses == ("10.0.0.1:81",)
+        assert (await anext(responses)).addresses == ("10.0.0.1:81",)
     assert all(each["path"].startswith("/k8s/c1/api") for each in api.asked)
 
 
 async def test_only_a_denied_service_lookup_falls_back_to_the_pod_port(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    async with cluster(monkeypatch, tmp_path, "kubernetes://shop/web:80") as (api, answers):
-        assert (await anext(answers)).addresses == ("10.0.0.1:80",)
+    async with cluster(monkeypatch, tmp_path, "kubernetes://shop/web:80") as (api, responses):
+        assert (await anext(responses)).addresses == ("10.0.0.1:80",)
         api.spec = 500
         api.events.put_nowait(None)
         with pytest.raises(LookupFailedError, match="returned 500"):
-            await anext(answers)
+            await anext(responses)
 
 
 async def test_external_name_service_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    async with cluster(monkeypatch, tmp_path) as (api, answers):
+    async with cluster(monkeypatch, tmp_path) as (api, responses):
         api.slices, api.spec = [], {"type": "ExternalName", "externalName": "db.example"}
         with pytest.raises(NoSuchNameError, match=r'use the address "db\.example:PORT"'):
-            await anext(answers)
+            await anext(responses)
 
 
 @pytest.mark.parametrize("content", [b"\xff", b"apiVersion: v1\nkind: Config\n"])

@@ -217,13 +217,13 @@ async def test_name_is_resolved_again_after_an_unexpected_error() -> None:
     """Regression: the name silently kept its old addresses forever."""
     reported: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
-    answers: list[Any] = [KeyError("items"), ["10.0.0.1"], ["no address"], ["10.0.0.2"]]
+    replies: list[Any] = [KeyError("items"), ["10.0.0.1"], ["no address"], ["10.0.0.2"]]
 
     async def lookup(_: str) -> DnsAnswer:
-        answer = answers.pop(0) if answers else ["10.0.0.2"]
-        if isinstance(answer, Exception):
-            raise answer
-        return DnsAnswer(tuple(answer), 0.0)
+        reply = replies.pop(0) if replies else ["10.0.0.2"]
+        if isinstance(reply, Exception):
+            raise reply
+        return DnsAnswer(tuple(reply), 0.0)
 
     changes = Changes()
     resolver = Resolver(changes, lookup, retry=0.01)

@@ -79,12 +79,12 @@ class Instance(Daemon):
         query: str = "",
         match: str = "",
         timeout: float = 12.0,
-        **said: Any,
+        **status: Any,
     ) -> HttpResponse:
         """Write one backend. `match` is the If-Match header."""
         fields = {"If-Match": match} if match else {}
         path = f"/v1/upstreams/{upstream}/backends/{key}{query}"
-        return self.admin(path, "PUT", body=said, fields=fields, timeout=timeout)
+        return self.admin(path, "PUT", body=status, fields=fields, timeout=timeout)
 
     def routes(self, asked: int = 20) -> set[str]:
         """Send requests over new connections, and return the backends that responded."""
@@ -166,9 +166,9 @@ class Cluster:
         """Wait until all running instances agree on a leader, and return it."""
 
         def one() -> Instance | None:
-            said = [each.status() for each in self if each.is_running]
-            names = {each["leader"] for each in said}
-            terms = {each["term"] for each in said}
+            statuses = [each.status() for each in self if each.is_running]
+            names = {each["leader"] for each in statuses}
+            terms = {each["term"] for each in statuses}
             if len(names) == len(terms) == 1 and "" not in names:
                 return self.instances.get(names.pop())
             return None
@@ -182,11 +182,11 @@ class Cluster:
         leader = self.leader()
         return [each for each in self if each.is_running and each is not leader]
 
-    def wait_on_all(self, what: Callable[[Instance], object], says: str) -> None:
+    def wait_on_all(self, what: Callable[[Instance], object], text: str) -> None:
         """Wait until a condition holds on every running instance."""
         for instance in self:
             if instance.is_running:
-                until(partial(what, instance), lambda: f"this everywhere: {says}\n{self.log()}")
+                until(partial(what, instance), lambda: f"this everywhere: {text}\n{self.log()}")
 
     def wait_for_agreement(self, what: str = "labels", *, upstream: str = "app") -> dict[str, Any]:
         """Wait until all running instances report the same backends, and return those."""

@@ -468,17 +468,17 @@ class Load:
         while not self._stopping.wait(BREATH):
             try:
                 connection.request("GET", "/")
-                answer = HttpResponse(connection.getresponse())
+                response = HttpResponse(connection.getresponse())
                 if self.fresh:
                     connection.close()
             except (OSError, http.client.HTTPException) as error:
                 self.failures.append(repr(error))
                 connection.close()
                 continue
-            if answer.status == 200:
-                self.answers[answer.text] += 1
+            if response.status == 200:
+                self.answers[response.text] += 1
             else:
-                self.failures.append(f"{answer.status} {answer.text}")
+                self.failures.append(f"{response.status} {response.text}")
         connection.close()
 
 

@@ -205,12 +205,12 @@ class Wrk:
 
     def result(self) -> tuple[int, list[str]]:
         """Return wrk's response count and its error lines."""
-        said, _ = self._process.communicate(timeout=self._seconds + WAIT_TIMEOUT_S)
-        count = re.search(r"(\d+) requests in", said)
-        assert self._process.returncode == 0, said
-        assert count is not None, said
+        output, _ = self._process.communicate(timeout=self._seconds + WAIT_TIMEOUT_S)
+        count = re.search(r"(\d+) requests in", output)
+        assert self._process.returncode == 0, output
+        assert count is not None, output
         bad = ("Non-2xx", "Socket errors")
-        return int(count[1]), [line for line in said.splitlines() if line.strip().startswith(bad)]
+        return int(count[1]), [line for line in output.splitlines() if line.strip().startswith(bad)]
 
     def end(self) -> None:
         """Stop the process and clean up."""
@@ -252,8 +252,8 @@ class Command:
         self._temporary = workdir / "tmp"
         self._temporary.mkdir(exist_ok=True)
         environ = {"TMPDIR": str(self._temporary)}
-        with tempfile.NamedTemporaryFile(dir=workdir, suffix=".said", delete=False) as said:
-            self._path, to = Path(said.name), said.fileno()
+        with tempfile.NamedTemporaryFile(dir=workdir, suffix=".said", delete=False) as output:
+            self._path, to = Path(output.name), output.fileno()
             if program:
                 command = [sys.executable, "-P", "-m", "lb.cli", *words]
                 self.process = started(command, workdir, environ, to, to)
@@ -291,6 +291,6 @@ def lb(daemon: Daemon, *words: str, config: bool = True) -> CommandResult:
         status = command.wait(4 * WAIT_TIMEOUT_S)
         for each in (out, err):
             each.seek(0)
-        said = CommandResult(status, out.read(), err.read())
-    assert "Traceback" not in said.err, said.err
-    return said
+        result = CommandResult(status, out.read(), err.read())
+    assert "Traceback" not in result.err, result.err
+    return result

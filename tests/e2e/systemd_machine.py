@@ -88,10 +88,10 @@ def machine(workdir: Path) -> Iterator[Machine]:
     """Start a test machine, and stop all of its processes afterwards."""
     above = cgroups()
     assert above is not None, "no cgroup2 is mounted here"
-    group = above / f"lb-test-{os.getpid()}-{workdir.name}"
-    group.mkdir()
+    cgroup = above / f"lb-test-{os.getpid()}-{workdir.name}"
+    cgroup.mkdir()
     starter = subprocess.Popen(
-        ["bash", "-c", BOOT, "boot", str(workdir), str(group)], stdin=subprocess.DEVNULL
+        ["bash", "-c", BOOT, "boot", str(workdir), str(cgroup)], stdin=subprocess.DEVNULL
     )
     try:
         init = until(lambda: _first_child(starter.pid), "systemd")
@@ -101,7 +101,7 @@ def machine(workdir: Path) -> Iterator[Machine]:
     finally:
         starter.send_signal(signal.SIGKILL)
         starter.wait(WAIT_TIMEOUT_S)
-        until(lambda: _removed(group), "its control groups are free")
+        until(lambda: _removed(cgroup), "its control groups are free")
 
 
 def _first_child(pid: int) -> int:
@@ -112,14 +112,14 @@ def _first_child(pid: int) -> int:
     return 0
 
 
-def _removed(group: Path) -> bool:
-    for each in sorted(group.rglob("*"), reverse=True):
+def _removed(cgroup: Path) -> bool:
+    for each in sorted(cgroup.rglob("*"), reverse=True):
         if each.is_dir():
             with suppress(OSError):
                 each.rmdir()
     with suppress(OSError):
-        group.rmdir()
-    return not group.exists()
+        cgroup.rmdir()
+    return not cgroup.exists()
 
 
 @contextmanager

@@ -77,8 +77,8 @@ def serves(daemon: Daemon, name: str, root: str) -> dict[str, Any]:
 
 def ordered_before(ca: Pebble, daemon: Daemon, name: str, *, left: int) -> str:
     """Install a 90-day certificate with the given days left, and return its identifier."""
-    now, authority = datetime.now(UTC), trustme.CA()
-    pair = authority.issue_cert(
+    now, root_ca = datetime.now(UTC), trustme.CA()
+    pair = root_ca.issue_cert(
         name, not_before=now - timedelta(days=90 - left), not_after=now + timedelta(days=left)
     )
     work_dir = daemon.data_dir / "acme"
@@ -87,7 +87,7 @@ def ordered_before(ca: Pebble, daemon: Daemon, name: str, *, left: int) -> str:
     name = name.replace("*", "_")
     (work_dir / f"{name}.pem").write_bytes(mark + pair.cert_chain_pems[0].bytes())
     (work_dir / f"{name}.key").write_bytes(pair.private_key_pem.bytes())
-    return authority.cert_pem.bytes().decode()
+    return root_ca.cert_pem.bytes().decode()
 
 
 def test_instance_obtains_missing_certificates(web: Web, daemon: Make, backends: list[Backend]) -> None:
@@ -105,9 +105,9 @@ def test_instance_obtains_missing_certificates(web: Web, daemon: Make, backends:
     assert 'lb_tls_cert_expiry_timestamp_seconds{listener="web",names="a.example"}' in (
         one.admin("/metrics").text
     )
-    for host, answer in (("a.example", 200), ("other.example", 308)):
+    for host, response in (("a.example", 200), ("other.example", 308)):
         asked = ask(web.port, QUESTION, fields={"Host": host})
-        assert asked.status == answer, "a backend's own question goes on to it"
+        assert asked.status == response, "a backend's own question goes on to it"
 
     web.lead("c.example")
     one.write(web.config([*names, "c.example"], backends[0]).replace("HERE", "127.0.0.1"))

@@ -81,6 +81,6 @@ def test_admin_api_behind_a_listener_requires_a_token(daemon: Make) -> None:
 
     until(lambda: one.ask("/", fields={"Host": host}).status == 200, "the dashboard's page")
     for fields in ({}, {"Connection": "close, via, x-forwarded-for, x-forwarded-proto"}):
-        answer = one.ask("/v1/status", fields={"Host": host, **fields})
-        assert answer.status == 401, answer.text
+        response = one.ask("/v1/status", fields={"Host": host, **fields})
+        assert response.status == 401, response.text
     assert one.admin("/v1/status").status == 200

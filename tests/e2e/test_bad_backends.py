@@ -117,10 +117,10 @@ def test_requests_fail_fast_while_all_backends_refuse_connections(daemon: Make, 
     took = []
     for _ in range(5):
         began = time.monotonic()
-        answer = one.ask()
+        response = one.ask()
         took.append(time.monotonic() - began)
-        assert answer.status == expected
-        assert answer.headers["Retry-After"]
+        assert response.status == expected
+        assert response.headers["Retry-After"]
     assert min(took) < 0.1
     upstream = one.admin("/v1/upstreams/app").json()
     assert upstream["panic"] is (panic != "0%")
@@ -162,9 +162,9 @@ def test_saturated_backend_has_a_bounded_queue(backends: list[Backend], daemon: 
         assert full.holding.wait(WAIT_TIMEOUT_S)
         more = [pool.submit(one.ask, "/") for _ in range(5)]
         assert {one.ask("/other").text for _ in range(10)} == {"b"}
-        answers = [each.result(WAIT_TIMEOUT_S) for each in more]
-        assert {each.status for each in answers} == {503}
-        assert all(each.headers["Retry-After"] for each in answers)
+        responses = [each.result(WAIT_TIMEOUT_S) for each in more]
+        assert {each.status for each in responses} == {503}
+        assert all(each.headers["Retry-After"] for each in responses)
         full.hold.set()
         assert holding.result(WAIT_TIMEOUT_S).status == 200
     assert not is_out_of(one, "full", full.address), "the proxy's limits do not count against the backend"
@@ -174,17 +174,19 @@ def is_out_of(one: Daemon, upstream: str, address: str) -> bool:
     return bool(one.admin(f"/v1/upstreams/{upstream}/backends/{address}").json()["ejected"])
 
 
-@pytest.mark.parametrize("answers", [1, 2, 3])
-def test_backend_closing_keep_alive_connections_loses_no_requests(shared: Shared, answers: int) -> None:
+@pytest.mark.parametrize("response_count", [1, 2, 3])
+def test_backend_closing_keep_alive_connections_loses_no_requests(
+    shared: Shared, response_count: int
+) -> None:
     """Fault 13."""
     backend = Backend("a")
     served = 0
-    answer = backend.answer
+    respond = backend.answer
 
     def some(handler: object) -> bool:
         nonlocal served
         served += 1
-        return answer(handler) and served % answers != 0  # type: ignore[arg-type]
+        return respond(handler) and served % response_count != 0  # type: ignore[arg-type]
 
     backend.answer = some  # type: ignore[method-assign]
     try:

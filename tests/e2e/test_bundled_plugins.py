@@ -58,9 +58,9 @@ class Keeper(http.server.BaseHTTPRequestHandler):
                 body += self.rfile.read(size)
                 self.rfile.readline()
             self.rfile.readline()
-        asked = ReceivedRequest(self.command, self.path, self.headers, body)
+        request = ReceivedRequest(self.command, self.path, self.headers, body)
         recorder = self.recorder
-        recorder.asked.append(asked)
+        recorder.asked.append(request)
         self.send_response(recorder.status)
         for name, value in recorder.headers.items():
             self.send_header(name, value)
@@ -108,12 +108,12 @@ def test_all_workers_count_together(daemon: Make, backends: list[Backend]) -> No
     uses = '[plugins]\nuse = [{ use = "rate_limit", rate = "1/m", burst = 10 }]\n'
     made = daemon(config_of(backends) + uses, workers=2).start()
 
-    answers = [made.ask() for _ in range(40)]  # Each request uses a new connection.
+    responses = [made.ask() for _ in range(40)]  # Each request uses a new connection.
 
-    statuses = [answer.status for answer in answers]
+    statuses = [response.status for response in responses]
     assert (statuses.count(200), statuses.count(429)) == (10, 30)
-    assert 50 <= int(answers[-1].headers["Retry-After"]) <= 60
-    assert answers[-1].headers["RateLimit-Policy"] == '"default";q=10;w=600'
+    assert 50 <= int(responses[-1].headers["Retry-After"]) <= 60
+    assert responses[-1].headers["RateLimit-Policy"] == '"default";q=10;w=600'
     made.admin("/v1/config/reload", "POST", body={})
     assert made.ask().status == 429, "a reload forgets nothing"
 
@@ -148,9 +148,9 @@ def test_forward_auth_mirroring_and_compression_combine(daemon: Make) -> None:
         )
         made = daemon(with_route(app.address, plugins), node='shutdown_delay = "0s"').start()
         for whole in (by_length, in_chunks, by_length, in_chunks):
-            answer = sent_raw(made.port, whole)
-            assert answer.startswith(b"HTTP/1.1 200 "), answer
-            assert b"Content-Encoding: gzip\r\n" in answer
+            response = sent_raw(made.port, whole)
+            assert response.startswith(b"HTTP/1.1 200 "), response
+            assert b"Content-Encoding: gzip\r\n" in response
         until(lambda: len(shadow.asked) == 4, lambda: f"four copies: {shadow.asked}")
 
         assert [each.body for each in app.asked] == [body] * 4

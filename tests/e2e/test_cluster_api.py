@@ -73,75 +73,75 @@ def test_cluster_views_as_members_stop_one_by_one(three: Cluster) -> None:
         assert refused.status == 503
 
 
-def all_are_up(three: Cluster, asked: Instance) -> None:
+def all_are_up(three: Cluster, instance: Instance) -> None:
     """Check that no member lags, all have the same config, and any one may stop."""
-    written = asked.put(BACKEND, query="?wait=all", state="disabled").json()
+    written = instance.put(BACKEND, query="?wait=all", state="disabled").json()
     assert (written["routed"], written["behind"], written["unreachable"]) == (True, [], [])
 
     def known() -> bool:
-        shown = asked.cluster_view()["members"]
+        shown = instance.cluster_view()["members"]
         return len({each["config_hash"] for each in shown}) == 1 and shown[0]["version"] != ""
 
-    until(known, lambda: f"one config: {asked.cluster_view()}")
+    until(known, lambda: f"one config: {instance.cluster_view()}")
     for each in three:
         plain = each.admin("/v1/cluster/ok-to-stop").json()
         assert plain["ok"], plain
-    refused = asked.admin("/v1/upstreams/spare", "DELETE")
+    refused = instance.admin("/v1/upstreams/spare", "DELETE")
     assert refused.json()["code"] == "upstream-in-use"
     for name in three.instances:
         assert name in refused.json()["detail"]
-    told = asked.admin("/v1/overview?view=cluster").json()["members"]
-    assert {name: each["ready"] for name, each in told.items()} == dict.fromkeys(told, True)
-    assert told.keys() == set(three.instances)
-    check_remote_requests(three, asked)
+    reported = instance.admin("/v1/overview?view=cluster").json()["members"]
+    assert {name: each["ready"] for name, each in reported.items()} == dict.fromkeys(reported, True)
+    assert reported.keys() == set(three.instances)
+    check_remote_requests(three, instance)
 
 
-def check_remote_requests(three: Cluster, asked: Instance) -> None:
+def check_remote_requests(three: Cluster, instance: Instance) -> None:
     """Check that any member can explain a request that another member handled."""
-    other = next(each for each in three if each is not asked)
+    other = next(each for each in three if each is not instance)
     assert other.ask("/somewhere").status == 200
     line = until(lambda: other.out.read_text().splitlines()[-1:], "it is in the log")[0]
-    told = asked.admin(f"/v1/requests/{json.loads(line)['id']}").json()
-    assert (told["path"], told["node"]) == ("/somewhere", other.name)
+    reported = instance.admin(f"/v1/requests/{json.loads(line)['id']}").json()
+    assert (reported["path"], reported["node"]) == ("/somewhere", other.name)
 
 
-def one_is_down(asked: Instance, gone: Instance) -> None:
+def one_is_down(instance: Instance, gone: Instance) -> None:
     """Check that the down member is reported, and that quorum operations still work."""
 
     def missed() -> bool:
-        members = {each["name"]: each for each in asked.cluster_view()["members"]}
+        members = {each["name"]: each for each in instance.cluster_view()["members"]}
         return not members[gone.name]["live"]
 
-    until(missed, lambda: f"{gone.name} missed: {asked.cluster_view()}")
-    until(lambda: asked.status()["quorum"], "a quorum of two")
-    assert not asked.admin("/v1/cluster/ok-to-stop").json()["ok"]
+    until(missed, lambda: f"{gone.name} missed: {instance.cluster_view()}")
+    until(lambda: instance.status()["quorum"], "a quorum of two")
+    assert not instance.admin("/v1/cluster/ok-to-stop").json()["ok"]
 
-    written = asked.put(BACKEND, query="?wait=all", state="disabled", weight=2).json()
+    written = instance.put(BACKEND, query="?wait=all", state="disabled", weight=2).json()
     assert (written["behind"], written["unreachable"]) == ([], [gone.name])
-    view = asked.admin("/v1/upstreams/app?view=cluster").json()["members"]
+    view = instance.admin("/v1/upstreams/app?view=cluster").json()["members"]
     assert "error" in view[gone.name]
     assert sum("error" in each for each in view.values()) == 1
-    assert asked.admin("/v1/upstreams/app?consistent=true").status == 200
+    assert instance.admin("/v1/upstreams/app?consistent=true").status == 200
 
 
-def no_quorum(asked: Instance) -> None:
+def no_quorum(instance: Instance) -> None:
     """Check that quorum operations fail promptly with a reason, and that others still work."""
-    until(lambda: not asked.status()["quorum"], "no quorum any more")
+    until(lambda: not instance.status()["quorum"], "no quorum any more")
     tries: tuple[Callable[[], HttpResponse], ...] = (
-        lambda: asked.put(BACKEND, state="disabled", weight=3),
-        lambda: asked.admin("/v1/upstreams/app?consistent=true", timeout=WAIT_TIMEOUT_S),
+        lambda: instance.put(BACKEND, state="disabled", weight=3),
+        lambda: instance.admin("/v1/upstreams/app?consistent=true", timeout=WAIT_TIMEOUT_S),
     )
     for attempt in tries:
         began = monotonic()
-        answer = attempt()
-        assert (answer.status, answer.json()["code"]) == (503, "no-quorum")
-        assert answer.headers["Retry-After"]
+        response = attempt()
+        assert (response.status, response.json()["code"]) == (503, "no-quorum")
+        assert response.headers["Retry-After"]
         assert monotonic() - began < QUORUM_SECONDS_MAX
-    backup = asked.admin("/v1/cluster/backup")
+    backup = instance.admin("/v1/cluster/backup")
     assert backup.status == 200
     keys = {each["address"] for each in backup.json()["upstreams"]["app"]["backends"]}
     assert BACKEND in keys
-    assert asked.ask().status == 200, "traffic continues"
+    assert instance.ask().status == 200, "traffic continues"
 
 
 def test_backup_is_restored_and_events_start_with_the_current_controller(three: Cluster) -> None:
@@ -167,23 +167,23 @@ def test_backup_is_restored_and_events_start_with_the_current_controller(three: 
         lambda: first.status()["revision"] == back,
         lambda: f"revision {back}, not {first.status()}\n{three.log()}",
     )
-    with events(first, f"?from={back}") as answer:
-        problem = json.loads(answer.read())
-    assert (answer.status, problem["code"]) == (410, "compacted")
+    with events(first, f"?from={back}") as response:
+        problem = json.loads(response.read())
+    assert (response.status, problem["code"]) == (410, "compacted")
     assert problem["compact_revision"] == problem["current_revision"] == back
     with events(first, f"?from={back + 1}") as stream:
         assert next_of(stream, "created")["from"] == back + 1
 
 
 def test_members_report_problems_of_other_members(three: Cluster) -> None:
-    troubled, *others = three
-    troubled.write("nonsense = 1")
-    assert troubled.admin("/v1/config/reload", "POST").status == 422
-    told = f"{troubled.name}: the last reload failed: "
+    failing, *others = three
+    failing.write("nonsense = 1")
+    assert failing.admin("/v1/config/reload", "POST").status == 422
+    warning = f"{failing.name}: the last reload failed: "
 
     def known() -> bool:
         shown = [each.admin("/v1/status").json()["member_problems"] for each in others]
-        return all(any(line.startswith(told) for line in each) for each in shown)
+        return all(any(line.startswith(warning) for line in each) for each in shown)
 
     until(known, lambda: f"the instance is notified\n{three.log()}")
-    assert not any(told in each for each in troubled.admin("/v1/status").json()["member_problems"])
+    assert not any(warning in each for each in failing.admin("/v1/status").json()["member_problems"])

@@ -17,19 +17,19 @@ from e2e.programs import lb
 Alone = Callable[..., Instance]
 
 
-def ids(group: Cluster) -> set[str]:
+def ids(cluster: Cluster) -> set[str]:
     """Return the cluster IDs that the instances report."""
-    return {each.cluster_view()["id"] for each in group if each.is_running}
+    return {each.cluster_view()["id"] for each in cluster if each.is_running}
 
 
-def member_id(asked: Instance, name: str) -> str:
+def member_id(instance: Instance, name: str) -> str:
     """Return a member's ID as reported by another member."""
-    found = [each["id"] for each in asked.cluster_view()["members"] if each["name"] == name]
+    found = [each["id"] for each in instance.cluster_view()["members"] if each["name"] == name]
     return str(found[0]) if found else ""
 
 
-def is_voter(asked: Instance, name: str) -> bool:
-    return name in asked.voters()
+def is_voter(instance: Instance, name: str) -> bool:
+    return name in instance.voters()
 
 
 # --- First starts -------------------------------------------------------------------------------
@@ -40,8 +40,8 @@ def test_three_instances_started_concurrently_form_a_cluster(group: MakeGroup, p
     assert len(ids(three)) == 1
     leader = three.leader()
     for each in three:
-        said = each.status()
-        assert (said["quorum"], said["leader"], said["state"]) == (True, leader.name, "ok")
+        status = each.status()
+        assert (status["quorum"], status["leader"], status["state"]) == (True, leader.name, "ok")
         assert each.routes() == {"a", "b"}
     assert Counter(each.status()["role"] for each in three) == {"leader": 1, "follower": 2}
     # The three files are identical, so they produce a single change.
@@ -56,9 +56,9 @@ def test_instances_started_in_sequence_serve_immediately(group: MakeGroup, plain
         three[name].start()
         assert three[name].routes() == {"a", "b"}
         if name != "a":
-            said = three[name].cluster_view()
-            assert (said["state"], said["members"]) == ("forming", [])
-            assert "a" in "".join(said["waiting_for"])
+            view = three[name].cluster_view()
+            assert (view["state"], view["members"]) == ("forming", [])
+            assert "a" in "".join(view["waiting_for"])
     three.wait_formed()
     assert len(ids(three)) == 1
 
@@ -69,9 +69,9 @@ def test_missing_member_is_reported_and_need_not_be_awaited(group: MakeGroup, pl
         three[name].start()
 
     def waiting() -> bool:
-        said = three["a"].cluster_view()
-        return bool(said["state"] == "forming" and said["waiting_for"]) and all(
-            "c" in each for each in said["waiting_for"]
+        view = three["a"].cluster_view()
+        return bool(view["state"] == "forming" and view["waiting_for"]) and all(
+            "c" in each for each in view["waiting_for"]
         )
 
     until(waiting, "c is waited for")

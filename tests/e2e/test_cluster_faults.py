@@ -47,9 +47,9 @@ def loads(*instances: Instance) -> Iterator[list[Load]]:
         yield [stack.enter_context(under_load(each.port, clients=2)) for each in instances]
 
 
-def writes(instance: Instance, key: str = UNUSED, **said: Any) -> bool:
+def writes(instance: Instance, key: str = UNUSED, **status: Any) -> bool:
     """Whether an instance currently accepts a write."""
-    return instance.put(key, state="disabled", timeout=3.0, **said).status in (200, 201)
+    return instance.put(key, state="disabled", timeout=3.0, **status).status in (200, 201)
 
 
 def remove(instance: Instance, backend: Backend) -> None:
@@ -134,9 +134,9 @@ def test_leader_is_stopped_gracefully(three: Cluster) -> None:
 
 def test_leadership_is_transferred_on_request(three: Cluster) -> None:
     to = three.followers()[1]
-    answer = three.followers()[0].admin("/v1/cluster/transfer-leader", "POST", body={"to": to.name})
-    assert answer.status == 200, answer.text
-    assert answer.json()["leader"] == to.name
+    response = three.followers()[0].admin("/v1/cluster/transfer-leader", "POST", body={"to": to.name})
+    assert response.status == 200, response.text
+    assert response.json()["leader"] == to.name
     assert three.leader() is to
     assert writes(three["a"])
 
@@ -153,20 +153,20 @@ def test_traffic_continues_with_two_of_three_members_down(three: Cluster) -> Non
                 each.end()
         before = load.done
         began = time.monotonic()
-        answer = left.put(UNUSED, state="disabled")
+        response = left.put(UNUSED, state="disabled")
         # Sent before the quorum loss was detected. This may happen only once.
-        if answer.status == 504:
+        if response.status == 504:
             began = time.monotonic()
-            answer = left.put(UNUSED, state="disabled")
+            response = left.put(UNUSED, state="disabled")
         took = time.monotonic() - began
-        assert (answer.status, answer.json()["code"]) == (503, "no-quorum"), answer.text
+        assert (response.status, response.json()["code"]) == (503, "no-quorum"), response.text
         assert took < NO_QUORUM_SECONDS
-        assert "Retry-After" in answer.headers
+        assert "Retry-After" in response.headers
         read = left.admin("/v1/upstreams/app?consistent=true")
         assert (read.status, read.json()["code"]) == (503, "no-quorum")
         assert left.admin("/v1/upstreams/app").status == 200
-        said = left.status()
-        assert (said["quorum"], said["leader"], said["state"]) == (False, "", "no-quorum")
+        status = left.status()
+        assert (status["quorum"], status["leader"], status["state"]) == (False, "", "no-quorum")
         assert left.admin("/readyz").status == 200  # Readiness does not depend on the quorum.
         assert load.done > before
         until(lambda: "has had no leader for 5 s" in left.log(), left.log)
@@ -253,13 +253,13 @@ def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Cluster) -> N
         spoilt = flip_a_byte(victim)
         victim.start()
         assert victim.routes(30) == {"a", "b", "extra"}  # Served from the last good registry.
-        said = victim.cluster_view()
-        assert said["state"] == "damaged"
-        text = str(said) + victim.log()
+        view = victim.cluster_view()
+        assert view["state"] == "damaged"
+        text = str(view) + victim.log()
         assert spoilt.name in text
         assert "512" in text
-        answer = victim.put(UNUSED, state="disabled")
-        assert answer.status == 503, answer.text
+        response = victim.put(UNUSED, state="disabled")
+        assert response.status == 503, response.text
         # The other members form a quorum, and the damaged one never votes.
         assert writes(others[0])
         others[1].end()
@@ -295,13 +295,13 @@ def test_data_directory_restored_from_an_old_copy(three: Cluster, tmp_path: Path
         lambda: re.search("has lost entries|is older than", victim.cluster_view()["detail"]),
         lambda: f"seen\n{three.log()}",
     )
-    said = f"{victim.name} is not participating"
-    until(lambda: said in leader.cluster_view()["detail"], "the others know")
+    message = f"{victim.name} is not participating"
+    until(lambda: message in leader.cluster_view()["detail"], "the others know")
     assert not leader.admin("/v1/cluster/ok-to-stop").json()["ok"]
     [other] = {*three} - {leader, victim}
     other.stop()
     until(lambda: leader.cluster_view()["state"] == "no-quorum", "one more is lost")
-    assert said in leader.cluster_view()["detail"], "the detail names the member to repair"
+    assert message in leader.cluster_view()["detail"], "the detail names the member to repair"
     other.launch()
     until(lambda: writes(leader), "there are enough again")
     victim.stop()

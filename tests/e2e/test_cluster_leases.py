@@ -69,7 +69,7 @@ def test_lease_renews_through_any_instance_and_then_expires(three: Cluster) -> N
     three.wait_on_all(lambda each: key not in each.backends(), "gone")
     assert three.leader().status()["revision"] == revision + 1
     gone = [renew(each, key) for each in three]
-    assert [answer.status for answer in gone] == [404, 404, 404]
+    assert [response.status for response in gone] == [404, 404, 404]
 
 
 def test_registering_again_does_not_undo_a_drain(three: Cluster) -> None:

@@ -39,8 +39,8 @@ def give_up(instance: Instance, name: str, token: int) -> HttpResponse:
 
 
 def holder(instance: Instance, name: str) -> dict[str, Any]:
-    answer = instance.admin(f"/v1/locks/{name}")
-    return dict(answer.json()) if answer.status == 200 else {}
+    response = instance.admin(f"/v1/locks/{name}")
+    return dict(response.json()) if response.status == 200 else {}
 
 
 def test_the_cron_job_of_the_docs_runs_once(three: Cluster, tmp_path: Path) -> None:
@@ -50,11 +50,11 @@ def test_the_cron_job_of_the_docs_runs_once(three: Cluster, tmp_path: Path) -> N
     line = line.replace("/usr/local/bin/backup", f"sh -c 'echo $LB_LOCK_TOKEN >> {ran}'")
     assert "--hold 5m" in line
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    said = tmp_path / "said"
+    output_file = tmp_path / "said"
 
     def cron(instance: Instance) -> subprocess.Popen[bytes]:
         env = {"PATH": path, "LB_ADMIN": f"127.0.0.1:{instance.admin_port}"}
-        with open(said, "ab") as out:
+        with open(output_file, "ab") as out:
             return subprocess.Popen(
                 ["sh", "-c", line], env=env, stdout=out, stderr=out, start_new_session=True
             )
@@ -69,7 +69,7 @@ def test_the_cron_job_of_the_docs_runs_once(three: Cluster, tmp_path: Path) -> N
         until(lambda: len(ended()) == 3, "the others find it taken")
         assert ended() == [8, 8, 8]
         assert len(ran.read_text().split()) == 1
-        assert said.read_text() == ""
+        assert output_file.read_text() == ""
     finally:
         for job in jobs:  # The first job has finished but still holds the lock.
             if job.poll() is None:
@@ -93,12 +93,12 @@ def test_lock_queue_survives_leader_loss(three: Cluster) -> None:
         until(lambda: one.admin("/v1/locks/line", "PUT", body={"token": token}).status == 200, "")
         assert not second.done(), "a new leader gives the holder its whole time"
         assert give_up(one, "line", token).status == 200
-        answer = second.result()
-        assert answer.status == 201, answer.text
-        assert answer.json()["owner"] == "second"
+        response = second.result()
+        assert response.status == 201, response.text
+        assert response.json()["owner"] == "second"
         assert not third.done()
         # The second holder neither releases nor renews the lock.
-        assert third.result().json()["token"] > answer.json()["token"] > token
+        assert third.result().json()["token"] > response.json()["token"] > token
     leader.start()
     three.wait_formed()
 
@@ -133,9 +133,9 @@ def add(
 ) -> str:
     """Read, optionally pause, and write the set under a lock; retry until accepted."""
     while True:
-        answer = take(instance, lock, item, "60s")
-        assert answer.status == 201, answer.text
-        token = answer.json()["token"]
+        response = take(instance, lock, item, "60s")
+        assert response.status == 201, response.text
+        token = response.json()["token"]
         seen = fenced_resource.items
         if sleeps:
             fenced_resource.sleep_through(2)
@@ -172,6 +172,6 @@ def test_fencing_loses_no_update_when_a_lock_expires_mid_write(three: Cluster) -
     with ThreadPoolExecutor(2) as pool:
         safe = pool.submit(add_all, three, fenced, "fenced")
         unsafe = pool.submit(add_all, three, bare, "bare")
-        kept, told = safe.result(), unsafe.result()
+        kept, results = safe.result(), unsafe.result()
     assert fenced.items == kept
-    assert told - bare.items, "without it the lock alone loses some"
+    assert results - bare.items, "without it the lock alone loses some"

@@ -63,9 +63,9 @@ def test_a_member_is_removed_and_knows_it(three: Cluster) -> None:
     assert gone.routes() == {"a", "b"}  # It still serves its clients.
     assert gone.put("127.0.0.1:9", state="disabled").status == 503
     assert others[0].put("127.0.0.1:9", state="disabled").status == 201
-    told = f"{gone.name}: the instance was removed from the cluster but is still running"
+    warning = f"{gone.name}: the instance was removed from the cluster but is still running"
     until(
-        lambda: any(told in each for each in others[1].admin("/v1/status").json()["member_problems"]),
+        lambda: any(warning in each for each in others[1].admin("/v1/status").json()["member_problems"]),
         "other members report that it is still serving",
     )
     # After a restart it stays removed and does not disrupt the cluster.
@@ -118,9 +118,9 @@ def test_cloned_member_cannot_declare_its_peers_lost(three: Cluster, alone: Alon
     copy.start()
     until(lambda: "is a copy" in copy.cluster_view()["detail"], lambda: f"it knows\n{copy.log()}")
     others = sorted(copy.voters() - {member.name})  # The peers that it knew when it was cloned.
-    answer = copy.admin("/v1/cluster/recover", "POST", body={"lost": others})
-    assert answer.status == 409, answer.text
-    assert "not lost" in answer.text
+    response = copy.admin("/v1/cluster/recover", "POST", body={"lost": others})
+    assert response.status == 409, response.text
+    assert "not lost" in response.text
 
 
 def test_roles_hold_on_every_instance(group: MakeGroup, plain: str) -> None:
@@ -136,8 +136,8 @@ def test_roles_hold_on_every_instance(group: MakeGroup, plain: str) -> None:
     three.wait_on_all(lambda each: each.admin("/readyz", fields=boss).status == 200, "ready")
 
     def voters() -> bool:
-        said = three["a"].admin("/v1/cluster", fields=boss).json()
-        return len([each for each in said["members"] if each["role"] == "voter"]) == 3
+        view = three["a"].admin("/v1/cluster", fields=boss).json()
+        return len([each for each in view["members"] if each["role"] == "voter"]) == 3
 
     until(voters, lambda: f"three vote\n{three.log()}", 30.0)
     path = "/v1/upstreams/app/backends/10.9.6.1:80"

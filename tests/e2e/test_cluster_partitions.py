@@ -57,8 +57,8 @@ class NamespacedInstance(Instance):
 class PartitionableCluster:
     """A cluster and the links between its members."""
 
-    def __init__(self, group: Cluster, wires: NamespaceNetwork) -> None:
-        self.group = group
+    def __init__(self, cluster: Cluster, wires: NamespaceNetwork) -> None:
+        self.group = cluster
         self._wires = wires
         self._writes = 0
 
@@ -105,9 +105,9 @@ def web(tmp_path: Path) -> Iterator[Callable[[str], PartitionableCluster]]:
             parts = partial(
                 Cluster, tmp_path, CONFIG, names, network=wires, make=NamespacedInstance, more=more
             )
-            group = switch.submit(parts).result()
-            stack.callback(group.end)
-            return PartitionableCluster(group.start(), wires)
+            cluster = switch.submit(parts).result()
+            stack.callback(cluster.end)
+            return PartitionableCluster(cluster.start(), wires)
 
         yield make
 

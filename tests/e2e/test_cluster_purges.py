@@ -14,8 +14,8 @@ from e2e.harness import HttpResponse, until
 from e2e.programs import lb
 
 
-def purge(instance: Instance, query: str = "", **said: str) -> HttpResponse:
-    return instance.admin(f"/v1/cache/purges{query}", "POST", body=said, timeout=20.0)
+def purge(instance: Instance, query: str = "", **expected: str) -> HttpResponse:
+    return instance.admin(f"/v1/cache/purges{query}", "POST", body=expected, timeout=20.0)
 
 
 class Shop:
@@ -112,8 +112,8 @@ def test_no_stale_response_is_served_after_a_purge(group: MakeGroup) -> None:
                 customers.come()
                 shop.price += 1
                 deployed = three["abc"[number % 3]]
-                said = lb(deployed, "cache", "purge", "--tag", "product-17", "--wait", "all")
-                assert said.status == 0, said.err
+                result = lb(deployed, "cache", "purge", "--tag", "product-17", "--wait", "all")
+                assert result.status == 0, result.err
                 purged.append((time.monotonic(), shop.price))
             customers.come()
         late = [

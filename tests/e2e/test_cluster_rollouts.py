@@ -70,8 +70,8 @@ def offer(instance: Instance, config: str, **more: Any) -> HttpResponse:
 
 
 def act(instance: Instance, id_: int, how: str) -> None:
-    answer = instance.admin(f"/v1/rollouts/{id_}/{how}", "POST", body={}, timeout=30.0)
-    assert answer.status == 200, answer.text
+    response = instance.admin(f"/v1/rollouts/{id_}/{how}", "POST", body={}, timeout=30.0)
+    assert response.status == 200, response.text
 
 
 def rollouts(instance: Instance) -> dict[str, Any]:
@@ -96,10 +96,10 @@ def uses_config(instance: Instance, source: str) -> bool:
 
 
 def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(three: Cluster, config: str) -> None:
-    asked = three.followers()[0]
-    answer = offer(asked, config)
-    assert answer.status == 201, answer.text
-    rollout = answer.json()
+    member = three.followers()[0]
+    response = offer(member, config)
+    assert response.status == 201, response.text
+    rollout = response.json()
     assert {each["rollout"] for each in rollout["members"].values()} == {rollout["id"]}
     for instance in three:
         assert uses_config(instance, f"rollout {rollout['id']} (new.toml)")
@@ -127,7 +127,7 @@ def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(three: Cluste
     assert refused.json()["code"] == "rollout-active"
     instance.path.write_text(before)
 
-    act(asked, rollout["id"], "rollback")
+    act(member, rollout["id"], "rollback")
     for instance in three:
         assert instance.routes(3) == {"old"}
         assert not (instance.data_dir / "rollout.toml").exists()
@@ -136,12 +136,12 @@ def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(three: Cluste
 def test_a_certificate_that_one_instance_lacks(three: Cluster, config: str) -> None:
     (three["c"].directory / "web.key").unlink()
     before = hashes(three)
-    answer = offer(three["a"], config)
+    response = offer(three["a"], config)
     put(three["c"], GOOD, GOOD)
-    assert answer.status == 409
-    assert answer.json()["code"] == "rollout-aborted"
-    assert "c: new.toml:7:" in answer.json()["detail"]
-    assert "web.key: no such file" in answer.json()["detail"]
+    assert response.status == 409
+    assert response.json()["code"] == "rollout-aborted"
+    assert "c: new.toml:7:" in response.json()["detail"]
+    assert "web.key: no such file" in response.json()["detail"]
     assert hashes(three) == before
     assert three["a"].routes(3) == {"old"}
 
@@ -166,9 +166,9 @@ class PendingRollout(threading.Thread):
         return dict(self.answer.json())
 
 
-def awaited(asked: Instance) -> list[str]:
+def awaited(instance: Instance) -> list[str]:
     """Return the members that have not voted yet."""
-    shown = rollouts(asked)
+    shown = rollouts(instance)
     votes = shown["rollouts"][0]["votes"] if shown["voting"] else {}
     return [name for name, each in votes.items() if not each["vote"]]
 
@@ -210,9 +210,9 @@ def test_the_leader_dies_while_others_vote(three: Cluster, config: str) -> None:
 
 def test_the_leader_dies_before_it_is_confirmed(three: Cluster, config: str) -> None:
     """The new leader rolls back on all members."""
-    leader, asked = three.leader(), three.followers()[0]
-    answer = offer(asked, config, confirm_within="2s")
-    assert answer.status == 201, answer.text
+    leader, member = three.leader(), three.followers()[0]
+    response = offer(member, config, confirm_within="2s")
+    assert response.status == 201, response.text
     leader.end()
     others = [each for each in three if each is not leader]
     for instance in others:

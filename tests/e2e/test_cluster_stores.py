@@ -59,12 +59,12 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
 
 def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Path) -> None:
     server, backend = Etcd(tmp_path), Backend("one")
-    group = Cluster(tmp_path, config_of([backend]), "ab", token=TOKEN)
-    a = group["a"]
+    cluster = Cluster(tmp_path, config_of([backend]), "ab", token=TOKEN)
+    a = cluster["a"]
     try:
         server.start()
-        group.start()
-        workers = [each.workers() for each in group]
+        cluster.start()
+        workers = [each.workers() for each in cluster]
         before = a.put("10.9.9.9:80", state="disabled").json()["revision"]
         words = ["store", "migrate", "--admin", f"http://127.0.0.1:{a.admin_port}", "--to", server.url]
         moved = CliRunner().invoke(lb, words, env={"LB_TOKEN": TOKEN})
@@ -72,19 +72,19 @@ def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Pa
         assert "lb reload" in moved.output
         assert a.put("10.9.9.9:80", weight=2).json()["code"] == "store-migrated"
         assert "has moved to" in a.admin("/v1/cluster").json()["detail"]
-        for each in group:
-            each.configure(group.config, group.members, more=f'store = "{server.url}"')
+        for each in cluster:
+            each.configure(cluster.config, cluster.members, more=f'store = "{server.url}"')
             reloaded = each.admin("/v1/config/reload", "POST").json()
             assert reloaded["needs_restart"] == []
-        for each in group:
+        for each in cluster:
             until(
                 lambda each=each: each.put("10.9.9.9:80", weight=2).status == 200,  # type: ignore[misc]
                 "writes resume",
             )
         assert a.put("10.9.9.9:80", weight=3).json()["revision"] > before + 1_000_000
-        assert [each.workers() for each in group] == workers
+        assert [each.workers() for each in cluster] == workers
         assert a.routes() == {"one"}
     finally:
-        group.end()
+        cluster.end()
         backend.close()
         server.kill()

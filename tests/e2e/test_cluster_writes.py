@@ -50,13 +50,13 @@ def everywhere(three: Cluster, key: str, what: str, value: object) -> None:
 
 def test_written_anywhere_routed_everywhere(three: Cluster, farm: dict[str, Backend]) -> None:
     for writer, name in zip(three, "pqr", strict=True):
-        answer = writer.put(farm[name].address, query="?wait=all")
-        assert answer.status == 201, answer.text
-        said = answer.json()
-        assert (said["routed"], said["behind"]) == (True, [])
+        response = writer.put(farm[name].address, query="?wait=all")
+        assert response.status == 201, response.text
+        body = response.json()
+        assert (body["routed"], body["behind"]) == (True, [])
         for each in three:  # By now every member and every worker has applied the write.
             shown = each.admin("/v1/upstreams/app")
-            assert int(shown.headers["X-Revision"]) >= said["revision"]
+            assert int(shown.headers["X-Revision"]) >= body["revision"]
             assert name in each.routes(30)
     for writer, name in zip(three, "pqr", strict=True):
         path = f"/v1/upstreams/app/backends/{farm[name].address}"
@@ -105,9 +105,9 @@ def test_a_retried_write_is_done_once_wherever_it_goes(three: Cluster) -> None:
             fields={"Idempotency-Key": "k-2"},
         )
 
-    answers = [put(each, 7) for each in three]
-    assert [answer.status for answer in answers] == [201, 201, 201]
-    assert len({answer.json()["revision"] for answer in answers}) == 1
+    responses = [put(each, 7) for each in three]
+    assert [response.status for response in responses] == [201, 201, 201]
+    assert len({response.json()["revision"] for response in responses}) == 1
     assert put(three["b"], 8).status == 422
     everywhere(three, "10.9.1.2:80", "weight", 7)
 
@@ -123,9 +123,9 @@ def test_several_backends_in_one_revision(three: Cluster) -> None:
     for key in keys:
         three["a"].put(key, state="disabled")
     edits = {key: {"weight": 9} for key in keys}
-    answer = three["c"].admin("/v1/upstreams/app", "PATCH", body={"backends": edits})
-    assert answer.status == 200
-    revision = answer.json()["revision"]
+    response = three["c"].admin("/v1/upstreams/app", "PATCH", body={"backends": edits})
+    assert response.status == 200
+    revision = response.json()["revision"]
     for key in keys:
         everywhere(three, key, "weight", 9)
         everywhere(three, key, "revision", revision)
@@ -172,9 +172,9 @@ def test_bad_writes_change_nothing(three: Cluster) -> None:
     ]
     for each in three:
         for path, body, status in bad:
-            answer = each.admin(f"/v1/upstreams/{path}", "PUT", body=body)
-            assert answer.status in (status, 422), (path, body, answer.text)
-            assert answer.headers["Content-Type"].startswith("application/problem+json")
+            response = each.admin(f"/v1/upstreams/{path}", "PUT", body=body)
+            assert response.status in (status, 422), (path, body, response.text)
+            assert response.headers["Content-Type"].startswith("application/problem+json")
     assert three.leader().status()["revision"] == before
 
 
@@ -208,16 +208,16 @@ def test_events_are_the_same_everywhere_and_can_be_resumed(three: Cluster) -> No
     for number in range(1, 10):
         writer = list(three)[number % 3]
         assert writer.put(f"10.9.3.{number}:80", state="disabled").status == 201
-    told = []
+    results = []
     for each in three:
         stream = Stream(each, f"/v1/events?from={first}")
-        told.append([stream.next_revision() for _ in range(10)])
+        results.append([stream.next_revision() for _ in range(10)])
         stream.close()
-        assert [revision for revision, _ in told[-1]] == list(range(first, first + 10))
+        assert [revision for revision, _ in results[-1]] == list(range(first, first + 10))
         resumed = Stream(each, "/v1/events", last=first + 4)
         assert resumed.next_revision()[0] == first + 5
         resumed.close()
-    assert told[0] == told[1] == told[2]
+    assert results[0] == results[1] == results[2]
 
 
 # --- Files --------------------------------------------------------------------------------------

@@ -50,8 +50,8 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
     assert "/usr/share/doc/accord-lb/docs/how-to/troubleshooting.md\n" in files.stdout
     with machine(tmp_path / "machine") as debian:
         debian.run(f"cp {package} /lb.deb")  # The machine must not rely on the underlying disk.
-        said = debian.run("dpkg -i /lb.deb; lb version; lb check -c /etc/lb/lb.toml")
-        assert "systemctl enable --now lb" in said
+        output = debian.run("dpkg -i /lb.deb; lb version; lb check -c /etc/lb/lb.toml")
+        assert "systemctl enable --now lb" in output
         debian.run(MAKE_KEYS)
         debian.put("/etc/lb/lb.toml", CONFIG)
         debian.put("/etc/systemd/system/lb.service.d/keys.conf", KEYS)

@@ -55,11 +55,11 @@ def demo(started: list[Command], directory: Path) -> tuple[Command, int, int]:
 def test_the_demo_serves_and_ends_with_ctrl_c(start: list[Command], tmp_path: Path) -> None:
     each, proxy, admin = demo(start, tmp_path)
 
-    answers = {ask(proxy).text for _ in range(12)}
+    responses = {ask(proxy).text for _ in range(12)}
     page = ask(admin)
     os.killpg(each.process.pid, signal.SIGINT)
 
-    assert answers == {"a\n", "b\n", "c\n"}
+    assert responses == {"a\n", "b\n", "c\n"}
     assert page.body.startswith(b"<!doctype html>")
     assert each.process.wait(WAIT_TIMEOUT_S) == 0
     until(lambda: not session(each), "the end of every process")
@@ -138,10 +138,10 @@ def test_run_without_a_file_serves_and_cleans_up(
     start.append(each)
 
     until(lambda: ask(admin, "/livez").status == 200, "the admin API")
-    answers = {until(lambda: ask(port).text, "an answer") for _ in range(4)}
+    responses = {until(lambda: ask(port).text, "an answer") for _ in range(4)}
     each.process.send_signal(signal.SIGINT)
 
-    assert answers == {"a", "b"}
+    assert responses == {"a", "b"}
     assert each.process.wait(WAIT_TIMEOUT_S) == 0
     assert each.left_on_disk == []
 

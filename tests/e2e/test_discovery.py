@@ -28,7 +28,7 @@ def serve() -> Iterator[Serve]:
     stopping = threading.Event()
     with ExitStack() as stack:
 
-        def start(answer: Callable[[str], object], context: ssl.SSLContext | None = None) -> int:
+        def start(respond: Callable[[str], object], context: ssl.SSLContext | None = None) -> int:
             class Handler(BaseHTTPRequestHandler):
                 def handle(self) -> None:
                     with suppress(OSError):
@@ -45,7 +45,7 @@ def serve() -> Iterator[Serve]:
                     if "watch=" in self.path:
                         stopping.wait()
                         return
-                    body = json.dumps(answer(self.path)).encode()
+                    body = json.dumps(respond(self.path)).encode()
                     self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
 
             class PlainHandler(Handler):

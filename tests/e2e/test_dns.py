@@ -58,10 +58,10 @@ def test_backends_follow_dns_and_survive_a_dns_failure(dns: DnsServer, daemon: M
         dns.records = {("app.test.", "A"): [three, four]}
         until(lambda: answers(one) == {three, four}, "the change is followed")
 
-        for trouble in ("SERVFAIL", "silence", "NXDOMAIN"):
-            dns.trouble = trouble
+        for failure in ("SERVFAIL", "silence", "NXDOMAIN"):
+            dns.trouble = failure
             asked = dns.asked.total()
-            until(lambda: dns.asked.total() >= asked + 2, f"more questions: {trouble}")  # noqa: B023
+            until(lambda: dns.asked.total() >= asked + 2, f"more questions: {failure}")  # noqa: B023
             assert answers(one) == {three, four}
         assert "keeping its last known addresses" in one.log()
 

@@ -80,8 +80,8 @@ def test_force_overrides_state_and_health_check_locally(backends: list[Backend],
     command(one, "backend", "force", "up", "app", first.address).done()
     command(one, "backend", "force", "down", "app", second.address).done()
     until(lambda: {one.ask().text for _ in range(10)} == {"a"}, "as forced")
-    told = command(one, "status").done()
-    assert f"app/{second.address} is forced down on this instance only" in told
+    status = command(one, "status").done()
+    assert f"app/{second.address} is forced down on this instance only" in status
     assert one.admin(f"/v1/upstreams/app/backends/{second.address}").json()["state"] == "active"
     for backend in backends:
         command(one, "backend", "force", "auto", "app", backend.address).done()

@@ -34,18 +34,22 @@ def test_recent_request_is_explained_with_the_state_at_that_time(
     until(lambda: health() == "healthy", "it is back")
 
     id_ = json.loads(line)["id"]
-    told = lb(one, "explain", id_, "-o", "json").json()
-    said = lb(one, "explain", id_).out
+    explanation = lb(one, "explain", id_, "-o", "json").json()
+    output = lb(one, "explain", id_).out
 
-    assert (told["path"], told["status"], told["backend"]) == ("/chairs", 200, first.address)
-    assert told["tries"] == [
-        {"backend": first.address, "duration_ms": told["tries"][0]["duration_ms"], "outcome": "ok"}
+    assert (explanation["path"], explanation["status"], explanation["backend"]) == (
+        "/chairs",
+        200,
+        first.address,
+    )
+    assert explanation["tries"] == [
+        {"backend": first.address, "duration_ms": explanation["tries"][0]["duration_ms"], "outcome": "ok"}
     ]
-    why = {each["backend"]: (each["reason"], each["outcome"]) for each in told["candidates"]}
+    why = {each["backend"]: (each["reason"], each["outcome"]) for each in explanation["candidates"]}
     assert why == {first.address: ("yes", "ok"), second.address: ("no: unhealthy", None)}
-    assert "/chairs?page=2" in said
-    assert "on listener web over HTTP/1.1" in said
-    assert "no: unhealthy" in said
+    assert "/chairs?page=2" in output
+    assert "on listener web over HTTP/1.1" in output
+    assert "no: unhealthy" in output
 
 
 def test_failed_requests_are_remembered_without_an_access_log(shared: Shared) -> None:

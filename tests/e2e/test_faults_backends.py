@@ -123,8 +123,8 @@ def test_late_response_times_out_with_504(backends: list[Backend], daemon: Make)
     with under_load(one.port) as load:
         for number in range(1, 4):
             began = time.monotonic()
-            answer = one.ask(SLOW)
-            assert answer.status == 504
+            response = one.ask(SLOW)
+            assert response.status == 504
             assert 0.4 <= time.monotonic() - began < SOON
             assert late.connections == number, "tried once, over a connection of its own"
         load.wait_for_more(20)
@@ -138,8 +138,8 @@ def test_trickled_response_headers_time_out(raw: MakeRaw, backends: list[Backend
     """Fault 7: the timeout covers the whole header section."""
 
     def trickle(sock: socket.socket) -> None:
-        for octet in b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok":
-            sock.sendall(bytes((octet,)))
+        for byte in b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok":
+            sock.sendall(bytes((byte,)))
             slow.pause(0.1)
 
     slow = raw(trickle)
@@ -159,8 +159,8 @@ def test_trickled_response_body_times_out_only_when_it_stalls(
         # Lasts until the final byte of this response.
         silence = WAIT_TIMEOUT_S if stops.is_set() else 0.15
         sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\n")
-        for octet in b"a long story":
-            sock.sendall(bytes((octet,)))
+        for byte in b"a long story":
+            sock.sendall(bytes((byte,)))
             slow.pause(silence)
 
     slow = raw(trickle)

@@ -59,8 +59,8 @@ def median_of(one: Daemon, count: int) -> float:
     for _ in range(count):
         began = time.monotonic()
         connection.request("GET", "/")
-        answer = connection.getresponse()
-        assert (answer.status, len(answer.read())) == (200, 1)
+        response = connection.getresponse()
+        assert (response.status, len(response.read())) == (200, 1)
         took.append(time.monotonic() - began)
     connection.close()
     return sorted(took)[count // 2]
@@ -90,8 +90,8 @@ def test_handshake_flood_does_not_starve_connected_clients(secure: str, daemon: 
     alone = median_of(one, ASKED)
     with flooded(one, kind) as floods:
         assert median_of(one, ASKED) < max(BUSY * alone, NOISE_S)
-        said = [each.communicate(timeout=WAIT_TIMEOUT_S)[0] for each in floods]
-    assert all("connections in" in each for each in said)
+        outputs = [each.communicate(timeout=WAIT_TIMEOUT_S)[0] for each in floods]
+    assert all("connections in" in each for each in outputs)
     assert median_of(one, 10) < max(BUSY * alone, NOISE_S)
     assert "Traceback" not in one.log()
 
@@ -106,12 +106,12 @@ def test_tls_renegotiation_is_refused(secure: str, daemon: Make) -> None:
     watchdog = threading.Timer(WAIT_TIMEOUT_S, client.kill)
     watchdog.start()
     try:
-        said, _ = client.communicate(b"R\n" * 3)
+        output, _ = client.communicate(b"R\n" * 3)
     finally:
         watchdog.cancel()
         client.kill()
-    assert b"RENEGOTIATING" in said
-    assert b"renegotiation" in said.partition(b"RENEGOTIATING")[2].lower() or client.returncode
+    assert b"RENEGOTIATING" in output
+    assert b"renegotiation" in output.partition(b"RENEGOTIATING")[2].lower() or client.returncode
     assert median_of(one, 10) > 0
 
 
@@ -353,8 +353,8 @@ def test_invalid_tls_handshakes_are_closed_and_counted(field: FullInstance) -> N
     """Fault 26: the client gets an alert or a close. A partial handshake times out."""
     before = field.metric("lb_tls_handshakes_total")
     with knock(field.tls_port, GET) as plain, knock(field.tls_port, b"\x16\x03\x01\x02") as half:
-        answer = _all_of(plain)
-        assert b"HTTP/1.1 200" not in answer
+        response = _all_of(plain)
+        assert b"HTTP/1.1 200" not in response
         assert _all_of(half) == b"", "after its time"
     command = [program("openssl"), "s_client", "-tls1_1", "-cipher", "ALL:@SECLEVEL=0"]
     old = subprocess.run(
@@ -452,17 +452,17 @@ def test_admin_api_times_out_slow_requests(field: FullInstance) -> None:
         ]
         for sock in slow:
             sock.setblocking(False)
-        answers: dict[socket.socket, bytes] = {}
+        responses: dict[socket.socket, bytes] = {}
 
         def all_told() -> bool:
             assert field.one.admin("/livez").status == 200
             for sock in slow:
-                if sock not in answers and (said := _said(sock)):
-                    answers[sock] = said
-            return len(answers) == CROWD
+                if sock not in responses and (data := _said(sock)):
+                    responses[sock] = data
+            return len(responses) == CROWD
 
         until(all_told, "all clients are notified")
-        assert all(each.startswith(b"HTTP/1.1 408 ") for each in answers.values())
+        assert all(each.startswith(b"HTTP/1.1 408 ") for each in responses.values())
 
 
 def _said(sock: socket.socket) -> bytes:

@@ -56,19 +56,19 @@ def three(lasting: Cluster) -> Cluster:
 
 
 @contextlib.contextmanager
-def in_use(group: Cluster) -> Iterator[list[Load]]:
+def in_use(cluster: Cluster) -> Iterator[list[Load]]:
     """Keep all instances under light load, and check that no request fails."""
     with contextlib.ExitStack() as stack:
-        under = [stack.enter_context(under_load(each.port, clients=2)) for each in group]
+        under = [stack.enter_context(under_load(each.port, clients=2)) for each in cluster]
         yield under
         for load in under:
             load.wait_for_more(10)
     assert [load.failures for load in under] == [[], [], []]
 
 
-def write(instance: Instance, key: str = UNUSED, **said: int) -> int:
+def write(instance: Instance, key: str = UNUSED, **expected: int) -> int:
     """Write to a backend that receives no traffic, and return the status."""
-    return instance.put(key, state="disabled", timeout=8.0, **said).status  # type: ignore[arg-type]
+    return instance.put(key, state="disabled", timeout=8.0, **expected).status  # type: ignore[arg-type]
 
 
 # --- Disks ----------------------------------------------------------------------------------------
@@ -154,13 +154,13 @@ def test_full_disks_move_leadership_and_then_reject_writes(three: Cluster) -> No
         fillers += [fill(each) for each in three if each is not first]
         refused = False
         while not refused and next(writes) is not None:
-            asked = three.leader()
-            status = write_much(asked)
+            instance = three.leader()
+            status = write_much(instance)
             assert status in (200, 503)
-            refused = status == 503 and asked.put(UNUSED, state="disabled", weight=2).status == 503
-        said = three.leader().put(UNUSED, state="disabled", weight=2)
-        assert said.status == 503
-        assert "disk" in said.text
+            refused = status == 503 and instance.put(UNUSED, state="disabled", weight=2).status == 503
+        response = three.leader().put(UNUSED, state="disabled", weight=2)
+        assert response.status == 503
+        assert "disk" in response.text
         for each in three:
             assert each.admin("/v1/upstreams/app").status == 200
             assert each.admin("/readyz").status == 200
@@ -214,12 +214,12 @@ def test_wall_clock_jumps_do_not_affect_timers(three: Cluster) -> None:
         assert time.monotonic() - leased > 15.0 or "10.9.8.1:80" in leader.backends()
         until(lambda: "10.9.8.1:80" not in leader.backends(), "the lease expires", 40.0)
         assert time.monotonic() - leased > 14.0
-        asked = three.followers()[0]
-        until(lambda: stamp(asked) - time.time() > HOUR - 60, "the clock change")
+        instance = three.followers()[0]
+        until(lambda: stamp(instance) - time.time() > HOUR - 60, "the clock change")
         path = f"/v1/upstreams/app/backends/{UNUSED}?for=2s"
-        assert asked.admin(path, "PATCH", body={"weight": 1000}).status == 200
-        assert asked.backends()[UNUSED]["until"] - time.time() > HOUR - 60
-        until(lambda: asked.backends()[UNUSED]["weight"] < 1000, "the temporary weight expires")
+        assert instance.admin(path, "PATCH", body={"weight": 1000}).status == 200
+        assert instance.backends()[UNUSED]["until"] - time.time() > HOUR - 60
+        until(lambda: instance.backends()[UNUSED]["weight"] < 1000, "the temporary weight expires")
     for each in three:
         set_clock(each, 0)
 
@@ -232,20 +232,20 @@ def test_removing_the_cluster_section_takes_effect_at_restart(three: Cluster) ->
     victim = three.followers()[0]
     others = [each for each in three if each is not victim]
     whole = victim.config
-    group, listener = whole.index("[cluster]"), whole.index("[listener.")
+    cluster_start, listener = whole.index("[cluster]"), whole.index("[listener.")
     assert write(victim, weight=4) in (200, 201)
     with in_use(three):
-        victim.write(whole[:group] + whole[listener:])
-        said = victim.admin("/v1/config/reload", "POST")
-        assert said.status == 200, said.text
-        assert "cluster" in said.text, "the response reports that a restart is needed"
+        victim.write(whole[:cluster_start] + whole[listener:])
+        response = victim.admin("/v1/config/reload", "POST")
+        assert response.status == 200, response.text
+        assert "cluster" in response.text, "the response reports that a restart is needed"
         assert write(victim, weight=5) == 200, "a member as before"
     assert victim.stop() == 0
     victim.start()
     with in_use(three):
         assert victim.backends()[UNUSED]["weight"] == 5
-        answer = victim.put(UNUSED, state="disabled", weight=6)
-        assert answer.status == 503, answer.text
+        reply = victim.put(UNUSED, state="disabled", weight=6)
+        assert reply.status == 503, reply.text
         assert write(others[0], weight=7) == 200, "two of three are enough"
         assert victim.backends()[UNUSED]["weight"] == 5
     assert victim.stop() == 0

@@ -259,11 +259,11 @@ def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain
         rights = "-dac_override,-dac_read_search"
         words = [program("setpriv"), f"--bounding-set={rights}", f"--inh-caps={rights}", *words]
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
-    said = subprocess.run(words, capture_output=True, text=True, env=environ, check=False)
-    assert said.returncode == 3, said.stderr
-    assert "a.key" in said.stderr
-    assert "permission denied for the user" in said.stderr
-    assert f"`chmod u+rX {directory}/a.key`" in said.stderr
+    result = subprocess.run(words, capture_output=True, text=True, env=environ, check=False)
+    assert result.returncode == 3, result.stderr
+    assert "a.key" in result.stderr
+    assert "permission denied for the user" in result.stderr
+    assert f"`chmod u+rX {directory}/a.key`" in result.stderr
 
 
 def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:

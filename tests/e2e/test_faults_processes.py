@@ -89,8 +89,8 @@ def test_stale_socket_of_a_killed_supervisor_does_not_block_a_restart(
 def test_idle_instance_stops_immediately(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     at = time.monotonic()
-    said = lb(one, "stop", "--no-wait")
-    assert said.status == 0
+    result = lb(one, "stop", "--no-wait")
+    assert result.status == 0
     assert one.wait() == 0
     # Readiness was just probed, so the grace period applies.
     assert time.monotonic() - at < 5.0 + SOON
@@ -148,15 +148,15 @@ class PostLoad:
         while not self._over.is_set():
             try:
                 connection.request("POST", "/", b"x" * 1000)
-                answer = HttpResponse(connection.getresponse())
+                response = HttpResponse(connection.getresponse())
             except (OSError, http.client.HTTPException) as error:
                 self.failures.append(repr(error))
                 connection.close()
                 continue
-            if answer.status == 200:
+            if response.status == 200:
                 self.done += 1
             else:
-                self.failures.append(str(answer.status))
+                self.failures.append(str(response.status))
         connection.close()
 
     def stop(self) -> None:
@@ -210,9 +210,9 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(daemon: Make, bac
         one.write(next(files))
         number = str(next(numbers))
         plugin.write_text(PLUGIN.format(number=number))
-        answer = one.admin("/v1/config/reload", "POST", body={})
-        assert answer.status in (200, 422), answer.text
-        if answer.status == 200:
+        response = one.admin("/v1/config/reload", "POST", body={})
+        assert response.status in (200, 422), response.text
+        if response.status == 200:
             assert one.ask().headers["X-Stamp"] == number
 
     for _ in range(8):  # Warm up one-time allocations.
@@ -239,10 +239,10 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(daemon: Make, bac
 @pytest.mark.long
 def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends)).start()
-    answers: list[HttpResponse] = []
+    responses: list[HttpResponse] = []
 
     def reload() -> None:
-        answers.append(one.admin("/v1/config/reload", "POST", body={}))
+        responses.append(one.admin("/v1/config/reload", "POST", body={}))
 
     one.write(config_of(backends, 'balance = "random"'))
     # Up to eight reloads can be queued.
@@ -255,14 +255,14 @@ def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]
             thread.join(WAIT_TIMEOUT_S)
         load.wait_for_more(20)
     assert load.failures == []
-    assert {answer.status for answer in answers} == {200}
-    changes = [answer.json()["changed"] for answer in answers]
+    assert {response.status for response in responses} == {200}
+    changes = [response.json()["changed"] for response in responses]
     assert sum(bool(each) for each in changes) <= 1  # The SIGHUP reload may have run first.
     assert "Traceback" not in one.log()
 
 
 @pytest.mark.parametrize(
-    ("more", "says"),
+    ("more", "message"),
     [
         ("[", "lb.toml:"),
         ("[listener.web2]\nadress = ':1'\n", 'unknown key "adress" in a listener'),
@@ -275,7 +275,7 @@ def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]
     ],
 )  # fmt: skip
 def test_config_that_cannot_be_applied_changes_nothing(
-    shared: Shared, backends: list[Backend], more: str, says: str
+    shared: Shared, backends: list[Backend], more: str, message: str
 ) -> None:
     one = shared(config_of(backends, listener='upstream = "app"'))
     generation = one.admin("/v1/status").json()["config"]["generation"]
@@ -287,9 +287,9 @@ def test_config_that_cannot_be_applied_changes_nothing(
     processes = [one.controller(), *one.workers()]
     before = [descriptors(pid) for pid in processes]
     with under_load(one.port, fresh=True) as load:
-        said = lb(one, "reload", config=False)
-        assert said.status != 0
-        assert says.replace("{taken}", taken) in said.err
+        result = lb(one, "reload", config=False)
+        assert result.status != 0
+        assert message.replace("{taken}", taken) in result.err
         load.wait_for_more(20)
     assert load.failures == []
     assert [one.controller(), *one.workers()] == processes

@@ -93,8 +93,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 )
 def test_no_other_url_yields_a_guarded_file(site: Daemon, target: str) -> None:
     for _ in range(2):  # First from disk, then from memory.
-        answer = site.ask(target, fields={"Accept": "text/html", "Accept-Encoding": "gzip"})
-        assert answer.status in (400, 403, 404)
+        response = site.ask(target, fields={"Accept": "text/html", "Accept-Encoding": "gzip"})
+        assert response.status in (400, 403, 404)
 
 
 @pytest.mark.parametrize(

@@ -45,9 +45,9 @@ def test_plugins_set_paths_headers_and_request_ids(shared: Shared) -> None:
         assert made.ask("/old/1").headers["Location"] == "/new/1"
         assert made.ask("/old//evil.example").headers["Location"] == "/new/evil.example"
         assert made.ask("/plain/a?b").headers["Location"] == "https://127.0.0.1/plain/a?b"
-        answer = made.ask("/fields", fields={"X-Request-ID": "mine-mine-mine", "X-Who": "me"})
-        assert answer.headers["X-Id"] == answer.headers["X-Request-ID"] == "mine-mine-mine"
-        assert "Server" not in answer.headers
+        response = made.ask("/fields", fields={"X-Request-ID": "mine-mine-mine", "X-Who": "me"})
+        assert response.headers["X-Id"] == response.headers["X-Request-ID"] == "mine-mine-mine"
+        assert "Server" not in response.headers
         assert app.asked[-1].headers.get_all("X-Who") == ["127.0.0.1"]
         assert app.asked[-1].headers.get_all("X-Request-ID") == ["mine-mine-mine"]
         assert len(made.ask("/nowhere").headers["X-Request-ID"]) == 36, "of a 404 too"
@@ -69,13 +69,13 @@ def test_error_responses_get_browser_headers_too(shared: Shared) -> None:
         assert preflight.headers["Access-Control-Allow-Origin"] == "https://a.example"
         assert made.ask("/", "OPTIONS", fields={**stranger, ASKED: "PUT"}).status == 403
         for path, status in (("/", 200), ("/gone", 502)):
-            answer = made.ask(path, fields=friend)
-            assert answer.status == status
-            assert answer.headers.get_all("Access-Control-Allow-Origin") == ["https://a.example"]
-            assert answer.headers.get_all("Vary") == ["Origin"]
-        answer = made.ask("/", fields=stranger)
-        assert answer.headers.get_all("Access-Control-Allow-Origin") is None
-        assert answer.headers.get_all("Vary") == ["Origin"]
+            response = made.ask(path, fields=friend)
+            assert response.status == status
+            assert response.headers.get_all("Access-Control-Allow-Origin") == ["https://a.example"]
+            assert response.headers.get_all("Vary") == ["Origin"]
+        response = made.ask("/", fields=stranger)
+        assert response.headers.get_all("Access-Control-Allow-Origin") is None
+        assert response.headers.get_all("Vary") == ["Origin"]
         clean(made)
 
 
@@ -98,8 +98,8 @@ def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[B
     assert made.ask("/shop").status == 200
     switch.touch()
     until(lambda: [made.ask("/shop").status for _ in range(8)] == [503] * 8, "both to close")
-    answer = made.ask("/shop")
-    assert (answer.headers["Retry-After"], answer.headers["Cache-Control"]) == ("60", "no-store")
+    response = made.ask("/shop")
+    assert (response.headers["Retry-After"], response.headers["Cache-Control"]) == ("60", "no-store")
     assert made.ask("/shop/ok").status == 200
     switch.unlink()
     until(lambda: [made.ask("/shop").status for _ in range(8)] == [200] * 8, "both to open")
@@ -115,8 +115,8 @@ def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[B
 
 
 def cookie_from(made: Daemon) -> tuple[str, str]:
-    answer = made.ask("/")
-    return answer.text, answer.headers["Set-Cookie"].partition(";")[0]
+    response = made.ask("/")
+    return response.text, response.headers["Set-Cookie"].partition(";")[0]
 
 
 def test_client_sticks_to_its_backend(shared: Shared, backends: list[Backend]) -> None:
@@ -131,24 +131,24 @@ def test_client_sticks_to_its_backend(shared: Shared, backends: list[Backend]) -
     cookies = dict(cookie_from(made) for _ in range(8))
     assert set(cookies) == {"a", "b"}
     for name, cookie in cookies.items():
-        answers = [made.ask("/", fields={"Cookie": cookie}) for _ in range(12)]
-        assert {answer.text for answer in answers} == {name}
-        assert not any("Set-Cookie" in answer.headers for answer in answers)
+        responses = [made.ask("/", fields={"Cookie": cookie}) for _ in range(12)]
+        assert {response.text for response in responses} == {name}
+        assert not any("Set-Cookie" in response.headers for response in responses)
 
     leaving = f"/v1/upstreams/app/backends/{backends[0].address}"
     done = made.admin(leaving, "PATCH", body={"state": "draining"})
     assert done.status == 200, done.text
 
     def moved() -> bool:
-        answer = made.ask("/", fields={"Cookie": cookies["a"]})
-        return answer.text == "b" and answer.headers["Set-Cookie"].startswith(cookies["b"])
+        response = made.ask("/", fields={"Cookie": cookies["a"]})
+        return response.text == "b" and response.headers["Set-Cookie"].startswith(cookies["b"])
 
     until(moved, "another backend, and its cookie")
     clean(made)
 
 
 @pytest.mark.parametrize(
-    ("plugin", "says"),
+    ("plugin", "message"),
     [
         ('{ use = "maintenance", page = "/no/such/page" }', "/no/such/page cannot be read"),
         ('{ use = "redirect", to = "https://a.example{query}" }', "choose the host"),
@@ -156,15 +156,15 @@ def test_client_sticks_to_its_backend(shared: Shared, backends: list[Backend]) -
     ],
 )
 def test_invalid_plugin_settings_fail_a_reload(
-    shared: Shared, backends: list[Backend], plugin: str, says: str
+    shared: Shared, backends: list[Backend], plugin: str, message: str
 ) -> None:
     made = shared(config_with(backends[0].address, {"/": ""}))
 
     made.write(config_with(backends[0].address, {"/": plugin}))
-    answer = made.admin("/v1/config/reload", "POST", body={})
+    response = made.admin("/v1/config/reload", "POST", body={})
 
-    assert answer.status in (400, 409, 422)
-    assert says in answer.text
-    assert "Traceback" not in answer.text
+    assert response.status in (400, 409, 422)
+    assert message in response.text
+    assert "Traceback" not in response.text
     assert made.ask("/").status == 200, "the old one runs on"
     clean(made)

@@ -88,14 +88,14 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
         until(lambda: answer() == "a", "the first has the address")
 
         instances["a"].send_signal(signal.SIGTERM)
-        heard = {answer()}
+        responders = {answer()}
 
         def moved() -> bool:
-            heard.add(answer())
-            return "b" in heard
+            responders.add(answer())
+            return "b" in responders
 
         until(moved, "the second has it")
-        assert "" not in heard  # No request was refused during the move.
+        assert "" not in responders  # No request was refused during the move.
         instances["a"].wait(WAIT_TIMEOUT_S)
 
         instances["a"] = serve("a")

@@ -64,8 +64,8 @@ def whole(path: str, text: str) -> dict[str, Any]:
     """Return a non-streamed response."""
     if path.endswith("/responses"):
         part = {"type": "output_text", "text": text, "annotations": []}
-        said = {"type": "message", "id": "1", "role": "assistant", "status": "completed"}
-        return {"id": "1", "object": "response", "output": [{**said, "content": [part]}]}
+        reported = {"type": "message", "id": "1", "role": "assistant", "status": "completed"}
+        return {"id": "1", "object": "response", "output": [{**reported, "content": [part]}]}
     if path.endswith("/messages"):
         who = {"id": "1", "type": "message", "role": "assistant", "model": "m"}
         return {**who, "usage": USAGE, "content": [{"type": "text", "text": text}]}
@@ -122,5 +122,5 @@ def test_sdk_clients_receive_slow_model_responses(daemon: Make) -> None:
         Model.over.set()
         server.shutdown()
         server.server_close()
-    answers = json.loads(asked.stdout or json.dumps({"": asked.stderr.decode()}))
-    assert {who: said for who, said in answers.items() if said != "".join(PARTS)} == {}
+    responses = json.loads(asked.stdout or json.dumps({"": asked.stderr.decode()}))
+    assert {who: text for who, text in responses.items() if text != "".join(PARTS)} == {}

@@ -131,8 +131,8 @@ def test_an_upload_of_unknown_length_arrives_as_it_was_sent(job: Job) -> None:
 def test_http2_upgrade_offer_is_not_forwarded(job: Job) -> None:
     reply = job.curl("/asked", "--http2")
     assert (reply.status, reply.version) == (200, "1.1")
-    asked = f"GET|HTTP/1.1||||127.0.0.1|127.0.0.1:{job.daemon.port}"
-    assert reply.text == asked
+    request = f"GET|HTTP/1.1||||127.0.0.1|127.0.0.1:{job.daemon.port}"
+    assert reply.text == request
 
 
 def test_a_client_that_waits_for_100_continue(job: Job) -> None:
@@ -183,14 +183,14 @@ def test_wrk_and_the_counters_agree(job: Job) -> None:
     job.daemon.tick()
     before = counted()
     with pressed(job.daemon.port, seconds=1, connections=16) as wrk:
-        answered, bad = wrk.result()
+        completed, bad = wrk.result()
     assert bad == []
-    assert answered > 100
+    assert completed > 100
     job.daemon.tick()
     for server in (job.a, job.b):
         until(lambda server=server: job.shown(server)["in_flight"] == 0, "all is over")  # type: ignore[misc]
     # wrk exits with up to one request in flight per connection.
-    assert answered <= counted() - before <= answered + 16
+    assert completed <= counted() - before <= completed + 16
     errors = [job.shown(server)["errors"] for server in (job.a, job.b)]
     assert errors == [0, 0]
 
@@ -222,10 +222,10 @@ def test_a_backend_is_killed_and_revived_and_no_request_is_lost(job: Job) -> Non
             become(job, server, "healthy")
             until(lambda: only_from(load, {"a", "b"}), "both answer again")
         load.wait_for_more(100)
-        answered, bad = wrk.result()
+        completed, bad = wrk.result()
     assert load.failures == []
     assert bad == []
-    assert answered > 500
+    assert completed > 500
     log = job.daemon.log()
     assert f"web/{job.a.address} is unhealthy: connection refused" in log
     assert f"web/{job.a.address} is healthy" in log
@@ -242,8 +242,8 @@ def test_a_reload_that_adds_a_backend_a_route_and_a_listener_under_load(job: Job
     assert job.curl("/new").text in "ab"
     with serving(third), under_load(daemon.port) as load, pressed(daemon.port, seconds=4) as wrk:
         daemon.write(config)
-        said = lb(daemon, "reload")
-        assert (said.status, said.err) == (0, "done\n")
+        result = lb(daemon, "reload")
+        assert (result.status, result.err) == (0, "done\n")
         # The change is active as soon as the reload returns.
         assert ask(port, "/python/text.txt").body == TEXT
         assert job.curl("/new").status == 204
@@ -254,10 +254,10 @@ def test_a_reload_that_adds_a_backend_a_route_and_a_listener_under_load(job: Job
         until(lambda: only_from(load, {"a", "b"}), "only two answer")
         assert job.curl("/new").text in "ab"
         until(lambda: refuses(port), "the second listener is closed")
-        answered, bad = wrk.result()
+        completed, bad = wrk.result()
     assert load.failures == []
     assert bad == []
-    assert answered > 500
+    assert completed > 500
 
 
 def test_worker_memory_does_not_grow(job: Job) -> None:

@@ -47,13 +47,13 @@ def test_one_log_line_is_written_for_each_attempt_to_reload(daemon: Make, backen
     one = daemon(config_of(backends)).start()
 
     one.write(config_of(backends[:1], "wieght = 1\npanick = 2"))
-    answer = one.admin("/v1/config/reload", "POST")
+    response = one.admin("/v1/config/reload", "POST")
     until(lambda: "the config on disk" in one.log(), "the change is seen on disk")
     on_disk = one.admin("/v1/status").json()["config"]["on_disk"]
     one.write(config_of(backends[:1]))
     one.admin("/v1/config/reload", "POST")
 
-    assert answer.json()["count"] == 2
+    assert response.json()["count"] == 2
     assert on_disk == f'invalid: {one.path}:13:1: unknown key "wieght" in an upstream' + (
         " (and 1 more: see lb check)"
     )

@@ -71,14 +71,14 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     """A follower in a three-member cluster."""
-    group = Cluster(tmp_path_factory.mktemp("api"), SITE)
+    cluster = Cluster(tmp_path_factory.mktemp("api"), SITE)
     try:
-        made = group.start().followers()[0]
+        made = cluster.start().followers()[0]
         furnish(made)
         yield made
-        assert "Traceback" not in group.log(100_000)
+        assert "Traceback" not in cluster.log(100_000)
     finally:
-        group.end()
+        cluster.end()
 
 
 def furnish(instance: Daemon) -> None:
@@ -107,9 +107,9 @@ def hold_to(instance: Daemon, label: str) -> None:
         request.path_parameters.update(
             {name: text for name, text in there.items() if text and name in request.path_parameters}
         )
-        answer = request.call(base_url=f"http://127.0.0.1:{instance.admin_port}", timeout=WAIT_TIMEOUT_S)
-        assert answer.status_code != 500, answer.text
-        request.validate_response(answer, checks=CHECKS)
+        response = request.call(base_url=f"http://127.0.0.1:{instance.admin_port}", timeout=WAIT_TIMEOUT_S)
+        assert response.status_code != 500, response.text
+        request.validate_response(response, checks=CHECKS)
 
     each()
 

@@ -149,8 +149,8 @@ def test_a_flood_beyond_the_limit(backends: list[Backend], daemon: Make) -> None
         before = cpu_seconds(worker)
         for sock in crowd:
             sock.sendall(GET)
-        answers = {crowd[number].recv(13) for number in range(20)}
-        assert answers == {b"HTTP/1.1 503 "}, "told after a while"
+        responses = {crowd[number].recv(13) for number in range(20)}
+        assert responses == {b"HTTP/1.1 503 "}, "told after a while"
         assert all(served(sock) for sock in inside)
         assert cpu_seconds(worker) - before < 1.0
     until(lambda: one.ask().status == 200, "as before")

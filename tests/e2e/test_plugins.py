@@ -98,8 +98,8 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     )  # fmt: skip
     assert checked.returncode == 0, checked.stdout
     assert "2 passed" in checked.stdout
-    said = lb(made, "plugin", "check", "plugins/tea.py")
-    assert "plugin tea: ok" in said.out, said
+    result = lb(made, "plugin", "check", "plugins/tea.py")
+    assert "plugin tea: ok" in result.out, result
     made.start()
 
     assert (made.ask("/shop/coffee").status, made.ask("/shop/coffee").text) == (418, "I am a teapot.\n")
@@ -125,9 +125,9 @@ def test_plugin_code_reloads_under_load_without_failed_requests(
     with under_load(made.port) as load:
         for number in range(1, RELOADS + 1):
             write_plugin(made, "mark", MARK.format(mark=number))
-            answer = made.admin("/v1/config/reload", "POST", body={})
-            assert answer.status == 200, answer.text
-            assert answer.json()["changed"] == ["plugin mark has new code"]
+            response = made.admin("/v1/config/reload", "POST", body={})
+            assert response.status == 200, response.text
+            assert response.json()["changed"] == ["plugin mark has new code"]
             assert made.ask().headers["X-Mark"] == str(number)
             load.wait_for_more(20)
     assert not load.failures
@@ -147,11 +147,11 @@ def test_bad_plugin_is_rejected_with_its_line_and_the_old_one_keeps_running(
     made = daemon(with_plugins(backends, '"mark"'))
     write_plugin(made, "mark", MARK.format(mark="good"))
     made.start()
-    for broken, says in BROKEN.items():
+    for broken, message in BROKEN.items():
         write_plugin(made, "mark", broken)
         done = lb(made, "reload")
         assert done.status == 3, done
-        assert says in done.err
+        assert message in done.err
         assert made.ask().headers["X-Mark"] == "good"
     os.kill(made.workers()[0], 9)
     until(lambda: len(made.workers()) == 2, "another worker")
@@ -171,9 +171,9 @@ def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[B
     assert re.search(r"plugin trouble \(route.bad\) failed in on_request at \S+trouble.py:12, "
                      r"request \S+: LookupError: nothing there", made.log())  # fmt: skip
     assert "is disabled" in made.log()
-    (told,) = made.admin("/v1/plugins").json()["plugins"]
-    assert told["errors"] >= 5
-    assert told["uses"] == [{"config_path": "route.bad", "on_error": "closed"}]
+    (plugin,) = made.admin("/v1/plugins").json()["plugins"]
+    assert plugin["errors"] >= 5
+    assert plugin["uses"] == [{"config_path": "route.bad", "on_error": "closed"}]
     assert "Traceback" not in made.log()
 
 

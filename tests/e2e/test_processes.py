@@ -232,7 +232,7 @@ def test_stop_completes_in_flight_requests_and_reports_not_ready(
     for backend in backends:
         backend.hold.set()
     client.join(WAIT_TIMEOUT_S)
-    assert [answer.status for answer in got] == [200]
+    assert [response.status for response in got] == [200]
     assert one.wait() == 0
 
 
@@ -315,9 +315,9 @@ def test_a_reload_onto_a_port_in_use_changes_nothing(shared: Shared, backends: l
     generation = one.admin("/v1/status").json()["config"]["generation"]
     more = f'[listener.more]\naddress = "{backends[0].address}"\nupstream = "app"\n'
     one.write(config_of(backends, 'balance = "random"') + more)
-    answer = one.admin("/v1/config/reload", "POST", body={})
-    assert answer.status >= 400
-    assert f"cannot listen on {backends[0].address}" in answer.text
+    response = one.admin("/v1/config/reload", "POST", body={})
+    assert response.status >= 400
+    assert f"cannot listen on {backends[0].address}" in response.text
     config = one.admin("/v1/status").json()["config"]
     assert config["generation"] == generation
     assert f"cannot listen on {backends[0].address}" in config["error"]

@@ -49,8 +49,8 @@ def test_alert_fires_when_backends_are_down(tmp_path: Path, daemon: Make, backen
 
     def asked(path: str) -> Any:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/{path}") as answer:
-                return json.load(answer)["data"]
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/{path}") as response:
+                return json.load(response)["data"]
         except OSError:
             return {}
 

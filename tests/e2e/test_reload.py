@@ -52,14 +52,14 @@ def get(connection: http.client.HTTPConnection, path: str = "/") -> HttpResponse
 @contextmanager
 def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list[HttpResponse]]:
     """Keep a request in flight during the block. The list holds its response afterwards."""
-    answers: list[HttpResponse] = []
+    responses: list[HttpResponse] = []
     backend.holding.clear()
     with kept(daemon.port) as connection:
-        client = threading.Thread(target=lambda: answers.append(get(connection, path)))
+        client = threading.Thread(target=lambda: responses.append(get(connection, path)))
         client.start()
         try:
             until(backend.holding.is_set, "the request is in flight")
-            yield answers
+            yield responses
         finally:
             backend.hold.set()
             client.join(WAIT_TIMEOUT_S)
@@ -75,16 +75,16 @@ def test_all_three_reload_triggers_work(daemon: Make, backends: list[Backend]) -
     one.send(signal.SIGHUP)
     until(lambda: one.ask("/one").status == 204, "HUP reloads")
     one.write(before + ROUTE.format(name="two"))
-    said = lb(one, "reload", "--note", "for the test")
-    assert said.status == 0
-    assert said.out.splitlines() == ["route.one removed", "route.two added"]
-    assert said.err == "done\n"
+    result = lb(one, "reload", "--note", "for the test")
+    assert result.status == 0
+    assert result.out.splitlines() == ["route.one removed", "route.two added"]
+    assert result.err == "done\n"
     assert [one.ask(path).status for path in ("/one", "/two")] == [200, 204]
     one.write(before + ROUTE.format(name="three"))
-    answer = one.admin("/v1/config/reload", "POST", body={})
-    assert answer.status == 200
-    assert answer.json()["generation"] == 4
-    assert answer.json()["changed"] == ["route.three added", "route.two removed"]
+    response = one.admin("/v1/config/reload", "POST", body={})
+    assert response.status == 200
+    assert response.json()["generation"] == 4
+    assert response.json()["changed"] == ["route.three added", "route.two removed"]
     assert [one.ask(path).status for path in ("/two", "/three")] == [200, 204]
     again = lb(one, "reload")
     assert (again.status, again.out, again.err) == (0, "", "done, nothing changed in the config\n")
@@ -97,18 +97,18 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
     one = daemon(config_of(backends)).start()
     good = one.config
     one.write(good.replace("backends =", "backend =") + "[route.x]\nwieght = 'app'\n")
-    said = lb(one, "reload")
-    assert (said.status, said.out) == (3, "")
-    assert f"{one.path}:" in said.err
-    assert 'unknown key "backend" in an upstream' in said.err
-    assert 'did you mean "backends"?' in said.err
-    assert 'unknown key "wieght" in a route' in said.err
-    assert said.err.rstrip().endswith("nothing was changed")
-    answer = one.admin("/v1/config/reload", "POST", body={})
-    assert answer.status == 422
-    assert answer.headers.get_content_type() == "application/problem+json"
-    assert answer.json()["code"] == "config-invalid"
-    assert 'unknown key "wieght" in a route' in answer.json()["text"]
+    result = lb(one, "reload")
+    assert (result.status, result.out) == (3, "")
+    assert f"{one.path}:" in result.err
+    assert 'unknown key "backend" in an upstream' in result.err
+    assert 'did you mean "backends"?' in result.err
+    assert 'unknown key "wieght" in a route' in result.err
+    assert result.err.rstrip().endswith("nothing was changed")
+    response = one.admin("/v1/config/reload", "POST", body={})
+    assert response.status == 422
+    assert response.headers.get_content_type() == "application/problem+json"
+    assert response.json()["code"] == "config-invalid"
+    assert 'unknown key "wieght" in a route' in response.json()["text"]
     one.send(signal.SIGHUP)
     until(lambda: one.log().count("reload failed, config unchanged") == 3, "the failed reload is logged")
     failure_lines = [line for line in one.log().splitlines() if "reload failed, config unchanged" in line]
@@ -129,19 +129,19 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
 def test_a_missing_file_changes_nothing(shared: Shared, plain: str) -> None:
     one = shared(plain)
     one.path.rename(one.path.with_suffix(".away"))
-    said = lb(one, "reload", config=False)
-    assert said.status in (1, 3)
-    assert str(one.path) in said.err
+    result = lb(one, "reload", config=False)
+    assert result.status in (1, 3)
+    assert str(one.path) in result.err
     assert one.ask().status == 200
 
 
 def test_dry_run_only_reports(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.write(config_of(backends))
-    said = lb(one, "reload", "--dry-run")
-    assert said.status == 0
-    assert said.out == f"upstream.app.backends + {backends[1].address}\n"
-    assert "dry run" in said.err
+    result = lb(one, "reload", "--dry-run")
+    assert result.status == 0
+    assert result.out == f"upstream.app.backends + {backends[1].address}\n"
+    assert "dry run" in result.err
     plain = lb(one, "reload", "--dry-run", "-o", "json").json()
     assert plain["dry_run"] is True
     assert plain["changed"] == [f"upstream.app.backends + {backends[1].address}"]
@@ -158,9 +158,9 @@ def test_change_that_empties_an_upstream_is_rejected_and_the_rest_applied(
 ) -> None:
     one = shared(config_of(backends, listener='upstream = "app"'))
     one.write(config_of([], listener='upstream = "app"') + ROUTE.format(name="new"))
-    said = lb(one, "reload")
-    assert said.status == 5
-    assert "refused: app keeps its backends" in said.err
+    result = lb(one, "reload")
+    assert result.status == 5
+    assert "refused: app keeps its backends" in result.err
     assert one.ask("/new").status == 204
     assert {one.ask().text for _ in range(20)} == {"a", "b"}
     assert lb(one, "reload", "--force").status == 0
@@ -171,9 +171,9 @@ def test_keys_that_need_a_restart_are_named(daemon: Make, backends: list[Backend
     one = daemon(config_of(backends)).start()
     one.workers_count = 3
     one.write(config_of(backends))
-    said = lb(one, "reload")
-    assert said.status == 0
-    assert said.out == "node.workers 2 -> 3 (needs a restart)\n"
+    result = lb(one, "reload")
+    assert result.status == 0
+    assert result.out == "node.workers 2 -> 3 (needs a restart)\n"
     one.workers_count = 2
     assert len(one.workers()) == 2
 
@@ -301,8 +301,8 @@ def test_the_queue_of_a_removed_listener_is_accepted_to_its_end(
         until(lambda: generation(one) == 2, "the config is applied while the workers are stopped")
         for pid in workers:
             os.kill(pid, signal.SIGCONT)
-        answers = [read_to_end(sock) for sock in waiting]
-    assert all(answer.startswith(b"HTTP/1.1 200") for answer in answers), set(answers)
+        responses = [read_to_end(sock) for sock in waiting]
+    assert all(response.startswith(b"HTTP/1.1 200") for response in responses), set(responses)
     until(lambda: refuses(other), "then it is closed")
     assert one.workers() == workers
 
@@ -341,13 +341,13 @@ def test_in_flight_request_on_a_removed_listener_ends_with_a_close(
     one.start()
     with kept(one.port) as idle:
         assert get(idle).status == 200
-        with held(one, backends[0]) as answers:
+        with held(one, backends[0]) as responses:
             one.write(upstream(backends[:1]) + listener(other))
             assert lb(one, "reload").status == 0
             until(lambda: refuses(one.port), "the old address is closed")
-        [answer] = answers
-        assert (answer.status, answer.text) == (200, "a")
-        assert answer.headers["Connection"] == "close"
+        [response] = responses
+        assert (response.status, response.text) == (200, "a")
+        assert response.headers["Connection"] == "close"
         last = get(idle)
         assert (last.status, last.headers["Connection"]) == (200, "close")
     assert ask(other).status == 200
@@ -385,14 +385,14 @@ def test_removed_backend_finishes_its_requests_and_shows_as_leaving(
     shared: Shared, backends: list[Backend]
 ) -> None:
     one = shared(config_of(backends[:1]))
-    with held(one, backends[0]) as answers:
+    with held(one, backends[0]) as responses:
         one.write(config_of(backends[1:]))
         assert lb(one, "reload").status == 0
         assert {one.ask().text for _ in range(10)} == {"b"}
         leaving = [{"address": backends[0].address, "in_flight": 1}]
         until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == leaving, "it is leaving")
         assert f"being removed: {backends[0].address}, 1 requests" in lb(one, "upstream", "show", "app").err
-    assert [(answer.status, answer.text) for answer in answers] == [(200, "a")]
+    assert [(response.status, response.text) for response in responses] == [(200, "a")]
     until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "the backend is removed")
 
 
@@ -423,8 +423,8 @@ def test_new_policy_and_weights_are_active_when_the_reload_returns(
     one = daemon(config_of(backends), workers=1).start()
     weighted = f'{{ address = "{a}", weight = 3 }}, {{ address = "{b}" }}'
     one.write(config_of(backends).replace(f'"{a}", "{b}"', weighted))
-    said = lb(one, "reload")
-    assert said.out == f"upstream.app.backends {a}: weight 1 -> 3\n"
+    result = lb(one, "reload")
+    assert result.out == f"upstream.app.backends {a}: weight 1 -> 3\n"
     with kept(one.port) as client:
         texts = [get(client).text for _ in range(12)]
     assert (texts.count("a"), texts.count("b")) == (9, 3)

@@ -125,9 +125,9 @@ def test_a_broken_config_shows_no_secret(daemon: Daemon, how: str) -> None:
         if MARK not in line:
             continue
         daemon.write(config([*LINES[:number], WRONG[how](line), *LINES[number + 1 :]]))
-        answer = daemon.admin("/v1/config/reload", "POST", body={}, fields=bearer())
-        refused += answer.status == 422
-        wrong += shown([(f"the response, line {number}", answer.text)])
+        response = daemon.admin("/v1/config/reload", "POST", body={}, fields=bearer())
+        refused += response.status == 422
+        wrong += shown([(f"the response, line {number}", response.text)])
     wrong += shown(commands(daemon))
     wrong += shown([("GET /v1/status", daemon.admin("/v1/status", fields=bearer()).text)])
 

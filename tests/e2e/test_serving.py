@@ -134,8 +134,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     ],
 )
 def test_routes(shop: Shop, path: str, method: str, fields: dict[str, str], by: str) -> None:
-    answer = shop.get(path, method, **fields)
-    assert (answer.status, answer.text) == (200, by)
+    response = shop.get(path, method, **fields)
+    assert (response.status, response.text) == (200, by)
 
 
 def test_backend_gets_the_original_path_and_proxy_headers(shop: Shop) -> None:
@@ -182,8 +182,8 @@ def test_traffic_split_is_sticky(shop: Shop) -> None:
 
 
 def test_ready_path_is_served_by_the_worker(shop: Shop) -> None:
-    answer = shop.get("/-/ready")
-    assert (answer.status, answer.text) == (200, "ready\n")
+    response = shop.get("/-/ready")
+    assert (response.status, response.text) == (200, "ready\n")
 
 
 # --- Observability ---
@@ -258,8 +258,8 @@ def test_upstream_statistics(shop: Shop) -> None:
     after = blog()
     assert after["errors"] == 0
     assert (after["state"], after["health"], after["source"]) == ("active", "unchecked", "file")
-    answer = shop.daemon.admin("/v1/upstreams/blog")
-    assert answer.headers["ETag"] == f'"{answer.json()["revision"]}"'
+    response = shop.daemon.admin("/v1/upstreams/blog")
+    assert response.headers["ETag"] == f'"{response.json()["revision"]}"'
     names = [each["name"] for each in shop.daemon.admin("/v1/upstreams").json()["upstreams"]]
     assert names == list(NAMES)
 
@@ -274,9 +274,9 @@ def test_the_status(shop: Shop) -> None:
     assert plain["config"]["source"] == str(shop.daemon.path)
     assert plain["cluster"]["quorum"] is True
     assert plain["traffic"]["requests"] > 0
-    said = lb(shop.daemon, "status")
-    assert said.status == 0
-    assert "2 of 2 up" in said.out
+    result = lb(shop.daemon, "status")
+    assert result.status == 0
+    assert "2 of 2 up" in result.out
     assert lb(shop.daemon, "status", "-o", "json").json()["pid"] == plain["pid"]
 
 
@@ -315,10 +315,10 @@ def test_json_lines(shop: Shop) -> None:
 
 def test_explain(shop: Shop) -> None:
     url = f"http://127.0.0.1:{shop.daemon.port}/api/users"
-    said = lb(shop.daemon, "explain", "POST", url, "-H", "x-canary: 1")
-    assert said.status == 0
-    assert "result    route api-writes is the most specific match" in said.out
-    assert shop.backends["canary"].address in said.out
+    result = lb(shop.daemon, "explain", "POST", url, "-H", "x-canary: 1")
+    assert result.status == 0
+    assert "result    route api-writes is the most specific match" in result.out
+    assert shop.backends["canary"].address in result.out
     plain = lb(shop.daemon, "explain", "GET", url, "-o", "json").json()
     assert (plain["route"], plain["upstream"], plain["action"]) == ("api", "api", "forward")
     refused = lb(shop.daemon, "explain", "DELETE", url.replace("/api/users", "/read-only"))
@@ -332,12 +332,12 @@ def test_explain(shop: Shop) -> None:
 def shares(daemon: Daemon, count: int, path: str = "/", **fields: str) -> Counter[str]:
     """Count responses per backend over one connection."""
     connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=WAIT_TIMEOUT_S)
-    answers: Counter[str] = Counter()
+    responses: Counter[str] = Counter()
     with contextlib.closing(connection):
         for number in range(count):
             connection.request("GET", path.format(number), headers=fields)
-            answers[HttpResponse(connection.getresponse()).text] += 1
-    return answers
+            responses[HttpResponse(connection.getresponse()).text] += 1
+    return responses
 
 
 def test_policies(daemon: Make) -> None:
@@ -385,8 +385,8 @@ def test_a_drained_backend_gets_nothing_and_a_backup_steps_in(
         one = shared(config)
         assert set(shares(one, 12)) == {"a", "b"}
         a, b = (each.address for each in backends)
-        said = lb(one, "backend", "drain", "app", a, "--note", "a test")
-        assert said.status == 0
+        result = lb(one, "backend", "drain", "app", a, "--note", "a test")
+        assert result.status == 0
         assert set(shares(one, 12)) == {"b"}
         assert lb(one, "backend", "disable", "app", b).status == 0
         assert set(shares(one, 12)) == {"spare"}
@@ -454,8 +454,8 @@ def test_ipv6_on_both_sides(daemon: Make) -> None:
             "app", backend.address, more='health = { path = "/healthz" }'
         )
         one = daemon(config).start()
-        answer = one.ask(host="::1")
-        assert (answer.status, answer.text) == (200, "six")
+        response = one.ask(host="::1")
+        assert (response.status, response.text) == (200, "six")
         assert backend.asked["x-forwarded-for"] == "::1"
         assert backend.asked["host"] == f"[::1]:{one.port}"
         assert refuses(one.port)  # Nothing listens on 127.0.0.1.
@@ -506,10 +506,10 @@ def test_an_unhealthy_backend_gets_nothing_and_the_status_gives_the_reason(
     until(lambda: set(shares(one, 10)) == {"a", "b"}, "both answer")
     backends[0].healthy = False
     until(lambda: set(shares(one, 10)) == {"b"}, "only the healthy one answers")
-    said = lb(one, "status")
-    assert "1 of 2 backends usable" in said.out
-    assert f"{backends[0].address}  active, unhealthy: " in said.out
-    assert "503" in said.out
+    result = lb(one, "status")
+    assert "1 of 2 backends usable" in result.out
+    assert f"{backends[0].address}  active, unhealthy: " in result.out
+    assert "503" in result.out
     backends[0].healthy = True
     until(lambda: set(shares(one, 10)) == {"a", "b"}, "both answer again")
 

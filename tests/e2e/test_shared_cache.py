@@ -53,12 +53,12 @@ class Visitors:
             client = http.client.HTTPConnection("127.0.0.1", self._port, timeout=0.5)
             try:
                 client.request("GET", f"/{number}")
-                answer = client.getresponse()
-                if answer.status == 503:  # A worker that was stopped may shed load.
+                reply = client.getresponse()
+                if reply.status == 503:  # A worker that was stopped may shed load.
                     continue
-                if (answer.getheader("X-Page"), answer.read()) != (str(number), PAGES[number]):
+                if (reply.getheader("X-Page"), reply.read()) != (str(number), PAGES[number]):
                     self.wrong.append(number)
-                self.hits += "; hit;" in answer.getheader("Cache-Status", "")
+                self.hits += "; hit;" in reply.getheader("Cache-Status", "")
             except http.client.IncompleteRead as error:
                 if not PAGES[number].startswith(error.partial):
                     self.wrong.append(number)

@@ -99,16 +99,16 @@ def test_start_reload_and_stop_are_notified(
     assert one.ask().status == 200  # The daemon already serves when it sends that notification.
     until(lambda: one.admin("/readyz").status == 200, "and its checks are through")
     assert ready["STATUS"] == f"serving on 127.0.0.1:{one.port} with 2 workers"
-    heard = len(manager.hear())
+    count_before = len(manager.hear())
     before = time.monotonic_ns() // 1000
     one.send(signal.SIGHUP)
-    reloading = manager.wait_for("RELOADING", heard)
+    reloading = manager.wait_for("RELOADING", count_before)
     assert before <= int(reloading["MONOTONIC_USEC"]) <= time.monotonic_ns() // 1000
-    manager.wait_for("READY", heard)
-    heard = len(manager.hear())
+    manager.wait_for("READY", count_before)
+    count_before = len(manager.hear())
     one.write("this is not TOML")
     assert lb(one, "reload", config=False).status == 3
-    assert "the last reload failed" in manager.wait_for("READY", heard)["STATUS"]
+    assert "the last reload failed" in manager.wait_for("READY", count_before)["STATUS"]
     one.send(signal.SIGTERM)
     # Covers the `drain` time.
     assert int(manager.wait_for("STOPPING")["EXTEND_TIMEOUT_USEC"]) > 1_000_000
@@ -122,9 +122,9 @@ def test_upgrade_notifies_the_new_pid(daemon: Make, plain: str, manager: Manager
     manager.wait_for("WATCHDOG")
     assert lb(one, "upgrade").status == 0
     now = one.wait_upgraded()
-    said = manager.hear()
-    [moved] = [number for number, each in enumerate(said) if "MAINPID" in each]
-    assert said[moved]["MAINPID"] == str(now)
+    notifications = manager.hear()
+    [moved] = [number for number, each in enumerate(notifications) if "MAINPID" in each]
+    assert notifications[moved]["MAINPID"] == str(now)
     manager.wait_for("READY", moved)
     assert one.wait() == 0
     manager.wait_for("WATCHDOG", len(manager.hear()))  # Only the new process sends this.
@@ -136,9 +136,9 @@ def test_hung_supervisor_sends_no_watchdog_notifications(daemon: Make, plain: st
     one.start()
     manager.wait_for("WATCHDOG", len(manager.hear()))
     one.send(signal.SIGSTOP)
-    heard = len(manager.hear())
+    count_before = len(manager.hear())
     until(lambda: one.ask().status == 200, "the other workers keep serving")
-    assert not [each for each in manager.hear()[heard:] if "WATCHDOG" in each][1:]
+    assert not [each for each in manager.hear()[count_before:] if "WATCHDOG" in each][1:]
     one.send(signal.SIGCONT)
     manager.wait_for("WATCHDOG", len(manager.hear()))
 

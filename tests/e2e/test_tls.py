@@ -106,10 +106,10 @@ def asking(daemon: Daemon, clients: int = 3) -> Iterator[list[str]]:
         while not stopping.is_set():
             try:
                 connection.request("GET", "/")
-                answer = connection.getresponse()
-                answer.read()
-                if answer.status != 200:
-                    failures.append(str(answer.status))
+                response = connection.getresponse()
+                response.read()
+                if response.status != 200:
+                    failures.append(str(response.status))
                 done[0] += 1
                 if not kept:
                     connection.close()

@@ -39,9 +39,9 @@ def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path | No
     left = data_of(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
 
-    said = lb(one, "cluster", "restore", str(left / "backup"), "--yes")
+    result = lb(one, "cluster", "restore", str(left / "backup"), "--yes")
 
-    assert said.status == 0, said.err
+    assert result.status == 0, result.err
     seen, then = seen_by(one), read(left / "seen.json")
     assert isinstance(then, dict)
     for each in (seen, then):

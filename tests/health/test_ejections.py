@@ -41,9 +41,9 @@ class Instance:
     def changed(self) -> None:
         self.changes += 1
 
-    def check(self, address: str, verdict: Health) -> None:
+    def check(self, address: str, health: Health) -> None:
         before = self.sources.health.get("app", {})
-        self.sources = replace(self.sources, health={"app": {**before, address: verdict}})
+        self.sources = replace(self.sources, health={"app": {**before, address: health}})
         self.outliers.on_health_change()
 
     @property

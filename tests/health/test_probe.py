@@ -30,8 +30,8 @@ def check_of(**fields: Any) -> Check:
 class Backend:
     """A server that sends fixed bytes on each connection and records the requests."""
 
-    def __init__(self, answer: bytes) -> None:
-        self.answer = answer
+    def __init__(self, response: bytes) -> None:
+        self.answer = response
         self.header_blocks: list[bytes] = []
         self.address = ""
         self._connections: set[asyncio.StreamWriter] = set()
@@ -83,14 +83,14 @@ async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
                 one.setblocking(False)
                 one.connect_ex(where)
             addresses = {busy.address: "no response within", f"127.0.0.1:{where[1]}": "no connection"}
-            client, news = ProbeClient(), asyncio.Event()
-            prober = Prober(client.probe, news.set, lambda: 0.0, random.Random(7))
+            client, notified = ProbeClient(), asyncio.Event()
+            prober = Prober(client.probe, notified.set, lambda: 0.0, random.Random(7))
             check = check_of(timeout="200ms", fall=1)
             prober.update([ProbeTarget("app", each, "a", check) for each in addresses])
             for address, reason in addresses.items():
                 while (known := prober.check_status("app", address)) is None or known.last_check is None:
-                    news.clear()
-                    await asyncio.wait_for(news.wait(), 30)
+                    notified.clear()
+                    await asyncio.wait_for(notified.wait(), 30)
                 assert known.last_check["reason"].startswith(reason)
             await prober.close()
             await client.close()
@@ -117,15 +117,15 @@ async def test_local_resource_shortage_is_not_a_backend_failure(kind: str) -> No
 
 
 async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> ProbeResult:
-    asker = ProbeClient()
+    client = ProbeClient()
     try:
-        return await asker.probe(ProbeTarget("app", backend.address, host, check_of(**fields)))
+        return await client.probe(ProbeTarget("app", backend.address, host, check_of(**fields)))
     finally:
-        await asker.close()
+        await client.close()
 
 
 @pytest.mark.parametrize(
-    ("answer", "fields", "ok", "reason"),
+    ("response", "fields", "ok", "reason"),
     [
         (reply(200), {}, True, "status 200"),
         (reply(302, b"", b"Location: /in?to=7"), {}, True, "status 302, to /in"),
@@ -144,8 +144,8 @@ async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> 
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe", {"body": "well"}, False, "invalid response"),
     ],
 )
-async def test_response_is_classified(answer: bytes, fields: dict[str, Any], ok: bool, reason: str) -> None:
-    async with Backend(answer).listening() as backend:
+async def test_response_is_classified(response: bytes, fields: dict[str, Any], ok: bool, reason: str) -> None:
+    async with Backend(response).listening() as backend:
         found = await ask(backend, **fields)
         assert (found.ok, reason in found.reason) == (ok, True), found
 
@@ -197,9 +197,9 @@ async def test_probe_sends_the_expected_request() -> None:
 )
 async def test_probe_sends_the_expected_host(host: str, check: str | None, sent: bytes) -> None:
     async with Backend(reply(200)).listening() as backend:
-        asker = ProbeClient()
-        await asker.probe(ProbeTarget("app", backend.address, host, check_of(host=check)))
-        await asker.close()
+        client = ProbeClient()
+        await client.probe(ProbeTarget("app", backend.address, host, check_of(host=check)))
+        await client.close()
         assert sent in backend.header_blocks[0].split(b"\r\n")
 
 
@@ -224,11 +224,11 @@ async def test_misdirected_request_reports_the_host_used(host: str, name: str, h
     unverified_context = ssl.create_default_context()
     unverified_context.check_hostname, unverified_context.verify_mode = False, ssl.CERT_NONE
     async with Backend(reply(421)).listening(tls=context) as backend:
-        asker = ProbeClient()
-        found = await asker.probe(
+        client = ProbeClient()
+        found = await client.probe(
             ProbeTarget("app", f"https://{backend.address}", host, check_of(), unverified_context, name)
         )
-        await asker.close()
+        await client.close()
         assert hint in found.reason
 
 
@@ -285,22 +285,22 @@ async def test_unix_sockets_are_probed(tmp_path: Path) -> None:
 
 async def test_hanging_backend_times_out_and_is_disconnected() -> None:
     async with Backend(b"").listening() as backend:
-        asker = ProbeClient()
-        told = asyncio.Event()
-        prober = Prober(asker.probe, told.set, lambda: 1_000.0, random.Random(7))
+        client = ProbeClient()
+        notified = asyncio.Event()
+        prober = Prober(client.probe, notified.set, lambda: 1_000.0, random.Random(7))
         prober.update([ProbeTarget("app", backend.address, "a", check_of(timeout="50ms"))])
-        told.clear()
-        await told.wait()
+        notified.clear()
+        await notified.wait()
         assert prober.statuses["app"][backend.address] is Health.STARTING
         await prober.close()
-        await asker.close()
+        await client.close()
 
 
 async def test_long_grpc_message_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
-    said = {":status": "200", "grpc-status": "14", "grpc-message": "x" * 9_000}
+    headers = {":status": "200", "grpc-status": "14", "grpc-message": "x" * 9_000}
 
     async def answer(*_: object) -> http2_probe.ProbeResponse:
-        return http2_probe.ProbeResponse(said)
+        return http2_probe.ProbeResponse(headers)
 
     monkeypatch.setattr(http2_probe, "send_request", answer)
     async with Backend(b"").listening() as backend:

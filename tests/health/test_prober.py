@@ -49,9 +49,9 @@ def sources(
 class Script:
     """Returns scripted results by address, and records the probes."""
 
-    def __init__(self, answer: ProbeResult = GOOD) -> None:
+    def __init__(self, result: ProbeResult = GOOD) -> None:
         self.answers: dict[str, ProbeResult | BaseException] = {}
-        self.default = answer
+        self.default = result
         self.asked: list[str] = []
         self.running: dict[str, int] = {}
         self.most = 0  # The peak number of concurrent probes of one address.
@@ -67,10 +67,10 @@ class Script:
         try:
             if self.hold is not None:
                 await self.hold.wait()
-            answer = self.answers.get(address, self.default)
-            if isinstance(answer, BaseException):
-                raise answer
-            return answer
+            result = self.answers.get(address, self.default)
+            if isinstance(result, BaseException):
+                raise result
+            return result
         finally:
             self.running[address] -= 1
 
@@ -186,14 +186,14 @@ async def test_status_changes_after_fall_or_rise_probes() -> None:
 
 async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptureFixture) -> None:
     lacking = ProbeResult(False, "too many open files", inconclusive=True)
-    answers, over = iter([GOOD, *[lacking] * 5]), asyncio.Event()
+    results, over = iter([GOOD, *[lacking] * 5]), asyncio.Event()
 
     async def ask(_: ProbeTarget) -> ProbeResult:
-        if (answer := next(answers, None)) is None:
+        if (result := next(results, None)) is None:
             over.set()
             await asyncio.get_running_loop().create_future()
-        assert answer is not None
-        return answer
+        assert result is not None
+        return result
 
     prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
     prober.update([subject(fall=1)])
@@ -288,9 +288,9 @@ async def test_check_that_starts_redirecting_is_logged_once(caplog: pytest.LogCa
     prober.update([subject()])
     await over.wait()
     await prober.close()
-    [said] = [each.getMessage() for each in caplog.records if "the response changed" in each.message]
-    assert "app/10.0.0.1:80 still passes its health check" in said
-    assert "status 302, to /login;" in said
+    [message] = [each.getMessage() for each in caplog.records if "the response changed" in each.message]
+    assert "app/10.0.0.1:80 still passes its health check" in message
+    assert "status 302, to /login;" in message
 
 
 # Event loop stalls
@@ -485,8 +485,8 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
 
 
 def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
-    said = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
-    config = Config.model_validate({"upstream": {"one": said, "two": said}})
+    settings = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
+    config = Config.model_validate({"upstream": {"one": settings, "two": settings}})
     subjects, changed = ProbeTargetCollector(), ChangeStamp(Actor(), 1, 0.0)
     resolved: dict[str, tuple[str, ...]] = {}
     before = subjects.collect(sources(config, Registry("r", 1, {}), resolved))
@@ -532,8 +532,8 @@ def test_check_can_disable_tls_for_an_https_backend() -> None:
     context = ssl.create_default_context()
     plain = {"https": {}, "plain": {"tls": False}}
     upstreams = {
-        name: {"health": {"path": "/up", "port": 8081, **said}, "backends": ["https://10.0.0.1:443"]}
-        for name, said in plain.items()
+        name: {"health": {"path": "/up", "port": 8081, **settings}, "backends": ["https://10.0.0.1:443"]}
+        for name, settings in plain.items()
     }
     config = Config.model_validate({"upstream": upstreams})
 
@@ -552,13 +552,13 @@ def test_check_can_disable_tls_for_an_https_backend() -> None:
     ],
 )
 def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: str) -> None:
-    said = {
+    settings = {
         "health": {"path": "/up", **check},
         "backends": ["https://10.0.0.1:443"],
         "host_header": host,
         "tls": {"server_name": "host"},
     }
-    config = Config.model_validate({"upstream": {"app": said}})
+    config = Config.model_validate({"upstream": {"app": settings}})
     subjects = ProbeTargetCollector(lambda *_: ssl.create_default_context())
     [found] = subjects.collect(sources(config, Registry("r", 1, {}), {}))
     assert found.server_name == name

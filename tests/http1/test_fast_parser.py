@@ -58,11 +58,11 @@ PIECES = (*WORDS.split(), *ODD)
 def facts(head: RequestHead) -> dict[str, object]:
     """Return all parsed values of a request."""
     names = set(REQUEST_FIELDS) - OURS
-    said = {name: getattr(head.fields, name) for name in names}
-    asked = ConditionalHeaders(head.fields.conditions)
-    said |= {name: getattr(asked, name) for name in ASKED}
+    values = {name: getattr(head.fields, name) for name in names}
+    conditions = ConditionalHeaders(head.fields.conditions)
+    values |= {name: getattr(conditions, name) for name in ASKED}
     names = {"raw", "method", "target", "minor", "normalised"}
-    return said | {name: getattr(head, name) for name in names}
+    return values | {name: getattr(head, name) for name in names}
 
 
 def knows_names(fields: RequestFields | ResponseFields) -> bool:
@@ -207,9 +207,9 @@ def compare_answers(data: bytes) -> bool:
 
 def facts_of_answer(head: ResponseHead) -> dict[str, object]:
     """Return all parsed values of a response."""
-    said = {name: getattr(head.fields, name) for name in RESPONSE_FIELDS if name not in OURS}
+    values = {name: getattr(head.fields, name) for name in RESPONSE_FIELDS if name not in OURS}
     names = {"raw", "minor", "status", "text", "effective_status"}
-    return said | {name: getattr(head, name) for name in names}
+    return values | {name: getattr(head, name) for name in names}
 
 
 def test_typical_responses_use_the_fast_path() -> None:

@@ -140,10 +140,10 @@ class Client:
 
     def wait(self, stream: int) -> StreamResponse:
         """Read until the stream ends or the connection closes."""
-        answer = self.answers[stream]
-        while not answer.ended and answer.reset is None and not self.closed:
+        response = self.answers[stream]
+        while not response.ended and response.reset is None and not self.closed:
             self.read()
-        return answer
+        return response
 
     def ask(
         self,

@@ -113,8 +113,8 @@ def test_stream_reset_counts_only_if_the_upstream_serves_plain_http(client: str,
         assert (errors > 0) is (serves == "pages")
 
 
-@pytest.mark.parametrize("goodbye", [False, True])
-def test_calls_aborted_after_a_goaway_are_not_failures(goodbye: bool) -> None:
+@pytest.mark.parametrize("sends_goaway", [False, True])
+def test_calls_aborted_after_a_goaway_are_not_failures(sends_goaway: bool) -> None:
     """gRPC servers close connections at a maximum age, with a short grace period."""
 
     def script(connection: Connection, number: int) -> None:
@@ -127,7 +127,7 @@ def test_calls_aborted_after_a_goaway_are_not_failures(goodbye: bool) -> None:
                 if isinstance(event, RequestReceived):
                     streams.append(event.stream_id or 0)
                     h2.send_headers(streams[-1], [(b":status", b"200"), CALL[0]])
-        if goodbye:
+        if sends_goaway:
             h2.close_connection(ErrorCodes.NO_ERROR, last_stream_id=streams[-1])
         connection.send(h2.data_to_send())
         connection.reset()
@@ -139,7 +139,7 @@ def test_calls_aborted_after_a_goaway_are_not_failures(goodbye: bool) -> None:
     ):
         streams = [client.send(b"/", *CALL, method=b"POST", body=b"x") for _ in range(5)]
         assert {client.wait(each).trailers[b"grpc-status"] for each in streams} == {b"14"}
-        assert standing(proxy) == ((0, 0) if goodbye else (5, 5))
+        assert standing(proxy) == ((0, 0) if sends_goaway else (5, 5))
 
 
 @pytest.mark.parametrize("served", [True, False])
@@ -168,9 +168,9 @@ def test_grpc_call_is_retried_by_its_grpc_status(status: bytes) -> None:
         Proxy([one, other], upstream=policy) as proxy,
         connect(proxy) as client,
     ):
-        answers = [client.ask(b"/", *CALL, method=b"POST") for _ in range(6)]
+        responses = [client.ask(b"/", *CALL, method=b"POST") for _ in range(6)]
         expected = {b"0"} if status == b"14" else {b"0", status}
-        assert {answer.fields[b"grpc-status"] for answer in answers} == expected
+        assert {reply.fields[b"grpc-status"] for reply in responses} == expected
 
 
 def silent(protocol: str, asked: threading.Event) -> Script:
@@ -207,17 +207,17 @@ def test_client_disconnect_counts_only_if_the_backend_was_late(
     counted: int,
 ) -> None:
     monkeypatch.setattr("lb.proxy.exchange.ABANDONED_S", 0.0)
-    asked = threading.Event()
+    requested = threading.Event()
     policy = upstream(protocol, balance="peak_ewma")
     with (
-        Origin(silent(protocol, asked)) as origin,
-        Origin(silent(protocol, asked)) as other,
+        Origin(silent(protocol, requested)) as origin,
+        Origin(silent(protocol, requested)) as other,
         Proxy([origin, other], upstream=policy) as proxy,
     ):
         body, length = b"abc"[:sent], (b"content-length", b"3")
         with CLIENTS[client](proxy.connect()) as one:
             one.send(b"/", length, *fields, method=b"POST", body=body, end=sent == 3)
-            assert asked.wait(30)
+            assert requested.wait(30)
             reset_connection(one)
         until(lambda: proxy.running == 0, "its end")
         errors = proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")
@@ -258,10 +258,10 @@ def test_route_timeout_counts_unless_the_request_is_incomplete(
     protocol: str, length: int, counted: int
 ) -> None:
     """The backend is not at fault while it is waiting for the client's body."""
-    asked = threading.Event()
+    requested = threading.Event()
     route = Route("all", upstream="app", timeout=0.5)
     with (
-        Origin(silent(protocol, asked)) as origin,
+        Origin(silent(protocol, requested)) as origin,
         Proxy(
             [origin], upstream=upstream(protocol), routes=[route], listener=replace(LISTENER, upstream="")
         ) as proxy,

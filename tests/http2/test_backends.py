@@ -119,13 +119,13 @@ def test_empty_final_data_frame_is_not_a_body(method: bytes, status: bytes) -> N
 
     with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
         asked = method + GET[3:]
-        answers = proxy.talk(asked + asked.replace(b"X-A: 1", b"Connection: close"))
+        responses = proxy.talk(asked + asked.replace(b"X-A: 1", b"Connection: close"))
 
-    first, second, rest = answers.split(b"\r\n\r\n")
+    first, second, rest = responses.split(b"\r\n\r\n")
     assert first.startswith(b"HTTP/1.1 " + status)
     assert b"Connection: close" not in first
     assert second.startswith(b"HTTP/1.1 " + status)
-    assert b"chunked" not in answers
+    assert b"chunked" not in responses
     assert not rest
 
 
@@ -137,10 +137,10 @@ def test_body_in_a_head_response_fails_no_request() -> None:
         h2.send_data(event.stream_id, b"ok", end_stream=True)
 
     with Origin(h2_script(handle)) as origin, Proxy([origin], upstream=H2) as proxy:
-        answers = proxy.talk(b"HEAD" + GET[3:] + GET.replace(b"X-A: 1", b"Connection: close"))
+        responses = proxy.talk(b"HEAD" + GET[3:] + GET.replace(b"X-A: 1", b"Connection: close"))
 
-    assert answers.count(b"HTTP/1.1 200 ") == 2
-    assert answers.endswith(b"\r\n\r\nok")
+    assert responses.count(b"HTTP/1.1 200 ") == 2
+    assert responses.endswith(b"\r\n\r\nok")
 
 
 def test_goaway_lets_active_requests_finish() -> None:
@@ -393,8 +393,8 @@ def test_idle_event_stream_ends_when_its_client_closes() -> None:
 
 def test_backend_without_http2_causes_502() -> None:
     with Origin(response_script(response())) as origin, Proxy([origin], upstream=H2) as proxy:
-        answer = proxy.talk(GET.replace(b"X-A: 1", b"Connection: close"))
-        assert answer.startswith(b"HTTP/1.1 502 ")
+        reply = proxy.talk(GET.replace(b"X-A: 1", b"Connection: close"))
+        assert reply.startswith(b"HTTP/1.1 502 ")
 
 
 def test_tls_backend_must_negotiate_h2() -> None:
@@ -406,9 +406,9 @@ def test_tls_backend_must_negotiate_h2() -> None:
             Proxy([tls_endpoint(origin)], upstream=secured, material=PEM_FILES) as proxy,
             connect(proxy) as client,
         ):
-            answer = client.ask()
-            assert answer.status == expected[0]
-            assert expected[1] is None or answer.body == expected[1]
+            reply = client.ask()
+            assert reply.status == expected[0]
+            assert expected[1] is None or reply.body == expected[1]
 
 
 def test_pending_connection_is_replaced_after_a_tls_change() -> None:
@@ -464,7 +464,7 @@ def test_backend_may_initially_allow_zero_streams() -> None:
 
 def test_unread_upload_is_reset_after_the_response() -> None:
     """The backend has responded and would otherwise keep the stream open forever."""
-    answers = threading.Event()
+    may_respond = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
         h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
@@ -473,7 +473,7 @@ def test_unread_upload_is_reset_after_the_response() -> None:
         while data := connection.sock.recv(65536):
             for event in h2.receive_data(data):
                 if isinstance(event, RequestReceived):
-                    answers.wait(DEADLINE_S)
+                    may_respond.wait(DEADLINE_S)
                     send_ok(h2, event)
                 elif isinstance(event, StreamReset):
                     return
@@ -486,7 +486,7 @@ def test_unread_upload_is_reset_after_the_response() -> None:
         (connection,) = until(lambda: pool._connections, "a connection")
         (upload,) = until(lambda: tuple(connection.streams.values()), "an upload")
         until(lambda: upload._request_done, "its end")
-        answers.set()
+        may_respond.set()
         assert client.wait(stream).body == b"ok"
         assert upload.deadline < NEVER
         proxy.call(lambda: upload.on_deadline(upload.deadline))

@@ -284,8 +284,8 @@ def test_a_response_of_rare_small_messages_does_not_time_out(tight: bool) -> Non
         if tight:
             proxy.server.worker.budget = MemoryBudget(1024 * KIB, -1)
         with connect(proxy) as client:
-            answer = client.ask()
-    assert (answer.body, answer.ended) == (b".....", True)
+            reply = client.ask()
+    assert (reply.body, reply.ended) == (b".....", True)
 
 
 def test_a_slow_reader_does_not_time_out() -> None:

@@ -89,10 +89,10 @@ def only_connection(proxy: Proxy) -> Http2Connection:
 
 
 def test_headers_are_translated_to_http1(client: Client) -> None:
-    answer = client.ask(b"/echo?a=b", (b"cookie", b"a=1"), (b"x-a", b"1"), (b"cookie", b"b=2"))
+    reply = client.ask(b"/echo?a=b", (b"cookie", b"a=1"), (b"x-a", b"1"), (b"cookie", b"b=2"))
     head = client.ask(b"/echo", (b"cookie", b"a=1"), (b"x-a", b"1"), (b"cookie", b"b=2")).body
 
-    assert answer.status == 200
+    assert reply.status == 200
     assert b"\r\ncookie: a=1; b=2\r\n" in head
     assert b"\r\nHost: a.example\r\n" in head
     assert b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in head
@@ -105,8 +105,8 @@ def test_empty_body_may_end_with_a_separate_data_frame(client: Client) -> None:
     """httpx sends a POST without a body this way."""
     no_length = (b"content-length", b"0")
     for body in (b"", None):
-        answer = client.ask(b"/echo", no_length, method=b"POST", body=body)
-        assert b"\r\nContent-Length: 0\r\n" in answer.body
+        reply = client.ask(b"/echo", no_length, method=b"POST", body=body)
+        assert b"\r\nContent-Length: 0\r\n" in reply.body
     assert client.ask().body == b"ok"
 
 
@@ -324,9 +324,9 @@ def test_ntlm_challenge_resets_with_http_1_1_required(client: Client) -> None:
 def test_invalid_or_oversized_headers_are_rejected(
     client: Client, more: list[tuple[bytes, bytes]], status: int
 ) -> None:
-    answer = client.ask(b"/", *more)
+    reply = client.ask(b"/", *more)
 
-    assert answer.status == status or answer.reset == 1
+    assert reply.status == status or reply.reset == 1
     assert client.ask().body == b"ok"  # Other requests are unaffected.
 
 
@@ -345,9 +345,9 @@ def test_invalid_or_oversized_headers_are_rejected(
     ],
 )
 def test_smuggling_attempt_fails_only_its_stream(client: Client, more: tuple[bytes, bytes]) -> None:
-    answer = client.ask(b"/echo", more)
+    reply = client.ask(b"/echo", more)
 
-    assert (answer.reset or answer.status) in (1, 400)
+    assert (reply.reset or reply.status) in (1, 400)
     assert client.ask().body == b"ok"
 
 

@@ -143,7 +143,7 @@ def test_paths_agree_on_every_special_name() -> None:
 
 
 def test_paths_agree_on_every_byte_in_every_field() -> None:
-    for piece in (*WORDS, *(bytes([octet]) for octet in range(256))):
+    for piece in (*WORDS, *(bytes([byte]) for byte in range(256))):
         for message, compare in (
             (BROWSER, compare_request),
             (GRPC, compare_request),

@@ -226,10 +226,10 @@ def test_client_that_does_not_read_times_out_and_blocks_no_other() -> None:
         connect(proxy, acknowledges=False) as client,
     ):
         streams = [client.send(b"/big") for _ in range(50)]
-        answers = [client.wait(stream) for stream in streams]
+        responses = [client.wait(stream) for stream in streams]
 
-        assert {each.reset for each in answers} == {8}  # CANCEL
-        assert sum(len(each.body) for each in answers) <= 65535
+        assert {each.reset for each in responses} == {8}  # CANCEL
+        assert sum(len(each.body) for each in responses) <= 65535
         assert other.ask().body == b"ok"
         assert not proxy.running
         assert not client.goaways

@@ -132,10 +132,10 @@ def test_response_on_a_stream_refused_by_goaway_affects_no_other() -> None:
     client.receive_data(server.data_to_send())
     first, second = client.send_request(GET), client.send_request(GET)
     server.receive_data(client.data_to_send())
-    goodbye = frame(7, 0, 0, first.to_bytes(4, "big") + bytes(4))
+    goaway = frame(7, 0, 0, first.to_bytes(4, "big") + bytes(4))
     for number in (second, first):
         server.send_response(number, [(b":status", b"200")])
-    client.receive_data(goodbye + server.data_to_send())
+    client.receive_data(goaway + server.data_to_send())
 
     events = client.events()
     assert [each.stream_id for each in events if isinstance(each, StreamClosed)] == [second]

@@ -57,8 +57,8 @@ def test_httpx_loses_nothing() -> None:
             return await asyncio.gather(*runs)
 
     with Slow() as origin, Proxy([origin]) as proxy:
-        answers = asyncio.run(ask(proxy, origin))
-        assert [each.status_code for each in answers] == [200] * 10
+        responses = asyncio.run(ask(proxy, origin))
+        assert [each.status_code for each in responses] == [200] * 10
         assert len(origin.requests) == 10, "none was sent twice"
 
 
@@ -71,10 +71,10 @@ def test_goaway_reports_the_last_processed_stream() -> None:
         sock.sendall(head(3, POST) + head(5, GET))
         until(lambda: len(leaving._waiting) == 2)
         origin.go.set()
-        said = read_all(sock)
+        received = read_all(sock)
 
-        assert said.endswith(frame(GOAWAY, 0, 0, b"\0\0\0\1" + bytes(4)))
-        assert said.count(frame(GOAWAY, 0, 0, bytes(8))[:9]) == 1
+        assert received.endswith(frame(GOAWAY, 0, 0, b"\0\0\0\1" + bytes(4)))
+        assert received.count(frame(GOAWAY, 0, 0, bytes(8))[:9]) == 1
         assert len(origin.requests) == 1
 
 

@@ -99,11 +99,11 @@ def channel(proxy: Proxy) -> Iterator[grpc.Channel]:
 
 def test_unary_call_with_metadata(channel: grpc.Channel) -> None:
     call = channel.unary_unary("/echo/One")
-    answer, told = call.with_call(b"hello", timeout=30, metadata=(("x-mine", "2"),))
+    reply, call_info = call.with_call(b"hello", timeout=30, metadata=(("x-mine", "2"),))
 
-    assert answer == b"hello"
-    assert ("x-a", "1") in told.initial_metadata()
-    assert set(told.trailing_metadata()) == {("x-b-bin", b"\0\1"), ("x_c", "3")}
+    assert reply == b"hello"
+    assert ("x-a", "1") in call_info.initial_metadata()
+    assert set(call_info.trailing_metadata()) == {("x-b-bin", b"\0\1"), ("x_c", "3")}
 
 
 def test_metadata_may_have_underscores_unless_it_aliases_a_header(echo: tuple[Echo, str]) -> None:
@@ -129,12 +129,12 @@ def test_metadata_may_have_underscores_unless_it_aliases_a_header(echo: tuple[Ec
             proxy_with_hooks([Endpoint(echo[1], echo[1])], plugins, upstream=UPSTREAM) as proxy,
             grpc.insecure_channel(f"127.0.0.1:{proxy.port}") as channel,
         ):
-            told = channel.unary_unary("/echo/Told")(b"", timeout=30, metadata=sent)
-        got = {name: value for name, value in literal_eval(told.decode()) if "_" in name}
+            call_info = channel.unary_unary("/echo/Told")(b"", timeout=30, metadata=sent)
+        got = {name: value for name, value in literal_eval(call_info.decode()) if "_" in name}
         written = {} if writes else {"x_written": "forged"}
         passed = {"user_id": "7", "trace_bin_id": "8", "x-goog-meta-my_key": "9"}
         assert got == passed | written
-        assert told.count(b"my_key") == 1
+        assert call_info.count(b"my_key") == 1
 
 
 def test_streams(channel: grpc.Channel) -> None:
@@ -153,11 +153,11 @@ def converse(channel: grpc.Channel) -> None:
             resume.acquire()
             yield b"%d" % n
 
-    answers = []
-    for answer in channel.stream_stream("/echo/Both")(questions(), timeout=30):
-        answers.append(int(answer))
+    responses = []
+    for reply in channel.stream_stream("/echo/Both")(questions(), timeout=30):
+        responses.append(int(reply))
         resume.release()
-    assert answers == list(range(100))
+    assert responses == list(range(100))
 
 
 def test_bidirectional_stream_of_single_messages(channel: grpc.Channel) -> None:

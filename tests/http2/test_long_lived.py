@@ -33,15 +33,15 @@ def test_only_streaming_and_model_responses_may_be_idle(
         thinks.set()
         go.wait(DEADLINE_S)
 
-    def handle(asked: ReceivedRequest) -> None:
+    def handle(request: ReceivedRequest) -> None:
         if not begins:
             think()
-        asked.begin(200, (b"content-type", kind))
-        asked.write(b"one")
+        request.begin(200, (b"content-type", kind))
+        request.write(b"one")
         if begins:
             think()
-        asked.write(b"two")
-        asked.finish()
+        request.write(b"two")
+        request.finish()
 
     late = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.1, stall=0.1))
     with ends.run_proxy(handle, upstream=late) as between, between.client() as client:
@@ -50,8 +50,8 @@ def test_only_streaming_and_model_responses_may_be_idle(
         assert thinks.wait(DEADLINE_S)
         between.proxy.await_ticks(3)  # Each tick exceeds both timeouts.
         go.set()
-        answer = client.wait(stream)
-        assert answer.body.endswith(b"two") is whole
-        assert begins or (answer.status == 504) is not whole
+        response = client.wait(stream)
+        assert response.body.endswith(b"two") is whole
+        assert begins or (response.status == 504) is not whole
         failures = between.proxy.call(lambda: len(between.proxy.backends[0].failures))
         assert failures == (0 if whole else 1), "a late reply counts as a failure"

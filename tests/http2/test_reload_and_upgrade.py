@@ -54,12 +54,12 @@ class ContinuousClient:
     def _ask(self, client: Client) -> None:
         streams = [client.send() for _ in range(self.AT_ONCE)]
         for stream in streams:
-            answer = client.wait(stream)
+            response = client.wait(stream)
             last = min((each.last_stream_id or 0 for each in client.goaways), default=2**31)
-            if answer.status == 200 and answer.ended:
+            if response.status == 200 and response.ended:
                 self.good += 1
             elif stream <= last:
-                self.failures.append(f"{answer} {client.goaways}")
+                self.failures.append(f"{response} {client.goaways}")
 
 
 @contextmanager

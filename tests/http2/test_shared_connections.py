@@ -227,9 +227,9 @@ def test_interim_responses_are_limited(protocol: str) -> None:
         Proxy([origin], upstream=H2) as proxy,
         CLIENTS[protocol](proxy.connect()) as client,
     ):
-        answer = client.ask(b"/")
-        assert answer.body == b"ok"
-        assert 0 < len(answer.interim) <= INTERIM_BYTES_MAX // 2000
+        response = client.ask(b"/")
+        assert response.body == b"ok"
+        assert 0 < len(response.interim) <= INTERIM_BYTES_MAX // 2000
 
 
 def clients_of(proxy: Proxy) -> list[Http2Connection]:
@@ -241,11 +241,11 @@ def clients_of(proxy: Proxy) -> list[Http2Connection]:
 def test_small_pieces_for_a_slow_client_are_joined(end: str) -> None:
     """A frame of another kind between two DATA frames keeps the engine from joining them."""
     count, last = 3000, b"x" * 16_000
-    asked, go, sent = threading.Event(), threading.Event(), threading.Event()
+    requested, go, sent = threading.Event(), threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
         connection.send(frame(4, 0, 0))
-        assert asked.wait(DEADLINE_S)
+        assert requested.wait(DEADLINE_S)
         connection.send(frame(1, 4, 1, b"\x88") + frame(0, 0, 1, last) * 3)
         assert go.wait(DEADLINE_S)
         connection.send((frame(0, 0, 1, b"ab") + frame(4, 1, 0)) * count)
@@ -261,7 +261,7 @@ def test_small_pieces_for_a_slow_client_are_joined(end: str) -> None:
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
         stream = client.send()
         until(lambda: proxy.busy, "the request")
-        asked.set()
+        requested.set()
         (front,) = proxy.call(lambda: clients_of(proxy))
         until(lambda: front.engine.queued == 3 * len(last), "the first pieces")
         go.set()

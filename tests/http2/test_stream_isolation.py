@@ -181,7 +181,7 @@ OF_BACKENDS: dict[str, Callable[[int], bytes]] = {
 def test_backend_fault_does_not_affect_other_streams(client: str) -> None:
     """Each fault occurs while another request is waiting on the same backend."""
     faults = iter(OF_BACKENDS.items())
-    asked = threading.Event()
+    requested = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
         decoder = Decoder()
@@ -199,7 +199,7 @@ def test_backend_fault_does_not_affect_other_streams(client: str) -> None:
                 path = dict(decoder.decode(payload, raw=True))[b":path"]
                 if path == b"/slow":
                     slow = number
-                    asked.set()
+                    requested.set()
                 elif path == b"/odd":
                     what, data = next(faults)
                     sock.sendall(data(number))
@@ -208,17 +208,17 @@ def test_backend_fault_does_not_affect_other_streams(client: str) -> None:
                 else:  # The proxy has processed the fault by now.
                     sock.sendall(answered(slow, b"slow") + answered(number, b"ok"))
 
-    answers: queue.Queue[bytes] = queue.Queue()
+    responses: queue.Queue[bytes] = queue.Queue()
     with Origin(script) as origin, Proxy([origin], upstream=H2) as proxy:
         for what in OF_BACKENDS:
-            asked.clear()
-            slow = threading.Thread(target=lambda: answers.put(ask(proxy, client, b"/slow")))
+            requested.clear()
+            slow = threading.Thread(target=lambda: responses.put(ask(proxy, client, b"/slow")))
             slow.start()
-            assert asked.wait(DEADLINE_S)
+            assert requested.wait(DEADLINE_S)
             ask(proxy, client, b"/odd", method=b"POST")
             if what != GOODBYE:
                 assert b"ok" in ask(proxy, client, b"/next"), what
-            assert b"slow" in answers.get(timeout=DEADLINE_S), what
+            assert b"slow" in responses.get(timeout=DEADLINE_S), what
             slow.join()
 
 

@@ -135,7 +135,7 @@ def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
 
         until(lambda: waiting() >= CLIENTS * EACH - 1, "all but one in the queue")
         resume.set()
-        said, _ = client.communicate()
+        output, _ = client.communicate()
 
-        assert f" {CLIENTS * EACH} succeeded, 0 failed" in said
+        assert f" {CLIENTS * EACH} succeeded, 0 failed" in output
         assert most(worker) - before < HELD_MAX

@@ -153,7 +153,7 @@ def test_route_lifetime_applies_without_explicit_freshness() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "while_asked", "if_failed"),
+    ("headers", "while_asked", "if_failed"),
     [
         ("max-age=1", 60, 60),
         ("max-age=1, stale-while-revalidate=90, stale-if-error=5", 90, 60),
@@ -164,9 +164,9 @@ def test_route_lifetime_applies_without_explicit_freshness() -> None:
     ],
 )
 def test_stale_while_revalidate_and_stale_if_error_windows(
-    said: str, while_asked: float, if_failed: float
+    headers: str, while_asked: float, if_failed: float
 ) -> None:
-    terms = kept(f"Cache-Control: {said}", limits=CacheDefaults(stale=60.0))
+    terms = kept(f"Cache-Control: {headers}", limits=CacheDefaults(stale=60.0))
 
     assert isinstance(terms, Freshness)
     assert (terms.stale_while_revalidate, terms.stale_if_error) == (while_asked, if_failed)
@@ -194,7 +194,7 @@ def test_conditions_and_ranges_do_not_change_the_key() -> None:
 
 
 @pytest.mark.parametrize(
-    ("field", "told"),
+    ("field", "expected"),
     [
         ("Cookie: a=b", True),
         ("authorization: Bearer x", True),
@@ -207,8 +207,8 @@ def test_conditions_and_ranges_do_not_change_the_key() -> None:
         ("User-Agent: Cookie Monster: token", False),
     ],
 )
-def test_credentials_are_recognized_in_various_headers(field: str, told: bool) -> None:
-    assert asked(field) == RequestCacheTraits(personal=told)
+def test_credentials_are_recognized_in_various_headers(field: str, expected: bool) -> None:
+    assert asked(field) == RequestCacheTraits(personal=expected)
 
 
 def test_variants_are_compared_as_they_are_forwarded() -> None:
@@ -230,7 +230,7 @@ def test_variants_are_compared_as_they_are_forwarded() -> None:
 
 
 def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
-    answer = lines(
+    response = lines(
         'Cache-Groups: "shop", "a b"',
         "Cache-Tag: p-17, on sale",
         "Surrogate-Key: one two",
@@ -241,11 +241,11 @@ def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
         "Content-Type: text/html",
     )
 
-    assert parse_cache_tags(answer) == {
+    assert parse_cache_tags(response) == {
         *("shop", "a b", "p-17", "on sale", "on", "sale", "one", "two", "/books/1", "/books", "x1", "x2"),
         *("cat_p_1", "FPC"),
     }
-    assert headers_to_store(answer) == lines('Cache-Groups: "shop", "a b"', "Content-Type: text/html")
+    assert headers_to_store(response) == lines('Cache-Groups: "shop", "a b"', "Content-Type: text/html")
     many = "Surrogate-Key: " + " ".join(map(str, range(TAGS_MAX + 1)))
     assert kept("Cache-Control: max-age=60", many) == f"more than {TAGS_MAX} tags"
 
@@ -264,9 +264,9 @@ def test_304_updates_stored_headers_except_those_of_the_body() -> None:
 
 
 def test_revalidation_uses_the_stored_validators() -> None:
-    answer = lines('ETag: W/"1"', "Last-Modified: then", "ETag: 2")
+    response = lines('ETag: W/"1"', "Last-Modified: then", "ETag: 2")
 
-    assert revalidation_headers(answer) == lines('If-None-Match: W/"1"', "If-Modified-Since: then")
+    assert revalidation_headers(response) == lines('If-None-Match: W/"1"', "If-Modified-Since: then")
     assert revalidation_headers(lines("Date: now")) == b""
 
 

@@ -53,23 +53,23 @@ def test_headers_from_a_trusted_proxy_are_forwarded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "chain"),
+    ("value", "chain"),
     [
         (b"203.0.113.5:4711", b"203.0.113.5"),
         (b"6.6.6.6:1, 203.0.113.5:4711,[2001:db8::1]:80", b"6.6.6.6:1, 203.0.113.5, 2001:db8::1"),
         (b"6.6.6.6:1,203.0.113.5", b"6.6.6.6:1,203.0.113.5"),
     ],
 )
-def test_addresses_are_forwarded_without_ports(said: bytes, chain: bytes) -> None:
+def test_addresses_are_forwarded_without_ports(value: bytes, chain: bytes) -> None:
     """With ports, Express, Koa, Werkzeug and Hypercorn treated each connection as a new client."""
-    peer = forwarded_client(b"\r\nX-Forwarded-For: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST)
+    peer = forwarded_client(b"\r\nX-Forwarded-For: " + value + b"\r\n", direct_client("10.0.0.1"), TRUST)
 
     assert peer.forwarded_for == chain + b", 10.0.0.1"
 
 
-@pytest.mark.parametrize(("said", "proto"), [(b"wss", b"https"), (b"ws", b"http")])
-def test_traefik_websocket_schemes_are_understood(said: bytes, proto: bytes) -> None:
-    peer = forwarded_client(b"\r\nX-Forwarded-Proto: " + said + b"\r\n", direct_client("10.0.0.1"), TRUST)
+@pytest.mark.parametrize(("value", "proto"), [(b"wss", b"https"), (b"ws", b"http")])
+def test_traefik_websocket_schemes_are_understood(value: bytes, proto: bytes) -> None:
+    peer = forwarded_client(b"\r\nX-Forwarded-Proto: " + value + b"\r\n", direct_client("10.0.0.1"), TRUST)
 
     assert peer.proto == proto
 

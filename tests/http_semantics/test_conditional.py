@@ -68,11 +68,11 @@ def test_preconditions_determine_the_status(fields: list[str], status: int) -> N
 
 
 def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
-    def status_for_stored(said: bytes, placed: str) -> int:
-        block, at = b"\r\nIf-Modified-Since: " + said + b"\r\n", parse_http_date(placed.encode())
+    def status_for_stored(value: bytes, placed: str) -> int:
+        block, at = b"\r\nIf-Modified-Since: " + value + b"\r\n", parse_http_date(placed.encode())
         assert at is not None
-        asked = ConditionalHeaders(block)
-        return select(b"GET", asked, etag=b"", modified=CHANGED, size=1, deployed_at=at).status
+        conditions = ConditionalHeaders(block)
+        return select(b"GET", conditions, etag=b"", modified=CHANGED, size=1, deployed_at=at).status
 
     assert status_for_stored(AFTER.encode(), AFTER) == 200
     assert status_for_stored(AFTER.encode(), BEFORE) == 304
@@ -81,13 +81,13 @@ def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
 
 def test_response_without_validators_is_never_304() -> None:
     block = f'\r\nIf-None-Match: ""\r\nIf-Modified-Since: {AFTER}\r\n'.encode()
-    asked = ConditionalHeaders(block)
+    conditions = ConditionalHeaders(block)
 
-    assert select(b"GET", asked, etag=b"", modified=b"", size=1).status == 200
+    assert select(b"GET", conditions, etag=b"", modified=b"", size=1).status == 200
 
 
 @pytest.mark.parametrize(
-    ("asked", "answer"),
+    ("asked", "response"),
     [
         ("bytes=0-3", (206, 0, 4, b"bytes 0-3/10")),
         ("Bytes=4-", (206, 4, 10, b"bytes 4-9/10")),
@@ -107,8 +107,8 @@ def test_response_without_validators_is_never_304() -> None:
         (f"bytes={'9' * 5000}-", (200, 0, 10, b"")),
     ],
 )
-def test_byte_ranges_are_selected(asked: str, answer: tuple[int, int, int, bytes]) -> None:
-    assert told(evaluate_conditions(f"Range: {asked}")) == answer
+def test_byte_ranges_are_selected(asked: str, response: tuple[int, int, int, bytes]) -> None:
+    assert told(evaluate_conditions(f"Range: {asked}")) == response
     assert evaluate_conditions(f"Range: {asked}", method=b"HEAD").status == 200
 
 

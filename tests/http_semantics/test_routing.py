@@ -538,9 +538,9 @@ def test_explanation_hides_credentials() -> None:
     """Any user with read access may request an explanation."""
     proof = "of-the-cdn-0123456789"
     routes = router(to("a", headers=(("x-origin", proof),)))
-    for shown, says in (([], "x-origin to be ***, not none"), ([proof], "x-origin: ***")):
+    for shown, message in (([], "x-origin to be ***, not none"), ([proof], "x-origin: ***")):
         reasons = routes.explain(("http"), "a", "/", "GET", lambda _, shown=shown: shown)  # type: ignore[misc]
-        assert reasons[0].reason.endswith(says)
+        assert reasons[0].reason.endswith(message)
 
 
 @pytest.mark.parametrize(

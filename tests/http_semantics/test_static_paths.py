@@ -18,7 +18,7 @@ from lb.support.file_stamp import file_stamp
 
 
 @pytest.mark.parametrize(
-    ("said", "taken"),
+    ("value", "taken"),
     [
         ("", False),
         ("gzip", True),
@@ -33,9 +33,9 @@ from lb.support.file_stamp import file_stamp
         ("gzipped, agzip, gzip2", False),
     ],
 )
-def test_accepted_encodings_are_parsed(said: str, taken: bool) -> None:
-    assert ("gzip" in accepted_precompressed_encodings([said.encode()])) == taken
-    assert ("gzip" in accepted_precompressed_encodings([b"deflate", said.encode()])) == taken
+def test_accepted_encodings_are_parsed(value: str, taken: bool) -> None:
+    assert ("gzip" in accepted_precompressed_encodings([value.encode()])) == taken
+    assert ("gzip" in accepted_precompressed_encodings([b"deflate", value.encode()])) == taken
 
 
 def test_long_request_values_are_parsed_quickly() -> None:

@@ -175,7 +175,7 @@ def test_host_names_are_distinguished_from_other_addresses(address: str, expecte
 
 
 @pytest.mark.parametrize(
-    ("address", "host", "said"),
+    ("address", "host", "message"),
     [
         ("10.0.0.1:80", "", "10.0.0.1"),
         ("10.0.0.1:443", "", "10.0.0.1:443"),
@@ -189,8 +189,8 @@ def test_host_names_are_distinguished_from_other_addresses(address: str, expecte
         ("unix:/a", "", "localhost"),
     ],
 )
-def test_authority_of_an_endpoint(address: str, host: str, said: str) -> None:
-    assert endpoint_authority(address, host) == said
+def test_authority_of_an_endpoint(address: str, host: str, message: str) -> None:
+    assert endpoint_authority(address, host) == message
 
 
 @pytest.mark.parametrize(

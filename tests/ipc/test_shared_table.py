@@ -241,6 +241,6 @@ def test_concurrent_processes_never_read_torn_values(memory: int, what: str) -> 
         )
         for seed in (1, 2)
     ]
-    said = [writer.communicate(timeout=60)[1] for writer in writers]
+    errors = [writer.communicate(timeout=60)[1] for writer in writers]
 
-    assert [writer.returncode for writer in writers] == [0, 0], said
+    assert [writer.returncode for writer in writers] == [0, 0], errors

@@ -33,7 +33,7 @@ def home_made() -> tuple[bytes, bytes]:
         x509.BasicConstraints(ca=True, path_length=None),
         x509.SubjectAlternativeName([x509.DNSName("a.example")]),
     ]
-    authority, server = (
+    ca, server = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(names[0])
@@ -49,7 +49,7 @@ def home_made() -> tuple[bytes, bytes]:
     key = keys[1].private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return authority, server + key
+    return ca, server + key
 
 
 @pytest.fixture
@@ -82,16 +82,16 @@ def shake_hands(client: ssl.SSLContext, pair: bytes) -> None:
     assert sides[0].version() == "TLSv1.3"
 
 
-def by_file(authority: bytes, workdir: Path) -> ssl.SSLContext:
-    (workdir / "ca.pem").write_bytes(authority)
+def by_file(ca: bytes, workdir: Path) -> ssl.SSLContext:
+    (workdir / "ca.pem").write_bytes(ca)
     return make_tls_context("", str(workdir / "ca.pem"))
 
 
 @pytest.mark.usefixtures("strict")
 @pytest.mark.parametrize("context", [by_file, lambda authority, _: client_context(ca_certs=authority)])
 def test_home_made_ca_is_trusted(context: Callable[[bytes, Path], ssl.SSLContext], tmp_path: Path) -> None:
-    authority, pair = home_made()
-    shake_hands(context(authority, tmp_path), pair)
+    ca, pair = home_made()
+    shake_hands(context(ca, tmp_path), pair)
 
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(context(home_made()[0], tmp_path), pair)

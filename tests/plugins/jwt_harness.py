@@ -103,9 +103,9 @@ def status(plugin: Plugin[Any], bearer: str) -> int:
 def rejection_reason(plugin: Plugin[Any], bearer: str) -> str:
     outcome = ask(plugin, bearer)
     assert outcome.received.status == 401
-    said = outcome.received.headers.get("WWW-Authenticate") or ""
-    assert 'error="invalid_token"' in said
-    return said.rpartition('error_description="')[2].rstrip('"')
+    challenge = outcome.received.headers.get("WWW-Authenticate") or ""
+    assert 'error="invalid_token"' in challenge
+    return challenge.rpartition('error_description="')[2].rstrip('"')
 
 
 def encode_segment(value: bytes) -> str:

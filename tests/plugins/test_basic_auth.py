@@ -372,9 +372,9 @@ def test_invalid_file_keeps_the_previous_users(
     looked(bench)
 
     assert status(plugin, "alice", "one") == 200
-    said = [record for record in caplog.records if record.levelname == "ERROR"]
-    assert len(said) == 1, "once"
-    assert str(file) in said[0].getMessage()
+    records = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert len(records) == 1, "once"
+    assert str(file) in records[0].getMessage()
     replace(file, f"alice:{bcrypted('two')}\n")
     looked(bench)
     assert status(plugin, "alice", "two") == 200
@@ -403,7 +403,7 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "exactly one of `file` and `users`"),
         ({"users": {}}, "exactly one of `file` and `users`"),
@@ -419,13 +419,13 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(caplog: pytest.LogCapt
         ({"users": USERS, "user_header": "x-forwarded-for"}, "Accord manages this header"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         (None, "cannot be read: No such file"),
         ("a:b\n", ":1: the hash is neither"),
@@ -433,12 +433,12 @@ def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
         (":x\n", ":1: a user name"),
     ],
 )
-def test_a_bad_file_refuses_the_reload(tmp_path: Path, text: str | None, says: str) -> None:
+def test_a_bad_file_refuses_the_reload(tmp_path: Path, text: str | None, message: str) -> None:
     file = tmp_path / "users"
     if text is not None:
         file.write_text(text)
 
-    with pytest.raises(ValueError, match=says):
+    with pytest.raises(ValueError, match=message):
         made(file=str(file))
 
 

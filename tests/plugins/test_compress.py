@@ -370,7 +370,7 @@ def test_lookup_caches_are_bounded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({"encodings": []}, "at least one"),
         ({"encodings": ["deflate"]}, "deflate"),
@@ -382,6 +382,6 @@ def test_lookup_caches_are_bounded() -> None:
         ({"levels": {"lz4": 1}}, "lz4"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

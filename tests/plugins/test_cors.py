@@ -110,20 +110,20 @@ def test_proxy_errors_include_cors_headers() -> None:
 def test_wildcard_host_matches_only_subdomains(origin: str) -> None:
     config = {"origins": "https://*.a.example"}
     made = make(PLUGIN, config)
-    for said in (origin, f"https://{origin}", f"https://{origin}.a.example"):
+    for value in (origin, f"https://{origin}", f"https://{origin}.a.example"):
         try:
-            got = call(made, f"GET /\nOrigin: {said}").received
+            got = call(made, f"GET /\nOrigin: {value}").received
         except ClientError:
             continue
         if "access-control-allow-origin" in got.headers:
-            parts = urlsplit(said)
+            parts = urlsplit(value)
             assert parts.scheme == "https"
             assert (parts.hostname or "").endswith(".a.example")
             assert parts.netloc == parts.hostname
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "origins"),
         ({"origins": []}, "empty"),
@@ -137,6 +137,6 @@ def test_wildcard_host_matches_only_subdomains(origin: str) -> None:
         ({"origins": "https://a*.example"}, "whole first label"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

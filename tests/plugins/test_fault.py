@@ -48,7 +48,7 @@ def test_fault_can_be_triggered_by_a_header(value: str, status: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "is configured"),
         ({"abort": "1%", "status": 200}, "between 400"),
@@ -56,6 +56,6 @@ def test_fault_can_be_triggered_by_a_header(value: str, status: int) -> None:
         ({"abort": 1}, "no unit"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

@@ -38,10 +38,10 @@ class AuthServer:
         self.bodies.append(await request.read())
         assert request.transport is not None
         self.peers.add(request.transport.get_extra_info("peername"))
-        answer = web.Response(status=self.status, body=self.body)
+        response = web.Response(status=self.status, body=self.body)
         for name, value in self.headers:
-            answer.headers.add(name, value)
-        return answer
+            response.headers.add(name, value)
+        return response
 
 
 @asynccontextmanager
@@ -310,7 +310,7 @@ def test_unused_plugin_stops_cleanly() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "url"),
         ({"url": "127.0.0.1:9091"}, "is not a valid URL"),
@@ -326,8 +326,8 @@ def test_unused_plugin_stops_cleanly() -> None:
         ({"url": "http://a/", "method": "PUT"}, "method"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
 
 

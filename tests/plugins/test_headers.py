@@ -60,8 +60,8 @@ def test_backend_via_header_can_be_removed() -> None:
 
 
 def test_json_braces_are_not_placeholders() -> None:
-    said = '{"report_to": "{route}", "max_age": 1}'
-    got = call(PLUGIN, config={"response": {"set": {"NEL": said}}}).received
+    value = '{"report_to": "{route}", "max_age": 1}'
+    got = call(PLUGIN, config={"response": {"set": {"NEL": value}}}).received
     assert got.headers.get("nel") == '{"report_to": "r", "max_age": 1}'
 
 
@@ -71,7 +71,7 @@ def test_unused_hooks_are_not_installed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({"request": {"set": {"x": "{backend}"}}}, "not a valid placeholder in a request"),
         ({"response": {"set": {"x": "{nobody}"}}}, "not a valid placeholder in a response"),
@@ -87,8 +87,8 @@ def test_unused_hooks_are_not_installed() -> None:
         ({"request": {"put": {}}}, "put"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
 
 

@@ -90,13 +90,13 @@ def test_addresses_convert_to_integers(address: IPv4Address | IPv6Address) -> No
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "no addresses are configured"),
         ({"allow": "10.0.0.1/8"}, "not a network"),
         ({"deny": "10.0.0.0/8", "status": 200}, "between 400"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

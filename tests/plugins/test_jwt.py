@@ -274,7 +274,7 @@ HS: dict[str, Any] = {"algorithms": ["HS256"], "secret": SECRET}
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({"secret": SECRET}, "algorithms"),
         ({"algorithms": [], "secret": SECRET}, "at least one"),
@@ -293,8 +293,8 @@ HS: dict[str, Any] = {"algorithms": ["HS256"], "secret": SECRET}
         ({**HS, "realm": "\n"}, "realm"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
 
 
@@ -329,8 +329,8 @@ def test_only_the_verified_token_is_forwarded(fields: str, sent: str | None) -> 
 def test_second_token_under_another_scheme_is_refused() -> None:
     cookie = f"\nCookie: login={secret_token()}"
     for scheme in ("JWT ", "Bearer\t", "", 'Token token="'):
-        asked = f"GET /\nAuthorization: {scheme}{unsigned_token({'alg': 'none'})}{cookie}"
-        assert call(make_plugin(cookie="login"), asked).received.status == 401
+        request = f"GET /\nAuthorization: {scheme}{unsigned_token({'alg': 'none'})}{cookie}"
+        assert call(make_plugin(cookie="login"), request).received.status == 401
 
 
 @pytest.mark.parametrize("name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token", "a=%&access_token"])

@@ -212,16 +212,16 @@ async def test_cancelled_request_does_not_cancel_a_shared_key_fetch() -> None:
 
 async def test_newly_installed_system_ca_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No restart is needed, and the CA may lack extensions that Python 3.13 requires."""
-    authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    authority.issue_cert("127.0.0.1").configure_cert(tls)
-    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    ca, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    ca.issue_cert("127.0.0.1").configure_cert(tls)
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     async with serving(Issuer(jwk("RSA", "one")).answer, tls) as url:
         assert await asked(make_plugin(jwks_url=url), token(kid="one")) == 200
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         (None, "cannot be read: No such file"),
         ("", "no public key for RS256"),
@@ -231,12 +231,12 @@ async def test_newly_installed_system_ca_is_trusted(tmp_path: Path, monkeypatch:
         ("-----BEGIN CERTIFICATE-----", "x509 -pubkey"),
     ],
 )
-def test_a_bad_key_refuses_the_reload(text: Any, says: str, tmp_path: Path) -> None:
+def test_a_bad_key_refuses_the_reload(text: Any, message: str, tmp_path: Path) -> None:
     file = tmp_path / "key.pem"
     if text is not None:
         file.write_text(text if isinstance(text, str) else text())
 
-    with pytest.raises(ValueError, match=says):
+    with pytest.raises(ValueError, match=message):
         make_plugin(key_file=str(file))
 
 

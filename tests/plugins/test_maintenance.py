@@ -102,7 +102,7 @@ def test_permission_change_counts_as_a_file_change(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({"status": 200}, "between 400"),
         ({"flag_file": ""}, "flag_file must not be empty"),
@@ -113,6 +113,6 @@ def test_permission_change_counts_as_a_file_change(tmp_path: Path) -> None:
         ({"content_type": ""}, "printable ASCII"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises((OperatorError, ValueError), match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises((OperatorError, ValueError), match=message):
         make(PLUGIN, config)

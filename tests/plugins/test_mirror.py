@@ -282,7 +282,7 @@ async def test_long_mirror_response_is_read_only_up_to_a_limit() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "url"),
         ({"url": "shadow:9000"}, "is not a valid URL"),
@@ -296,6 +296,6 @@ async def test_long_mirror_response_is_read_only_up_to_a_limit() -> None:
         ({"url": "http://a/", "share": "200%"}, "share"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

@@ -33,10 +33,10 @@ from lb.plugin import Networks
     ],
 )
 def test_address_membership(networks: list[str], client: str, holds: bool) -> None:
-    asked = Networks(networks)
-    assert (client in asked) is holds
-    assert (client in asked) is holds  # The second lookup uses the cache.
-    assert bool(asked) is bool(networks)
+    matcher = Networks(networks)
+    assert (client in matcher) is holds
+    assert (client in matcher) is holds  # The second lookup uses the cache.
+    assert bool(matcher) is bool(networks)
 
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1), st.integers(0, 32))
@@ -45,16 +45,16 @@ def test_ipv4_mapped_address_matches_like_ipv4(client: int, base: int, length: i
     address = IPv4Address(client)
     dressed = f"::ffff:{network.network_address}/{length + 96}"
     for text in (str(network), dressed):
-        asked = Networks([text])
-        assert (str(address) in asked) is (address in network)
-        assert (f"::ffff:{address}" in asked) is (address in network)
+        matcher = Networks([text])
+        assert (str(address) in matcher) is (address in network)
+        assert (f"::ffff:{address}" in matcher) is (address in network)
 
 
 def test_lookup_cache_is_bounded() -> None:
-    asked = Networks(["10.0.0.0/8"])
+    matcher = Networks(["10.0.0.0/8"])
     for number in range(CLIENTS_CACHED_MAX + 10):
-        assert str(IPv4Address((10 << 24) + number)) in asked
-        assert len(asked._memo) <= CLIENTS_CACHED_MAX
+        assert str(IPv4Address((10 << 24) + number)) in matcher
+        assert len(matcher._memo) <= CLIENTS_CACHED_MAX
 
 
 def test_small_change_to_a_long_list_avoids_a_full_reparse() -> None:

@@ -39,8 +39,8 @@ def encoded(data: bytes) -> str:
 class Provider:
     """An OpenID provider where alice is logged in; `said` adds to her claims."""
 
-    def __init__(self, **said: Any) -> None:
-        self.said = {"email": "alice@example.com", "groups": ["ops", "dev"], **said}
+    def __init__(self, **overrides: Any) -> None:
+        self.said = {"email": "alice@example.com", "groups": ["ops", "dev"], **overrides}
         self.userinfo: dict[str, Any] | None = None
         self.about: dict[str, Any] = {}
         self.url = ""
@@ -192,7 +192,7 @@ async def test_non_page_request_gets_401_instead_of_a_redirect(request_: str) ->
 
 
 @pytest.mark.parametrize(
-    ("said", "allow", "passes"),
+    ("overrides", "allow", "passes"),
     [
         ({}, {"groups": ["ops"]}, True),
         ({}, {"groups": ["sales", "dev"]}, True),
@@ -210,9 +210,9 @@ async def test_non_page_request_gets_401_instead_of_a_redirect(request_: str) ->
     ],
 )
 async def test_access_rules_allow_or_deny_the_user(
-    said: dict[str, Any], allow: dict[str, list[str]], passes: bool
+    overrides: dict[str, Any], allow: dict[str, list[str]], passes: bool
 ) -> None:
-    provider = Provider(**said)
+    provider = Provider(**overrides)
     async with browsing(provider, allow=allow) as browser:
         assert (await browser.log_in(provider)).received.status == 302
         page = await browser.ask(PAGE)
@@ -246,7 +246,7 @@ async def test_client_credentials_can_be_sent_in_the_form_body() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("overrides", "why"),
     [
         ({"iss": "https://other.example"}, "different issuer: https://other.example"),
         ({"aud": ["other"]}, "for a different client"),
@@ -255,9 +255,9 @@ async def test_client_credentials_can_be_sent_in_the_form_body() -> None:
     ],
 )
 async def test_token_for_another_login_is_rejected(
-    said: dict[str, Any], why: str, caplog: pytest.LogCaptureFixture
+    overrides: dict[str, Any], why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    provider = Provider(**said)
+    provider = Provider(**overrides)
     async with browsing(provider) as browser:
         assert (await browser.log_in(provider)).received.status == 502
         assert (await browser.ask(PAGE)).received.status == 302, "no session came of it"

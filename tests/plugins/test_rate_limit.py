@@ -320,7 +320,7 @@ def test_rate_limit_headers_can_be_added_to_all_responses() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "rate"),
         ({"rate": "0/s"}, "not a rate"),
@@ -334,6 +334,6 @@ def test_rate_limit_headers_can_be_added_to_all_responses() -> None:
         ({"rate": "1/s", "policy": 'a"b'}, "policy"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

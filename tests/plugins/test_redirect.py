@@ -104,7 +104,7 @@ def test_redirect_that_needs_a_missing_host_returns_400() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "exactly one of"),
         ({"https": True, "to": "/x"}, "exactly one of"),
@@ -124,6 +124,6 @@ def test_redirect_that_needs_a_missing_host_returns_400() -> None:
         ({"to": "/x", "match": "("}, "not a regular expression"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

@@ -57,13 +57,13 @@ def test_id_is_accepted_from_unix_sockets_if_listed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({"echo": "content-length"}, "cannot be used for the request ID"),
         ({"accept_from": "10.0.0.0/8"}, "accept = true"),
         ({"format": "uuid7"}, "uuid"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)

@@ -83,7 +83,7 @@ def test_asterisk_target_is_forwarded_unchanged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "is configured"),
         ({"match": "("}, "must be set together"),
@@ -95,8 +95,8 @@ def test_asterisk_target_is_forwarded_unchanged() -> None:
         ({"host": "a b"}, "is not a valid host"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
 
 

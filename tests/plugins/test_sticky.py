@@ -110,7 +110,7 @@ def test_cookie_attributes(config: dict[str, Any], scheme: str, words: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("config", "says"),
+    ("config", "message"),
     [
         ({}, "secret"),
         ({"secret": "short"}, "at least 16"),
@@ -121,8 +121,8 @@ def test_cookie_attributes(config: dict[str, Any], scheme: str, words: str) -> N
         ({"secret": SECRET, "same_site": "lax"}, "Lax"),
     ],
 )
-def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
-    with pytest.raises(OperatorError, match=says):
+def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
 
 
@@ -152,7 +152,7 @@ def test_foreign_session_header_is_passed_unchanged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "says"),
+    ("value", "message"),
     [
         ("", "private"),
         ("Cache-Control: public, max-age=600", "private, max-age=600"),
@@ -163,10 +163,10 @@ def test_foreign_session_header_is_passed_unchanged() -> None:
         ("Surrogate-Control: max-age=600\nCDN-Cache-Control: max-age=600", "private"),
     ],
 )
-def test_no_shared_cache_keeps_a_cookie(said: str, says: str) -> None:
+def test_no_shared_cache_keeps_a_cookie(value: str, message: str) -> None:
     made = make(PLUGIN, {"secret": SECRET})
-    got = call(made, response=f"200 OK\n{said}".rstrip()).received
-    assert ", ".join(got.headers.all("cache-control")) == says
+    got = call(made, response=f"200 OK\n{value}".rstrip()).received
+    assert ", ".join(got.headers.all("cache-control")) == message
     assert not {"surrogate-control", "cdn-cache-control"} & {name.lower() for name, _ in got.headers}
 
 

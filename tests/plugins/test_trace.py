@@ -60,8 +60,8 @@ def test_incoming_trace_continues_with_a_new_span(given: str, flags: str) -> Non
     ],
 )
 def test_invalid_context_starts_a_new_trace(fields: str) -> None:
-    asked = f"GET /\ntracestate: a=b\n{fields}".strip()
-    outcome = call(PLUGIN, asked, config=ENDPOINT | {"sample": "100%"})
+    request = f"GET /\ntracestate: a=b\n{fields}".strip()
+    outcome = call(PLUGIN, request, config=ENDPOINT | {"sample": "100%"})
 
     trace, _, flag = sent(outcome)
 
@@ -71,8 +71,8 @@ def test_invalid_context_starts_a_new_trace(fields: str) -> None:
 
 
 def test_client_trace_context_can_be_ignored() -> None:
-    asked = f"GET /\ntraceparent: 00-{TRACE}-{PARENT}-01"
-    trace, _, flag = sent(call(PLUGIN, asked, config=ENDPOINT | {"accept": False, "sample": "0%"}))
+    request = f"GET /\ntraceparent: 00-{TRACE}-{PARENT}-01"
+    trace, _, flag = sent(call(PLUGIN, request, config=ENDPOINT | {"accept": False, "sample": "0%"}))
     assert (trace != TRACE, flag) == (True, "0")
 
 
@@ -123,9 +123,9 @@ def test_exported_spans_are_valid_otlp() -> None:
         async with serving(collect) as url:
             bench = FakeContext(node="a")
             plugin = make(PLUGIN, {"endpoint": f"{url}/v1/traces"}, bench)
-            asked = f"GET /a?b=c\ntraceparent: 00-{TRACE}-{PARENT}-01"
+            raw_request = f"GET /a?b=c\ntraceparent: 00-{TRACE}-{PARENT}-01"
             for _ in range(2):
-                await call_async(plugin, asked)
+                await call_async(plugin, raw_request)
                 [(_, flush)] = bench.periodic
                 flush()
                 await bench.settle()
@@ -134,8 +134,8 @@ def test_exported_spans_are_valid_otlp() -> None:
 
     bench = asyncio.run(tell())
 
-    [told] = decoded(got[0]).resource_spans
-    span, tried = told.scope_spans[0].spans
+    [exported] = decoded(got[0]).resource_spans
+    span, tried = exported.scope_spans[0].spans
     values = {each.key: each.value for each in span.attributes}
     assert (span.trace_id.hex(), span.parent_span_id.hex()) == (TRACE, PARENT)
     assert values["http.response.status_code"].int_value == 200
@@ -143,5 +143,5 @@ def test_exported_spans_are_valid_otlp() -> None:
     assert span.end_time_unix_nano >= span.start_time_unix_nano > 1e18
     assert (tried.trace_id, tried.parent_span_id) == (span.trace_id, span.span_id)
     assert tried.name == f"try {values['accord.backend'].string_value}"
-    assert told.resource.attributes[1].value.string_value == "a"
+    assert exported.resource.attributes[1].value.string_value == "a"
     assert dict(bench.counts) == {"sent": 2, "dropped": 2}

@@ -56,16 +56,16 @@ def test_recent_client_rate_is_not_diluted_by_idle_time(in_lines: bool) -> None:
     batch = [named(1, ended=997.0, client_address="192.0.2.66")] * 30
     recent.add_batch(FORM.lines(batch) if in_lines else batch)
 
-    told = {each["client"]: each["requests_per_s"] for each in json.loads(recent.top_clients_json(998.0))}
-    assert told == {"192.0.2.66": 3.0, "192.0.2.1": 1.0}
+    reported = {each["client"]: each["requests_per_s"] for each in json.loads(recent.top_clients_json(998.0))}
+    assert reported == {"192.0.2.66": 3.0, "192.0.2.1": 1.0}
 
 
 def test_rate_of_a_full_history_uses_its_actual_time_span() -> None:
     recent = RecentRequests()
     for tenth in range(10):
         recent.add_batch([named(1, ended=1_000 + tenth / 20)] * 250)
-    [told] = json.loads(recent.top_clients_json(1_000.5))
-    assert 4_000 < told["requests_per_s"] < 6_000
+    [reported] = json.loads(recent.top_clients_json(1_000.5))
+    assert 4_000 < reported["requests_per_s"] < 6_000
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
@@ -85,8 +85,8 @@ def test_clients_are_sorted_by_request_rate(in_lines: bool) -> None:
     ]
     recent.add_batch(FORM.lines(batch) if in_lines else batch)
 
-    told = json.loads(recent.top_clients_json(1010.0, ["192.0.2.1", *["192.0.2.9"] * 7]))
-    assert [list(each.values()) for each in told] == [
+    reported = json.loads(recent.top_clients_json(1010.0, ["192.0.2.1", *["192.0.2.9"] * 7]))
+    assert [list(each.values()) for each in reported] == [
         ["2001:db8::/64", 3.0, 1.0, 0],
         ["192.0.2.1", 2.0, 0.0, 1],
         ["unix:", 0.1, 0.0, 0],

@@ -63,7 +63,7 @@ def test_quorum_index(numbers: str, voters: str, index: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("votes", "verdict"),
+    ("votes", "result"),
     [
         ("y", VoteResult.PENDING),
         ("yy", VoteResult.WON),
@@ -73,10 +73,10 @@ def test_quorum_index(numbers: str, voters: str, index: int) -> None:
         ("yn-y", VoteResult.PENDING),
     ],
 )
-def test_vote_tally_with_three_voters(votes: str, verdict: VoteResult) -> None:
+def test_vote_tally_with_three_voters(votes: str, result: VoteResult) -> None:
     given_votes = {voter: vote == "y" for voter, vote in enumerate(votes, 1) if vote != "-"}
 
-    assert tally_votes(given_votes, frozenset({1, 2, 3})) is verdict
+    assert tally_votes(given_votes, frozenset({1, 2, 3})) is result
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))

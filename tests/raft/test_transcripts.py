@@ -11,9 +11,9 @@ from raft.transcripts import TRANSCRIPTS, play, read_blocks, write_blocks
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_transcript_matches_actual_behavior(path: Path) -> None:
-    for said, real in zip(blocks := read_blocks(path.read_text()), play(blocks), strict=True):
-        commands = "; ".join(said.commands)
-        assert real.outcome == said.outcome, f"{path.name}:{said.line}: {commands}"
+    for expected, real in zip(blocks := read_blocks(path.read_text()), play(blocks), strict=True):
+        commands = "; ".join(expected.commands)
+        assert real.outcome == expected.outcome, f"{path.name}:{expected.line}: {commands}"
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)

@@ -142,8 +142,8 @@ def say_vote(message: Message) -> str:
     """Format a candidate's last log position and its other vote fields."""
     learns = f" learns-from={message.hint_index}" * (message.hint_index > 0)
     learns += f" at={message.hint_term}" * (message.hint_term > 0)
-    unheard = " unheard" * message.reject
-    return f"last={say_place_of(message)}{learns}{unheard}{' transfer' * (message.ctx == TRANSFER)}"
+    rejected = " unheard" * message.reject
+    return f"last={say_place_of(message)}{learns}{rejected}{' transfer' * (message.ctx == TRANSFER)}"
 
 
 def say_promise(message: Message) -> str:

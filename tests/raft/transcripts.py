@@ -275,10 +275,10 @@ class Script:
         return [say_status(member.up.status()) for _, member in self.up()]
 
 
-def together(said: list[str]) -> list[str]:
+def together(options: list[str]) -> list[str]:
     """Return the events, with a member's consecutive applies merged into one line."""
     lines: list[str] = []
-    for line in said:
+    for line in options:
         head, applies, what = line.partition(" applies ")
         if applies and lines and lines[-1].startswith(head + applies):
             lines[-1] += f" {what}"

@@ -50,8 +50,8 @@ def edit(edits: Mapping[str, BackendFields | None], **more: Any) -> PatchUpstrea
 
 
 def first_file(*addresses: str, **more: Any) -> ApplyFile:
-    said = tuple(map(FileBackend, addresses))
-    return ApplyFile(previous=None, declared=said, **BASE | more)
+    backends = tuple(map(FileBackend, addresses))
+    return ApplyFile(previous=None, declared=backends, **BASE | more)
 
 
 def with_backends(*addresses: str) -> Registry:

@@ -114,24 +114,24 @@ def course(commands: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
 
 def now() -> dict[str, Any]:
     """Return the current value of everything that is recorded."""
-    said: dict[str, Any] = json_round_trip(
+    current: dict[str, Any] = json_round_trip(
         {
             "values": {name: to_dict(largest(kind)) for name, kind in kinds().items()},
             "defaults": {name: defaults(kind) for name, kind in kinds().items()},
             "course": list(course([command_to_dict(each) for each in COURSE])),
         }
     )
-    return said
+    return current
 
 
 def main() -> None:
     """Add new entries to the file."""
-    said, known = now(), json.loads(FILE.read_text()) if FILE.exists() else {}
+    current, known = now(), json.loads(FILE.read_text()) if FILE.exists() else {}
     for part in ("values", "defaults"):
         for name, plain in known.get(part, {}).items():
-            said[part][name] = said[part].get(name, {}) | plain
-    said["course"] = known.get("course", said["course"])
-    FILE.write_text(json.dumps(said, indent=1, ensure_ascii=False) + "\n")
+            current[part][name] = current[part].get(name, {}) | plain
+    current["course"] = known.get("course", current["course"])
+    FILE.write_text(json.dumps(current, indent=1, ensure_ascii=False) + "\n")
 
 
 if __name__ == "__main__":

@@ -155,9 +155,9 @@ def with_recorded_refusal(**changes: str) -> Registry:
     """Return a registry loaded from a snapshot in which a recorded refusal was changed."""
     registry, _ = apply(with_backends(A), patch(B, BackendFields(weight=2), idempotency_key="k1"))
     plain = to_dict(registry)
-    [answer] = plain["idempotency_results"].values()
-    assert {"code", "detail", "hint"} <= set(answer)
-    answer.update(changes)
+    [result] = plain["idempotency_results"].values()
+    assert {"code", "detail", "hint"} <= set(result)
+    result.update(changes)
     return registry_from_dict(plain)
 
 

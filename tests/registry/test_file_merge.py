@@ -35,12 +35,12 @@ NEW = Registry("0" * 32)
 
 def says(text: str) -> tuple[FileBackend, ...]:
     """Parse a backend list: `a=1 b=3+` is a with weight 1 and backup b with weight 3."""
-    said = []
+    backends = []
     for word in text.split():
         name, _, weight = word.partition("=")
         backup = weight.endswith("+")
-        said.append(FileBackend(f"{name}:80", name, int(weight.rstrip("+") or 1), backup))
-    return tuple(said)
+        backends.append(FileBackend(f"{name}:80", name, int(weight.rstrip("+") or 1), backup))
+    return tuple(backends)
 
 
 def file(before: str | None, now: str | None, **more: Any) -> ApplyFile:

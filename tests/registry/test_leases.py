@@ -153,9 +153,9 @@ def test_lease_numbers_are_never_reused() -> None:
 
 
 def test_a_file_neither_grants_nor_ends_a_lease() -> None:
-    said = first_file(A, keys(1)[0], serial=2)
+    declared = first_file(A, keys(1)[0], serial=2)
 
-    registry = apply_accepted(with_leased(1, A), said)
+    registry = apply_accepted(with_leased(1, A), declared)
 
     assert app(registry).backends[keys(1)[0]].ttl == TTL
     assert app(registry).backends[A].ttl is None

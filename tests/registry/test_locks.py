@@ -33,8 +33,8 @@ ELECTION = 2.0
 
 
 def take(key: str, lock: str = "nightly", **more: Any) -> AcquireLock:
-    said = {"lock": lock, "owner": f"host-{key}", "ttl": TTL, "idempotency_key": key}
-    return AcquireLock(**{**BASE, **said, **more})
+    fields = {"lock": lock, "owner": f"host-{key}", "ttl": TTL, "idempotency_key": key}
+    return AcquireLock(**{**BASE, **fields, **more})
 
 
 def release(token: int, lock: str = "nightly", **more: Any) -> ReleaseLock:
@@ -142,7 +142,7 @@ def test_repeated_request_returns_lock_status_after_key_eviction() -> None:
 
 
 @pytest.mark.parametrize(
-    ("more", "says"),
+    ("more", "message"),
     [
         ({"lock": "n" * 10_000}, "is not a valid lock name"),
         ({"lock": ""}, "is not a valid lock name"),
@@ -159,12 +159,12 @@ def test_repeated_request_returns_lock_status_after_key_eviction() -> None:
         ({"idempotency_key": None}, "idempotency key"),
     ],
 )
-def test_invalid_lock_request_is_refused(more: Mapping[str, Any], says: str) -> None:
+def test_invalid_lock_request_is_refused(more: Mapping[str, Any], message: str) -> None:
     registry, reply = run(EMPTY, take("a", **more))
 
     assert reply.refusal is not None
     assert reply.refusal.code is RefusalCode.INVALID
-    assert says in reply.refusal.detail
+    assert message in reply.refusal.detail
     assert len(reply.refusal.detail) < 200
     assert registry is EMPTY
 

@@ -43,7 +43,7 @@ def test_oldest_purges_are_evicted() -> None:
 
 
 @pytest.mark.parametrize(
-    "said",
+    "command",
     [
         purge(),
         purge(""),
@@ -58,8 +58,8 @@ def test_oldest_purges_are_evicted() -> None:
     ],
     ids=repr,
 )
-def test_invalid_purge_is_refused(said: PurgeCache) -> None:
-    assert refusal_code(Registry("g"), said) is RefusalCode.INVALID
+def test_invalid_purge_is_refused(command: PurgeCache) -> None:
+    assert refusal_code(Registry("g"), command) is RefusalCode.INVALID
 
 
 def test_tags_per_purge_are_limited() -> None:

@@ -389,21 +389,21 @@ def answer(number: int) -> RecordedResult:
     return RecordedResult(f"digest {number}", "changed", number)
 
 
-def answered(numbers: Iterable[int], answers: IdempotencyCache | None = None) -> IdempotencyCache:
-    answers = answers or IdempotencyCache()
+def answered(numbers: Iterable[int], results: IdempotencyCache | None = None) -> IdempotencyCache:
+    results = results or IdempotencyCache()
     for number in numbers:
-        answers = answers.with_result(f"k{number}", answer(number))
-    return answers
+        results = results.with_result(f"k{number}", answer(number))
+    return results
 
 
 def test_stored_responses_are_ordered_and_the_oldest_are_evicted() -> None:
     gone = UNUSED_MAX + 3  # By then every retained entry has been copied once.
-    answers = answered(range(RESULTS_MAX + gone))
+    results = answered(range(RESULTS_MAX + gone))
 
-    assert len(answers) == RESULTS_MAX
-    assert list(answers) == [f"k{number}" for number in range(gone, gone + RESULTS_MAX)]
-    assert answers[f"k{gone}"] == answer(gone)
-    assert f"k{gone - 1}" not in answers
+    assert len(results) == RESULTS_MAX
+    assert list(results) == [f"k{number}" for number in range(gone, gone + RESULTS_MAX)]
+    assert results[f"k{gone}"] == answer(gone)
+    assert f"k{gone - 1}" not in results
 
 
 def test_storing_a_response_does_not_change_earlier_registries() -> None:
@@ -434,11 +434,11 @@ def test_stored_responses_behave_the_same_after_serialization() -> None:
 
 def test_responses_can_be_serialized_while_others_are_added() -> None:
     """A thread switch can occur at any garbage collection."""
-    answers = IdempotencyCache()
+    results = IdempotencyCache()
     for number in range(2 * UNUSED_MAX):
-        answers = answers.with_result(str(number), RecordedResult("", "", number))
-    branch = answers.with_result("a", RecordedResult("", "", 0))
-    pieces, usual = answers.json_chunks(), gc.get_threshold()
+        results = results.with_result(str(number), RecordedResult("", "", number))
+    branch = results.with_result("a", RecordedResult("", "", 0))
+    pieces, usual = results.json_chunks(), gc.get_threshold()
     for _ in range(10):
         next(pieces)
 
@@ -449,7 +449,7 @@ def test_responses_can_be_serialized_while_others_are_added() -> None:
     gc.callbacks.append(resume)
     gc.set_threshold(50)
     try:
-        other = answers.with_result(
+        other = results.with_result(
             "b", RecordedResult("", "", 0)
         )  # A second sequence derived from that one.
     finally:

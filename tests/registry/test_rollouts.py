@@ -61,8 +61,8 @@ def offer(member: str = "a", **more: Any) -> ProposeRollout:
 
 def yes(registry: Registry, member: str, what: DeclaredBackends | None = None) -> VoteOnRollout:
     what = what or says(A, B)
-    told = what if member == "a" else None
-    return vote(registry, member, digest=what.digest(), declared=told)
+    reported = what if member == "a" else None
+    return vote(registry, member, digest=what.digest(), declared=reported)
 
 
 def vote(registry: Registry, member: str, **more: Any) -> VoteOnRollout:

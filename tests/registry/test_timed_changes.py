@@ -149,7 +149,7 @@ def test_permanent_change_survives_expiry_of_an_override(meanwhile: Any, state: 
 
 
 def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
-    said = of(with_backends(A, B))
+    description = of(with_backends(A, B))
     registry = apply_accepted(with_backends(A, B), patch(A, BackendFields(weight=3), duration_s=60.0))
     view = app(registry).last_applied
     assert view is not None
@@ -158,7 +158,7 @@ def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
     registry = apply_accepted(registry, first_file().__class__(**_file(before, after)))
 
     assert of(over(registry, AT + 60)).weight == 9
-    assert said.weight == 1
+    assert description.weight == 1
 
 
 def _file(before: Any, after: Any) -> dict[str, Any]:

@@ -132,8 +132,8 @@ def test_backend_keyed_by_address_cannot_have_another_address() -> None:
 
 
 def test_put_resets_omitted_fields_to_defaults() -> None:
-    said = BackendFields(weight=5, backup=True, labels={"rack": "7"})
-    registry = apply_accepted(with_backends(A), put(B, said))
+    fields = BackendFields(weight=5, backup=True, labels={"rack": "7"})
+    registry = apply_accepted(with_backends(A), put(B, fields))
 
     registry = apply_accepted(registry, put(B, BackendFields(weight=2)))
 
@@ -170,8 +170,8 @@ def test_patch_leaves_the_source() -> None:
 
 
 def test_patch_changes_only_the_given_fields() -> None:
-    said = BackendFields(weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING)
-    registry = apply_accepted(with_backends(A), put("blue", replace(said, address=B)))
+    fields = BackendFields(weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING)
+    registry = apply_accepted(with_backends(A), put("blue", replace(fields, address=B)))
 
     labels = {"rack": None, "row": "2"}
     registry, reply = run(registry, patch("blue", BackendFields(weight=0, labels=labels)))
@@ -364,10 +364,10 @@ def test_storing_a_response_creates_no_revision() -> None:
 
 def test_the_last_ten_thousand_keys_are_kept() -> None:
     registry = with_backends(A)
-    answer, answers = registry_with_answer(registry), registry.idempotency_results
+    result, results = registry_with_answer(registry), registry.idempotency_results
     for number in range(RESULTS_MAX):
-        answers = answers.with_result(f"/k{number}", answer)
-    registry = replace(registry, idempotency_results=answers)
+        results = results.with_result(f"/k{number}", result)
+    registry = replace(registry, idempotency_results=results)
 
     registry, _ = apply(registry, put(B, idempotency_key="new"))
 

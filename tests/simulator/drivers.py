@@ -127,13 +127,13 @@ class ReplicaHost:
         replica._stop()
         await tasks.close()
 
-    def _applied(self, news: Sequence[AppliedEntry]) -> None:
-        self._group.applied(news)
-        self._follow(news)
+    def _applied(self, entries: Sequence[AppliedEntry]) -> None:
+        self._group.applied(entries)
+        self._follow(entries)
 
-    def _follow(self, news: Sequence[AppliedEntry] = ()) -> None:
+    def _follow(self, entries: Sequence[AppliedEntry] = ()) -> None:
         if self.tasks is not None:
-            self.tasks.on_registry_change(news)
+            self.tasks.on_registry_change(entries)
 
 
 async def _no_changes() -> None:
@@ -242,11 +242,11 @@ class Group:
             raise ViolationError("one registry", "they differ")
         if self.broken:
             raise ViolationError("nobody stops", "; ".join(self.broken))
-        answers = {key.partition("/")[2]: each for key, each in registries[0].idempotency_results.items()}
+        results = {key.partition("/")[2]: each for key, each in registries[0].idempotency_results.items()}
         for key, revision in self.answered.items():
-            if key not in answers or answers[key].revision != revision:
+            if key not in results or results[key].revision != revision:
                 raise ViolationError("replies are truthful", f"{key} was done at {revision}")
-        if wrong := self.denied & set(answers):
+        if wrong := self.denied & set(results):
             raise ViolationError("replies are truthful", f"reported as not applied: {wrong}")
         sure, perhaps = self.granted
         if not sure <= registries[0].lease_generation <= sure + perhaps:
@@ -262,10 +262,10 @@ class Group:
         revisions = {replica.registry.revision for replica in replicas}
         return len(revisions) == 1 and any(replica.is_ready_leader for replica in replicas)
 
-    def applied(self, news: Sequence[AppliedEntry]) -> None:
+    def applied(self, entries: Sequence[AppliedEntry]) -> None:
         """Check that an expiry is legitimate when the first member applies it."""
         now = asyncio.get_running_loop().time()
-        for each in news:
+        for each in entries:
             if each.index <= self._expired_to or not isinstance(each.command, ExpireLeases):
                 continue
             self._expired_to = each.index

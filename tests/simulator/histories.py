@@ -61,8 +61,8 @@ class Call:
             Kind.APPEND: f"append {self.key}+{self.put}",
         }[self.kind]
         until = "never" if self.returned == NEVER else str(self.returned)
-        told = f"{self.value}@{self.revision}{'' if self.done else ' not done'}"
-        end = told if self.end is End.OK else self.end.value
+        result = f"{self.value}@{self.revision}{'' if self.done else ' not done'}"
+        end = result if self.end is End.OK else self.end.value
         return f"c{self.client}.{self.number} [{self.called}, {until}] {what}: {end}"
 
 

@@ -74,8 +74,8 @@ def founded(conf: ConfState, backends: int, *, shop: bool = False) -> Registry:
         number: Member(number, f"m{number}", address_of(number), number in conf.voters, never)
         for number in sorted(conf.members)
     }
-    said = tuple(FileBackend(f"10.9.0.{number}:80") for number in range(1, backends + 1))
-    command = ApplyFile(upstream=UPSTREAM, by=BY_SIMULATOR, at=0.0, previous=None, declared=said)
+    reported = tuple(FileBackend(f"10.9.0.{number}:80") for number in range(1, backends + 1))
+    command = ApplyFile(upstream=UPSTREAM, by=BY_SIMULATOR, at=0.0, previous=None, declared=reported)
     registry = apply(Registry(REGISTRY_ID, members=members), command)[0]
     more = replace(command, upstream=SHOP, declared=(FileBackend(SHOP_BACKEND),))
     return apply(registry, more)[0] if shop else registry
@@ -130,12 +130,12 @@ class Machine:
             # A duplicate. If it is older than the latest call, no client is waiting for it.
             return (client, last) if last.number == number else None
         kind, key = Kind(parts[2].decode()), parts[3].decode()
-        answer = self._do(number, kind, key, (int(parts[4]), int(parts[5])))
-        if answer.done:
-            self.effect = Effect(client, number, key, answer.value)
-        self.answers[client] = answer
-        self._mark(b"%d %d %d %d" % (client, number, answer.revision, answer.done))
-        return client, answer
+        result = self._do(number, kind, key, (int(parts[4]), int(parts[5])))
+        if result.done:
+            self.effect = Effect(client, number, key, result.value)
+        self.answers[client] = result
+        self._mark(b"%d %d %d %d" % (client, number, result.revision, result.done))
+        return client, result
 
     def _do(self, number: int, kind: Kind, key: str, args: tuple[int, int]) -> Answer:
         put, expected = args

@@ -420,8 +420,8 @@ class Member:
 
     def _apply_entry(self, entry: Entry) -> None:
         before = self.machine.registry
-        told, reply = self.machine.take(entry), self.machine.reply
-        effect = self.machine.effect if told is not None else None
+        result, reply = self.machine.take(entry), self.machine.reply
+        effect = self.machine.effect if result is not None else None
         invariants = self._world.invariants
         invariants.applied(self.shadow, entry, self.machine.mark)
         invariants.registered(self.shadow, self.machine.registry)
@@ -442,9 +442,9 @@ class Member:
         elif isinstance(asked.client, LeasedBackend | Holder):
             assert reply is not None
             asked.client.replied(asked.attempt, reply)
-        elif told is not None and told[1].number == asked.number:
-            answer = told[1]
-            asked.client.answered(asked.attempt, answer.done, answer.value, answer.revision)
+        elif result is not None and result[1].number == asked.number:
+            response = result[1]
+            asked.client.answered(asked.attempt, response.done, response.value, response.revision)
 
     # --- Snapshots ----------------------------------------------------------------------------
 
@@ -555,12 +555,12 @@ class Member:
         if placed.index > self.shadow.applied:
             self._placed[placed.index] = (placed.term, asked)
             return
-        answer = None
+        result = None
         if isinstance(asked.client, Client):
-            answer = self.machine.answers.get(asked.client.number)
-        if answer is not None and answer.number == asked.number:
+            result = self.machine.answers.get(asked.client.number)
+        if result is not None and result.number == asked.number:
             assert isinstance(asked.client, Client)
-            asked.client.answered(asked.attempt, answer.done, answer.value, answer.revision)
+            asked.client.answered(asked.attempt, result.done, result.value, result.revision)
         else:
             asked.client.refused(asked.attempt, CallFailure.UNKNOWN_OUTCOME)
 

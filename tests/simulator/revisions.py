@@ -45,11 +45,11 @@ def _check_effects(calls: dict[tuple[int, int], Call], effects: Sequence[Effect]
 
 def _check_real_time(history: History) -> Iterator[str]:
     """A call's revision is not below that of any call which had returned before it was made."""
-    answered = [call for call in history.calls if call.end is End.OK]
-    by_return = sorted(answered, key=lambda call: call.returned)
+    completed = [call for call in history.calls if call.end is End.OK]
+    by_return = sorted(completed, key=lambda call: call.returned)
     newest: Call | None = None
     position = 0
-    for call in sorted(answered, key=lambda call: call.called):
+    for call in sorted(completed, key=lambda call: call.called):
         while by_return[position].returned < call.called:
             before = by_return[position]
             if newest is None or before.revision > newest.revision:

@@ -51,8 +51,8 @@ CONFIRM_SECONDS = 8.0
 
 
 def _saying(numbers: tuple[int, ...], weight: int) -> DeclaredBackends:
-    said = tuple(FileBackend(f"10.8.0.{number}:80", weight=weight) for number in numbers)
-    return DeclaredBackends({"app": None, SHOP: said})
+    backends = tuple(FileBackend(f"10.8.0.{number}:80", weight=weight) for number in numbers)
+    return DeclaredBackends({"app": None, SHOP: backends})
 
 
 SAYS = (_saying((1, 2), 3), _saying((2, 3), 5))
@@ -106,8 +106,8 @@ class Voter:
         name = f"m{self._member.number}"
         if not no:
             self._world.rollouts.agreed[voting.id].add(name)
-        says = SAYS[voting.id % 2]
-        more: dict[str, Any] = {"rejection": no, "digest": says.digest(), "declared": says}
+        backends = SAYS[voting.id % 2]
+        more: dict[str, Any] = {"rejection": no, "digest": backends.digest(), "declared": backends}
         return VoteOnRollout(rollout=voting.id, by=Actor(member=name), at=0.0, **more)
 
     def _expire(self, registry: Registry) -> None:

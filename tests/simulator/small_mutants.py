@@ -78,9 +78,9 @@ def a_tail_that_differs_is_not_acknowledged() -> None:
     theirs = tuple(Entry(index, 1 + (index > 3), EntryKind.NORMAL, b"") for index in range(2, 6))
     node.step(Message(MessageType.APPEND, 1, 2, 2, log_index=1, log_term=1, entries=theirs))
 
-    [answer] = carry_out(node, log)[0]
+    [reply] = carry_out(node, log)[0]
 
-    assert log.term(answer.log_index) == (1 if answer.log_index <= 3 else 2)
+    assert log.term(reply.log_index) == (1 if reply.log_index <= 3 else 2)
 
 
 def what_is_applied_already_may_have_been_done() -> None:
@@ -89,9 +89,9 @@ def what_is_applied_already_may_have_been_done() -> None:
     async def work() -> None:
         pending = PendingProposals()
         ctx = pending.new_request_id()
-        answer = pending.add_proposal(ctx)
+        reply = pending.add_proposal(ctx)
         pending.record_position(ProposalPosition(ctx, 5, 1), 7)
-        assert await answer is AttemptOutcome.UNKNOWN
+        assert await reply is AttemptOutcome.UNKNOWN
 
     asyncio.run(work())
 

@@ -78,13 +78,13 @@ def check(
     calls: Sequence[Call], start: Value, step: Step = step_key, steps_max: int = STEPS_MAX
 ) -> CheckResult:
     """Check whether the calls on one key with initial value `start` are linearizable."""
-    head, answered = _link(calls)
+    head, completed = _link(calls)
     taken, state = 0, start
     reached = {(taken, state)}
     stack: list[tuple[_Event, Value]] = []
     event = head.after
     for _ in range(steps_max):
-        if not answered:
+        if not completed:
             return CheckResult.LINEARIZABLE
         if event is not None and event.call is not None:
             fits, after = step(state, event.call)
@@ -95,7 +95,7 @@ def check(
                 event.unlink()
                 if event.returns is not None:
                     event.returns.unlink()
-                    answered -= 1
+                    completed -= 1
                 event = head.after
             else:
                 event = event.after
@@ -107,7 +107,7 @@ def check(
         taken &= ~event.bit
         if event.returns is not None:
             event.returns.relink()
-            answered += 1
+            completed += 1
         event.relink()
         event = event.after
     return CheckResult.UNKNOWN
@@ -116,7 +116,7 @@ def check(
 def _link(calls: Sequence[Call]) -> tuple[_Event, int]:
     """Return the head of the event list and the number of calls with a response."""
     events: list[tuple[int, int, _Event]] = []
-    answered = 0
+    completed = 0
     for number, call in enumerate(calls):
         if call.end is End.FAILED or (call.kind is Kind.READ and call.end is not End.OK):
             continue  # The call had no effect and observed nothing.
@@ -127,10 +127,10 @@ def _link(calls: Sequence[Call]) -> tuple[_Event, int]:
             made.returns = _Event(None, 0)
             # At equal times, invocations sort before returns, so that the calls are concurrent.
             events.append((call.returned, 1, made.returns))
-            answered += 1
+            completed += 1
     events.sort(key=lambda event: event[:2])
     head = last = _Event(None, 0)
     for _, _, event in events:
         last.after, event.before = event, last
         last = event
-    return head, answered
+    return head, completed

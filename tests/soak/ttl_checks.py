@@ -118,16 +118,16 @@ class FailoverClient(threading.Thread):
         fields = {"Content-Type": "application/json", "Idempotency-Key": uuid.uuid4().hex}
         try:
             connection.request(method, path, json.dumps(body or {}), fields)
-            answer = connection.getresponse()
-            said = json.loads(answer.read())
+            response = connection.getresponse()
+            result = json.loads(response.read())
         except (OSError, http.client.HTTPException, ValueError):
             self._at = self.rng.choice(self._admin_endpoints)
             return None
         finally:
             connection.close()
-        if answer.status >= 500:
+        if response.status >= 500:
             self._at = self.rng.choice(self._admin_endpoints)
-        return said if answer.status in (200, 201) else None
+        return result if response.status in (200, 201) else None
 
 
 class LeasedBackend(FailoverClient):
@@ -153,21 +153,21 @@ class LeasedBackend(FailoverClient):
                 self.over.wait(self.rng.uniform(*DEAD_SECONDS))
 
     def _register(self) -> bool:
-        asked = time.monotonic()
-        said = self.ask("PUT", self._path, {"ttl": f"{TTL:g}s", "state": "disabled"})
-        if said is not None:
+        sent_at = time.monotonic()
+        result = self.ask("PUT", self._path, {"ttl": f"{TTL:g}s", "state": "disabled"})
+        if result is not None:
             self.counts["leases"] += 1
-            self.leases.append(Lease(f"{UPSTREAM}/{self._key}", said["revision"], asked + TTL))
-        return said is not None
+            self.leases.append(Lease(f"{UPSTREAM}/{self._key}", result["revision"], sent_at + TTL))
+        return result is not None
 
     def _renew(self) -> bool:
         """Renew the lease, retrying while it is valid. Return False if it has expired."""
         lease = self.leases[-1]
         while time.monotonic() < lease.until and not self.over.is_set():
-            asked = time.monotonic()
+            sent_at = time.monotonic()
             if self.ask("POST", f"{self._path}/renew") is not None:
                 self.counts["renewals of leases"] += 1
-                lease.until = asked + TTL
+                lease.until = sent_at + TTL
                 return True
             self.over.wait(0.2)
         return False
@@ -185,11 +185,11 @@ class Holder(FailoverClient):
             lock = self.rng.choice(LOCKS)
             body = {"owner": self.name, "ttl": f"{TTL:g}s"}
             path = f"/v1/locks/{lock}"
-            said = self.ask("PUT", f"{path}?wait={WAIT_SECONDS}s", body, WAIT_SECONDS + TTL)
-            if said is None:
+            result = self.ask("PUT", f"{path}?wait={WAIT_SECONDS}s", body, WAIT_SECONDS + TTL)
+            if result is None:
                 self.over.wait(0.2)
                 continue
-            self._keep(lock, path, said["token"])
+            self._keep(lock, path, result["token"])
             self.over.wait(self.rng.uniform(0.0, 2.0))
 
     def _keep(self, lock: str, path: str, token: int) -> None:
@@ -210,7 +210,7 @@ class Holder(FailoverClient):
 
     def _renewed(self, path: str, token: int, until: float) -> float:
         """Renew a lock and return the time until which it is guaranteed."""
-        asked = time.monotonic()
+        sent_at = time.monotonic()
         if self.ask("PUT", path, {"token": token}, TTL / 3) is None:
             return until
-        return asked + TTL
+        return sent_at + TTL

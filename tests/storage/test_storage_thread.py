@@ -95,8 +95,8 @@ def write(seq: int) -> PersistRequest:
 
 def large(seq: int) -> PersistRequest:
     """Return a write so large that a segment holds only a few."""
-    said = entry(seq, data=b"x" * 1_000)
-    return PersistRequest(seq, HardState(1, 7, seq - 1), (said,), None, True, ())
+    large_entry = entry(seq, data=b"x" * 1_000)
+    return PersistRequest(seq, HardState(1, 7, seq - 1), (large_entry,), None, True, ())
 
 
 def test_writes_that_queue_up_share_one_sync() -> None:
@@ -135,8 +135,8 @@ def test_disk_stall_and_recovery_are_each_logged_once(
         until(lambda: not thread.is_hung, "it answers")
         thread.log_disk_state()
 
-    said = [record.getMessage() for record in caplog.records]
-    assert ["has not responded" in each for each in said] == [True, False]
+    messages = [record.getMessage() for record in caplog.records]
+    assert ["has not responded" in each for each in messages] == [True, False]
 
 
 def test_log_survives_file_descriptor_exhaustion(
@@ -297,33 +297,33 @@ def test_closing_finishes_what_was_submitted() -> None:
 
 def test_snapshot_on_a_full_disk_fails_and_writes_continue() -> None:
     disk, loop = fake_disk(), Loop()
-    told: list[bool] = []
+    notifications: list[bool] = []
     with storing(disk, loop) as thread:
         thread.submit(write(1))
         loop.run_until(lambda: loop.synced == [1])
         disk.capacity = disk.used
-        thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"state"), told.append)
-        thread.put_snapshot(Snapshot(SnapMeta(9, 1, CONF), b"state"), told.append)
-        loop.run_until(lambda: len(told) == 2)
+        thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"state"), notifications.append)
+        thread.put_snapshot(Snapshot(SnapMeta(9, 1, CONF), b"state"), notifications.append)
+        loop.run_until(lambda: len(notifications) == 2)
         thread.submit(write(2))
         loop.run_until(lambda: loop.synced == [1, 2])
 
-    assert told == [False, False]
+    assert notifications == [False, False]
     assert read_back(disk).snapshot.index == 0
 
 
 def test_snapshot_may_use_the_reserve_if_space_for_votes_remains() -> None:
     disk, loop = fake_disk(), Loop()
-    told: list[bool] = []
+    notifications: list[bool] = []
     sizes = PreallocSizes(segment=8 << 10, reserve=32 << 10)
     with storing(disk, loop, sizes) as thread:
         thread.submit(write(1))
         loop.run_until(lambda: loop.synced == [1])
         disk.capacity = disk.used
-        thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"s" * (20 << 10)), told.append)
-        loop.run_until(lambda: told == [False])  # It would leave no space for votes.
-        thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"s" * (10 << 10)), told.append)
-        loop.run_until(lambda: told == [False, True])
+        thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"s" * (20 << 10)), notifications.append)
+        loop.run_until(lambda: notifications == [False])  # It would leave no space for votes.
+        thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"s" * (10 << 10)), notifications.append)
+        loop.run_until(lambda: notifications == [False, True])
         thread.submit(write(2))
         loop.run_until(lambda: loop.synced == [1, 2])
 
@@ -332,11 +332,11 @@ def test_snapshot_may_use_the_reserve_if_space_for_votes_remains() -> None:
 
 def test_received_snapshot_is_stored() -> None:
     disk, loop = fake_disk(), Loop()
-    told: list[bool] = []
+    notifications: list[bool] = []
     meta = SnapMeta(9, 2, CONF)
     with storing(disk, loop) as thread:
-        thread.put_snapshot(Snapshot(meta, b"sent"), told.append)
-        loop.run_until(lambda: told == [True])
+        thread.put_snapshot(Snapshot(meta, b"sent"), notifications.append)
+        loop.run_until(lambda: notifications == [True])
         thread.submit(PersistRequest(1, HardState(2, 0, 9), (), meta, True, ()))
         loop.run_until(lambda: loop.synced == [1])
 
@@ -348,15 +348,15 @@ def test_write_on_a_full_disk_waits_for_space() -> None:
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         disk.capacity = disk.used
-        told = fill_up(thread, loop)
+        notifications = fill_up(thread, loop)
         assert not thread.is_hung
         disk.capacity = None
-        loop.run_until(lambda: len(loop.synced) == told + 1)
+        loop.run_until(lambda: len(loop.synced) == notifications + 1)
         assert not thread.waiting_for_space
 
-    assert loop.synced == list(range(1, told + 2))
+    assert loop.synced == list(range(1, notifications + 2))
     assert not loop.failed
-    assert len(read_log(disk, PATH).recovered.entries) == told + 1
+    assert len(read_log(disk, PATH).recovered.entries) == notifications + 1
 
 
 def fill_up(thread: StorageThread, loop: Loop) -> int:
@@ -375,12 +375,12 @@ def test_a_snapshot_frees_space_for_a_write_that_waits_for_it() -> None:
     marked: list[bool] = []
     with storing(disk, loop) as thread:
         disk.capacity = disk.used
-        told = fill_up(thread, loop)
+        notifications = fill_up(thread, loop)
         disk.capacity += 1_000  # Enough for a small file, and not for a segment.
-        thread.save_snapshot(Snapshot(SnapMeta(told, 1, CONF), b"state"), marked.append)
+        thread.save_snapshot(Snapshot(SnapMeta(notifications, 1, CONF), b"state"), marked.append)
         loop.run_until(lambda: bool(marked))
-        thread.compact(told)
-        loop.run_until(lambda: synced_all(loop, told + 1))
+        thread.compact(notifications)
+        loop.run_until(lambda: synced_all(loop, notifications + 1))
 
     assert marked == [True]
 
@@ -393,8 +393,8 @@ def test_write_waiting_for_space_does_not_block_the_rest_of_its_batch() -> None:
         thread.submit(write(1))
         assert gate.reached.wait(WAIT_TIMEOUT_S)
         disk.capacity = disk.used
-        said = entry(2, data=b"x" * 100_000)
-        thread.submit(PersistRequest(2, HardState(1, 7, 1), (said,), None, True, ()))
+        large_entry = entry(2, data=b"x" * 100_000)
+        thread.submit(PersistRequest(2, HardState(1, 7, 1), (large_entry,), None, True, ()))
         closing = threading.Thread(target=thread.close)
         closing.start()
         until(lambda: thread.queued == 2, "the end is queued, too")
@@ -412,9 +412,9 @@ def test_closing_does_not_wait_for_room() -> None:
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         disk.capacity = disk.used
-        told = fill_up(thread, loop)
+        notifications = fill_up(thread, loop)
 
-    assert len(read_log(disk, PATH).recovered.entries) == told
+    assert len(read_log(disk, PATH).recovered.entries) == notifications
     assert not loop.failed
 
 

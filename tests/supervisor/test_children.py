@@ -123,11 +123,11 @@ from importlib import metadata
 metadata.distributions = lambda: print("looks") or ()
 import lb.config.schema
 """
-    said = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", text], env=child_environment(), capture_output=True, text=True, check=True
     )
 
-    assert said.stdout == ""
+    assert result.stdout == ""
 
 
 def test_a_system_call_that_a_filter_refuses_is_named() -> None:
@@ -139,10 +139,10 @@ def test_a_system_call_that_a_filter_refuses_is_named() -> None:
         from lb.supervisor import run
         raise SystemExit(run("lb.toml"))
     """
-    said = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", filtered], capture_output=True, text=True, timeout=60, check=False
     )
-    assert said.returncode == StartError.exit_status
-    assert "memfd_create: Operation not permitted" in said.stderr
-    assert "SystemCallFilter" in said.stderr
-    assert "Traceback" not in said.stderr
+    assert result.returncode == StartError.exit_status
+    assert "memfd_create: Operation not permitted" in result.stderr
+    assert "SystemCallFilter" in result.stderr
+    assert "Traceback" not in result.stderr

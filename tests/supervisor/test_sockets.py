@@ -97,10 +97,10 @@ def test_a_port_that_another_daemon_would_share_is_refused() -> None:
     first, second = ListenSockets(slots=2), ListenSockets(slots=2)
     bound(first, address)
     other = f"127.0.0.1:{free_port()}"
-    with pytest.raises(StartError, match=f"cannot listen on {address}: another program") as told:
+    with pytest.raises(StartError, match=f"cannot listen on {address}: another program") as reported:
         bound(second, other, address, retry_s=0.2)
-    assert told.value.exit_status == 7
-    assert "ss -tanp" in told.value.hint
+    assert reported.value.exit_status == 7
+    assert "ss -tanp" in reported.value.hint
     assert second.bound == {}  # All or nothing.
     first.close()
 
@@ -128,9 +128,9 @@ def test_port_conflict_hint_includes_established_connections() -> None:
         socket.create_connection(server.getsockname()) as client,
     ):
         port = client.getsockname()[1]
-        with pytest.raises(StartError, match="another program is using that port") as told:
+        with pytest.raises(StartError, match="another program is using that port") as reported:
             bound(ListenSockets(), f"127.0.0.1:{port}", retry_s=0)
-    assert f"`ss -tanp 'sport = :{port}'`" in told.value.hint
+    assert f"`ss -tanp 'sport = :{port}'`" in reported.value.hint
 
 
 async def test_a_predecessor_that_is_just_ending_is_waited_for() -> None:
@@ -202,7 +202,7 @@ def without_directory(path: Path) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize(
-    ("obstacle", "told"),
+    ("obstacle", "reported"),
     [
         (occupied, "another program is listening on that socket"),
         (plain_file, "not a socket"),
@@ -210,18 +210,18 @@ def without_directory(path: Path) -> Callable[[], None]:
     ],
 )
 def test_unix_socket_bind_error_names_the_cause(
-    obstacle: Callable[[Path], Callable[[], None]], told: str, tmp_path: Path
+    obstacle: Callable[[Path], Callable[[], None]], reported: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "run" / "app.sock"
     path.parent.mkdir()
     undo = obstacle(path)
-    with pytest.raises(StartError, match=told):
+    with pytest.raises(StartError, match=reported):
         bound(ListenSockets(), f"unix:{path}", retry_s=0)
     undo()
 
 
 def test_non_local_address_is_reported() -> None:
     for address, version in (("192.0.2.1:8080", 4), ("[2001:db8::1]:8080", 6)):
-        with pytest.raises(StartError, match="does not have that address") as told:
+        with pytest.raises(StartError, match="does not have that address") as reported:
             bound(ListenSockets(), address, retry_s=0)
-        assert f"net.ipv{version}.ip_nonlocal_bind=1" in told.value.hint
+        assert f"net.ipv{version}.ip_nonlocal_bind=1" in reported.value.hint

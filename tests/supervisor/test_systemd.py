@@ -39,10 +39,10 @@ def test_manager_is_detected_from_the_environment(
 )
 def test_manager_is_detected_from_the_parent_process_name(tmp_path: Path, name: str, watched: bool) -> None:
     # This is set by a process other than the parent.
-    said_by_podman = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'
-    ask = f"from lb.supervisor import systemd; print(systemd.is_under_process_manager({said_by_podman}))"
+    podman_output = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'
+    ask = f"from lb.supervisor import systemd; print(systemd.is_under_process_manager({podman_output}))"
     parent = tmp_path / name
     parent.write_text(f"#!/bin/sh\n'{sys.executable}' -c '{ask}'\nexit\n")
     parent.chmod(0o755)
-    said = subprocess.run([parent], stdout=subprocess.PIPE, check=True).stdout
-    assert said == f"{watched}\n".encode()
+    result = subprocess.run([parent], stdout=subprocess.PIPE, check=True).stdout
+    assert result == f"{watched}\n".encode()

@@ -31,8 +31,8 @@ def line_of(format_: str = "json", redact: tuple[str, ...] = (), **changes: Any)
 
 def test_lnav_format_lists_every_field() -> None:
     file = Path(__file__).parents[2] / "conf" / "lnav" / "accord.json"
-    said = json.loads(file.read_text())["accord_log"]
-    assert {said["timestamp-field"], *said["value"]} == set(JSON_FIELDS)
+    log_format = json.loads(file.read_text())["accord_log"]
+    assert {log_format["timestamp-field"], *log_format["value"]} == set(JSON_FIELDS)
 
 
 def test_plugin_field_appears_only_if_a_plugin_responded() -> None:

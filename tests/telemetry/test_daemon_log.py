@@ -189,8 +189,8 @@ def test_stalled_reader_drops_lines_without_blocking_and_gets_a_notice(
     handler.close()
     os.close(reader)
     # There may be several notices, because the pipe may have had some room in between.
-    told = sum(map(int, re.findall(rb"(\d+) log lines were dropped", received)))
-    assert 0 < told <= number
+    reported = sum(map(int, re.findall(rb"(\d+) log lines were dropped", received)))
+    assert 0 < reported <= number
     for line in received[: received.rindex(b"\n")].splitlines():
         assert re.match(rb"\d{4}-\d\d-\d\dT\S+Z (info|warning) worker 1\[\d+\]: \d+ ", line)
 

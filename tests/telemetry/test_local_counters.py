@@ -29,11 +29,11 @@ def test_each_response_is_counted_once_by_status_class_and_duration(
     )
     base = meters.histogram("lb_backend_first_byte_seconds", **labels)
     tally = BufferedResponseStats(meters, slots, base)
-    for answers in ticks:
-        for kind, seconds in answers:
+    for tick in ticks:
+        for kind, seconds in tick:
             tally.add(kind, seconds)
         meters.flush()
-    kinds = Counter(kind for answers in ticks for kind, _ in answers)
-    times = Counter(bisect_left(BOUNDS, seconds) for answers in ticks for _, seconds in answers)
+    kinds = Counter(kind for tick in ticks for kind, _ in tick)
+    times = Counter(bisect_left(BOUNDS, seconds) for tick in ticks for _, seconds in tick)
     assert {kind: meters.view[slots[kind]] for kind in (2, 3, 4)} == {kind: kinds[kind] for kind in (2, 3, 4)}
     assert [meters.view[base + at] for at in range(SUM)] == [times[at] for at in range(SUM)]

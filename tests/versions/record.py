@@ -110,8 +110,8 @@ def seen_by(one: Daemon) -> dict[str, Any]:
 def write_everything(one: Daemon) -> None:
     """Create one object of each kind on an instance."""
 
-    def done(answer: HttpResponse) -> None:
-        assert answer.status < 300, answer.text
+    def done(response: HttpResponse) -> None:
+        assert response.status < 300, response.text
 
     backends = "/v1/upstreams/app/backends"
     more = {"weight": 5, "labels": {"zone": "b"}, "backup": True}

@@ -53,8 +53,8 @@ def counting_script(*fields: bytes, status: bytes = b"200 OK") -> Callable[[Conn
     return script
 
 
-def body(answer: bytes) -> bytes:
-    return answer.partition(b"\r\n\r\n")[2]
+def body(reply: bytes) -> bytes:
+    return reply.partition(b"\r\n\r\n")[2]
 
 
 def age_cache(proxy: Proxy, seconds: float = 3600.0) -> None:

@@ -86,8 +86,8 @@ class FeatureHandler(BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def _report(self, body: bytes) -> bytes:
-        said = {"method": self.command, "target": self.path, "fields": dict(self.headers.items())}
-        return json.dumps(said | {"size": len(body)}).encode()
+        echoed = {"method": self.command, "target": self.path, "fields": dict(self.headers.items())}
+        return json.dumps(echoed | {"size": len(body)}).encode()
 
     def _range(self) -> None:
         asked = self.headers.get("Range", "")

@@ -78,8 +78,8 @@ class Http1Client:
 
     def wait(self, _: int = 0) -> StreamResponse:
         """Read until the response ends or the connection closes."""
-        answer = self._answer
-        while not answer.ended:
+        handler = self._answer
+        while not handler.ended:
             try:
                 event = self.h11.next_event()
             except h11.RemoteProtocolError:  # The response was truncated.
@@ -88,19 +88,19 @@ class Http1Client:
                 case h11.NEED_DATA:
                     self._read()
                 case h11.InformationalResponse():
-                    answer.interim.append(event.status_code)
+                    handler.interim.append(event.status_code)
                 case h11.Response():
-                    answer.record_headers(event.status_code, list(event.headers))
+                    handler.record_headers(event.status_code, list(event.headers))
                 case h11.Data():
-                    answer.body += event.data
+                    handler.body += event.data
                 case h11.EndOfMessage():
-                    answer.trailers = dict(event.headers)
-                    answer.ended = True
+                    handler.trailers = dict(event.headers)
+                    handler.ended = True
                 case _:
                     break
         if self.h11.states == {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
             self.h11.start_next_cycle()
-        return answer
+        return handler
 
     def ask(
         self, path: bytes = b"/", *more: Field, method: bytes = b"GET", body: bytes | None = None
@@ -187,7 +187,7 @@ class Http1Backend:
         self._h11 = h11.Connection(h11.SERVER)
 
     def serve(self, handle: Handler, *, early: bool) -> None:
-        asked: ReceivedRequest | None = None
+        request: ReceivedRequest | None = None
         while True:
             try:
                 event = self._h11.next_event()
@@ -197,14 +197,14 @@ class Http1Backend:
                 case h11.NEED_DATA:
                     self._h11.receive_data(self._connection.sock.recv(PIECE))
                 case h11.Request():
-                    asked = ReceivedRequest(event.method, event.target, list(event.headers), self)
+                    request = ReceivedRequest(event.method, event.target, list(event.headers), self)
                     if early:
-                        handle(asked)
-                case h11.Data() if asked:
-                    asked.body += event.data
-                case h11.EndOfMessage() if asked:
+                        handle(request)
+                case h11.Data() if request:
+                    request.body += event.data
+                case h11.EndOfMessage() if request:
                     if not early:
-                        handle(asked)
+                        handle(request)
                     if self._h11.our_state is not h11.DONE:
                         return
                     self._h11.start_next_cycle()
@@ -370,12 +370,12 @@ class ProtocolPair:
         **more: Any,
     ) -> Iterator[ProxySetup]:
         """Run a backend that calls `handle` for each request, behind a proxy."""
-        asked: list[ReceivedRequest] = []
+        requests: list[ReceivedRequest] = []
         with (
-            self.origin(handle, asked, early=early) as origin,
+            self.origin(handle, requests, early=early) as origin,
             Proxy([origin], upstream=self.upstream(upstream), **more) as proxy,
         ):
-            yield ProxySetup(proxy, origin, self, asked)
+            yield ProxySetup(proxy, origin, self, requests)
 
 
 pairs = pytest.mark.parametrize(

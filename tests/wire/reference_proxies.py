@@ -205,12 +205,12 @@ def talking(port: int, origin: Origin) -> Talk:
     def talk(raw_bytes: bytes) -> tuple[bytes, list[bytes]]:
         take(origin)
         with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as sock:
-            answer = b""
+            reply = b""
             with suppress(ConnectionResetError, BrokenPipeError):
                 sock.sendall(raw_bytes)
             with suppress(ConnectionResetError):
                 while piece := sock.recv(65536):
-                    answer += piece
-        return answer, take(origin)
+                    reply += piece
+        return reply, take(origin)
 
     return talk

@@ -20,7 +20,7 @@ def ask(proxy: Proxy, method: bytes = b"GET") -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("answer", "method", "size"),
+    ("reply", "method", "size"),
     [
         (response(b"hello"), b"GET", 5),
         (response(b"x" * 300_000), b"GET", 300_000),
@@ -31,10 +31,10 @@ def ask(proxy: Proxy, method: bytes = b"GET") -> bytes:
     ids=["short", "long", "chunked", "head", "a proxy error"],
 )
 def test_combined_format_logs_the_body_size(
-    tmp_path: Path, answer: bytes, method: bytes, size: int | None
+    tmp_path: Path, reply: bytes, method: bytes, size: int | None
 ) -> None:
     path = tmp_path / "access.log"
-    script = response_script(answer) if answer else lambda *_: None
+    script = response_script(reply) if reply else lambda *_: None
     with Origin(script) as origin, Proxy([origin]) as proxy:
         proxy.install(replace(proxy._plans, access_log=AccessLog(str(path), "combined")))
         got = ask(proxy, method)

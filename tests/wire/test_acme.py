@@ -33,9 +33,9 @@ def test_only_challenges_for_acme_hosts_are_handled(
             config.acme_hosts, config.acme_thumbprint = frozenset({"a.example"}), "print"
 
         proxy.call(order)
-        answer = proxy.talk(
+        reply = proxy.talk(
             b"%b /.well-known/acme-challenge/%b HTTP/1.1\r\nHost: %b\r\n"
             b"Content-Length: 0\r\nConnection: close\r\n\r\n" % (method, path, host)
         )
-        assert answer.endswith(b"\r\n\r\n" + (TOKEN + b".print" if ours else b"its own"))
+        assert reply.endswith(b"\r\n\r\n" + (TOKEN + b".print" if ours else b"its own"))
         assert len(origin.requests) == (not ours)

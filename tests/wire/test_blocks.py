@@ -19,9 +19,9 @@ def test_blocked_client_gets_403_until_the_block_expires() -> None:
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200 ")
 
         proxy.call(lambda: config.set_blocklist({HERE: time.time() + 3600, "192.0.2.1": 1.0}))
-        answer = proxy.talk(GET_CLOSE)
-        assert answer.startswith(b"HTTP/1.1 403 ")
-        assert b"temporarily blocked" in answer
+        reply = proxy.talk(GET_CLOSE)
+        assert reply.startswith(b"HTTP/1.1 403 ")
+        assert b"temporarily blocked" in reply
         assert proxy.talk(GET_CLOSE.replace(b"/ H", b"/-/ready H")).startswith(b"HTTP/1.1 200 ")
         assert len(origin.requests) == 1
 

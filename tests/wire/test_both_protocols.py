@@ -35,11 +35,11 @@ def test_request_and_response_are_forwarded(ends: ProtocolPair) -> None:
         asked.respond(b"hello", (b"x-y", b"1"))
 
     with ends.run_proxy(handle) as between, between.client() as client:
-        answer = client.ask(b"/a%2fb?x=1", (b"x-a", b"1"))
+        response = client.ask(b"/a%2fb?x=1", (b"x-a", b"1"))
 
-    assert (answer.status, answer.body, answer.ended) == (200, b"hello", True)
-    assert (answer.fields[b"x-y"], answer.fields[b"content-length"]) == (b"1", b"5")
-    assert b"date" in answer.fields
+    assert (response.status, response.body, response.ended) == (200, b"hello", True)
+    assert (response.fields[b"x-y"], response.fields[b"content-length"]) == (b"1", b"5")
+    assert b"date" in response.fields
     [asked] = between.asked
     assert (asked.method, asked.path, asked.body) == (b"GET", b"/a%2fb?x=1", b"")
     assert (asked.all(b"host"), asked.all(b"x-a")) == ([b"a.example"], [b"1"])
@@ -50,33 +50,33 @@ def test_client_supplied_forwarding_headers_are_replaced(ends: ProtocolPair) -> 
     with ends.run_proxy() as between, between.client() as client:
         client.ask(b"/", *lies, (b"proxy", b"http://6.6.6.6"), (b"x-forwarded-proto", b"https"))
 
-    [asked] = between.asked
-    assert asked.all(b"x-forwarded-for") == asked.all(b"x-real-ip") == [b"127.0.0.1"]
-    assert asked.all(b"x-forwarded-proto") == [b"http"]
-    assert asked.all(b"forwarded") == asked.all(b"proxy") == []
-    assert len(asked.all(b"x-request-id")[0]) == 32
-    assert asked.all(b"via")[0].endswith(b" lb-00000000")
+    [request] = between.asked
+    assert request.all(b"x-forwarded-for") == request.all(b"x-real-ip") == [b"127.0.0.1"]
+    assert request.all(b"x-forwarded-proto") == [b"http"]
+    assert request.all(b"forwarded") == request.all(b"proxy") == []
+    assert len(request.all(b"x-request-id")[0]) == 32
+    assert request.all(b"via")[0].endswith(b" lb-00000000")
 
 
 def test_repeated_headers_stay_separate_and_in_order(ends: ProtocolPair) -> None:
     cookies = [(b"set-cookie", b"a=1"), (b"x-y", b"1"), (b"set-cookie", b"b=2; Path=/")]
     with ends.run_proxy(lambda asked: asked.respond(b"", *cookies)) as between, between.client() as client:
-        answer = client.ask(b"/", (b"x-a", b"1"), (b"x-b", b"2"), (b"x-a", b"3"))
+        response = client.ask(b"/", (b"x-a", b"1"), (b"x-b", b"2"), (b"x-a", b"3"))
 
-    assert [each for each in answer.lines if each in cookies] == cookies
+    assert [each for each in response.lines if each in cookies] == cookies
     assert between.asked[0].all(b"x-a") == [b"1", b"3"]
 
 
-@pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
+@pytest.mark.parametrize("has_length", [True, False], ids=["length", "no length"])
 @pytest.mark.parametrize("body", [b"", b"x", BIG], ids=len)
-def test_uploads(ends: ProtocolPair, body: bytes, told: bool) -> None:
+def test_uploads(ends: ProtocolPair, body: bytes, has_length: bool) -> None:
     with ends.run_proxy() as between, between.client() as client:
         for _ in range(2):
-            more = [length(body)] if told else []
+            more = [length(body)] if has_length else []
             assert client.ask(b"/", *more, method=b"POST", body=body).body == b"ok"
 
     assert [each.body == body for each in between.asked] == [True, True]
-    assert not told or between.asked[0].all(b"content-length") == [b"%d" % len(body)]
+    assert not has_length or between.asked[0].all(b"content-length") == [b"%d" % len(body)]
 
 
 def test_host_header_setting_replaces_the_host(ends: ProtocolPair) -> None:
@@ -91,18 +91,18 @@ def test_host_header_setting_replaces_the_host(ends: ProtocolPair) -> None:
 # --- Responses ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
+@pytest.mark.parametrize("has_length", [True, False], ids=["length", "no length"])
 @pytest.mark.parametrize("body", [b"", b"x", BIG], ids=len)
-def test_downloads(ends: ProtocolPair, body: bytes, told: bool) -> None:
+def test_downloads(ends: ProtocolPair, body: bytes, has_length: bool) -> None:
     def handle(asked: ReceivedRequest) -> None:
-        asked.begin(200, *([length(body)] if told else []))
+        asked.begin(200, *([length(body)] if has_length else []))
         asked.write(body)
         asked.finish()
 
     with ends.run_proxy(handle) as between, between.client() as client:
-        answers = [client.ask() for _ in range(2)]
+        responses = [client.ask() for _ in range(2)]
 
-    assert [(each.body == body, each.ended) for each in answers] == [(True, True)] * 2
+    assert [(each.body == body, each.ended) for each in responses] == [(True, True)] * 2
 
 
 @pytest.mark.parametrize(("method", "status"), [(b"HEAD", 200), (b"GET", 204), (b"GET", 304)])
@@ -112,10 +112,10 @@ def test_responses_without_a_body(ends: ProtocolPair, method: bytes, status: int
         asked.finish()
 
     with ends.run_proxy(handle) as between, between.client() as client:
-        answers = [client.ask(method=method) for _ in range(3)]
+        responses = [client.ask(method=method) for _ in range(3)]
 
-    assert {(each.status, each.body, each.ended) for each in answers} == {(status, b"", True)}
-    assert answers[0].fields.get(b"content-length") == (b"5" if method == b"HEAD" else None)
+    assert {(each.status, each.body, each.ended) for each in responses} == {(status, b"", True)}
+    assert responses[0].fields.get(b"content-length") == (b"5" if method == b"HEAD" else None)
 
 
 def test_early_hints_precede_the_response(ends: ProtocolPair) -> None:
@@ -124,9 +124,9 @@ def test_early_hints_precede_the_response(ends: ProtocolPair) -> None:
         asked.respond()
 
     with ends.run_proxy(handle) as between, between.client() as client:
-        answer = client.ask()
+        response = client.ask()
 
-    assert (answer.interim, answer.status, answer.body) == ([103], 200, b"ok")
+    assert (response.interim, response.status, response.body) == ([103], 200, b"ok")
 
 
 def test_announced_trailers_are_forwarded(ends: ProtocolPair) -> None:
@@ -136,29 +136,29 @@ def test_announced_trailers_are_forwarded(ends: ProtocolPair) -> None:
         asked.finish((b"x-sum", b"7"))
 
     with ends.run_proxy(handle) as between, between.client() as client:
-        answer = client.ask(b"/", (b"te", b"trailers"))
+        response = client.ask(b"/", (b"te", b"trailers"))
 
-    assert (answer.body, answer.trailers) == (b"hello", {b"x-sum": b"7"})
+    assert (response.body, response.trailers) == (b"hello", {b"x-sum": b"7"})
 
 
-@pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
-def test_truncated_response_does_not_look_complete(ends: ProtocolPair, told: bool) -> None:
+@pytest.mark.parametrize("has_length", [True, False], ids=["length", "no length"])
+def test_truncated_response_does_not_look_complete(ends: ProtocolPair, has_length: bool) -> None:
     def handle(asked: ReceivedRequest) -> None:
         if asked.path == b"/whole":
             return asked.respond()
-        asked.begin(200, *([length(b"hello")] if told else []))
+        asked.begin(200, *([length(b"hello")] if has_length else []))
         asked.write(b"he")
         return asked.abandon()
 
     with ends.run_proxy(handle) as between:
         with between.client() as client:
-            answer = client.ask()
+            response = client.ask()
         with between.client() as client:
             assert client.ask(b"/whole").body == b"ok"
 
-    assert not answer.ended
-    assert answer.reset == (2 if ends.client == "h2" else None)  # INTERNAL_ERROR
-    assert b"he".startswith(answer.body)
+    assert not response.ended
+    assert response.reset == (2 if ends.client == "h2" else None)  # INTERNAL_ERROR
+    assert b"he".startswith(response.body)
 
 
 def test_response_may_arrive_before_the_upload_ends(ends: ProtocolPair) -> None:
@@ -168,9 +168,9 @@ def test_response_may_arrive_before_the_upload_ends(ends: ProtocolPair) -> None:
     with ends.run_proxy(handle, early=True) as between, between.client() as client:
         stream = client.send(b"/", length(BIG), method=b"POST", end=False)
         client.send_body(stream, BIG[:100_000], end=False)
-        answer = client.wait(stream)
+        response = client.wait(stream)
 
-    assert (answer.status, answer.body) == (401, b"no")
+    assert (response.status, response.body) == (401, b"no")
 
 
 # --- Connections ----------------------------------------------------------------------------------
@@ -241,37 +241,37 @@ def test_only_idempotent_requests_are_retried(
 
     with ends.run_proxy(handle) as between, between.client() as client:
         body = None if method == b"GET" else b"abc"
-        answer = client.ask(method=method, body=body)
+        response = client.ask(method=method, body=body)
 
-    assert (answer.status, len(between.asked)) == (status, tries)
+    assert (response.status, len(between.asked)) == (status, tries)
     assert {each.body for each in between.asked} == {body or b""}
 
 
 def test_retryable_status_is_retried_on_another_backend(ends: ProtocolPair) -> None:
     upstream = Upstream("app", timeouts=LONG_TIMEOUTS, retries=Retries(statuses=(503,)))
-    asked: list[ReceivedRequest] = []
+    requests: list[ReceivedRequest] = []
 
     def handle(one: ReceivedRequest) -> None:
-        one.respond(status=503 if len(asked) == 1 else 200)
+        one.respond(status=503 if len(requests) == 1 else 200)
 
     with (
-        ends.origin(handle, asked) as one,
-        ends.origin(handle, asked) as two,
+        ends.origin(handle, requests) as one,
+        ends.origin(handle, requests) as two,
         Proxy([one, two], upstream=ends.upstream(upstream)) as proxy,
         ends.connect_client(proxy) as client,
     ):
         assert client.ask().status == 200
 
-    assert len(asked) == 2
+    assert len(requests) == 2
 
 
 def test_unreachable_backend_causes_502_or_503(ends: ProtocolPair) -> None:
     with ends.run_proxy() as between, between.client() as client:
         between.proxy.install(endpoints=[Endpoint("127.0.0.1:1", "127.0.0.1:1")])
-        answer = client.ask()
+        response = client.ask()
 
-    assert answer.status in (502, 503)
-    assert b"error=" in answer.fields[b"proxy-status"]
+    assert response.status in (502, 503)
+    assert b"error=" in response.fields[b"proxy-status"]
 
 
 def test_unresponsive_backend_causes_504(ends: ProtocolPair) -> None:
@@ -336,18 +336,18 @@ def test_plugins_change_headers_and_bodies(ends: ProtocolPair) -> None:
         res.headers.set("X-Two", "2")
         res.transform_body(self.Upper())
     """
-    asked: list[ReceivedRequest] = []
+    requests: list[ReceivedRequest] = []
     with (
-        ends.origin(asked=asked) as origin,
+        ends.origin(asked=requests) as origin,
         proxy_with_hooks([origin], {"one": hooks}, upstream=ends.upstream()) as proxy,
         ends.connect_client(proxy) as client,
     ):
         refused = client.ask(b"/no")
-        answer = client.ask(method=b"POST", body=b"abc")
+        response = client.ask(method=b"POST", body=b"abc")
 
     assert (refused.status, refused.fields[b"x-why"], refused.body) == (403, b"no", b"NOT YOU!")
-    assert (answer.fields[b"x-two"], answer.body) == (b"2", b"OK!")
-    assert [(each.all(b"x-one"), each.body) for each in asked] == [([b"1"], b"ABC!")]
+    assert (response.fields[b"x-two"], response.body) == (b"2", b"OK!")
+    assert [(each.all(b"x-one"), each.body) for each in requests] == [([b"1"], b"ABC!")]
 
 
 def test_plugins_are_notified_of_each_outcome(ends: ProtocolPair) -> None:

@@ -114,8 +114,8 @@ def test_buffered_upload_can_be_retried(buffer: Buffer) -> None:
     ):
         for _ in range(2):  # One of the two requests reaches the failing backend.
             head = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % len(BIG)
-            answer = proxy.talk(head + b"Connection: close\r\n\r\n" + BIG)
-            assert answer.startswith(b"HTTP/1.1 200"), answer[:200]
+            reply = proxy.talk(head + b"Connection: close\r\n\r\n" + BIG)
+            assert reply.startswith(b"HTTP/1.1 200"), reply[:200]
         assert first.requests
         assert all(each.endswith(b"\r\n\r\n" + BIG) for each in second.requests)
 
@@ -143,8 +143,8 @@ def test_buffered_download_releases_the_backend_before_it_is_read(
         sock.sendall(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
         until(lambda: proxy.idle == 1, "the backend's connection back in its pool")
         assert proxy.is_write_blocked
-        answer = read_all(sock)
-        head, _, body = answer.partition(b"\r\n\r\n")
+        reply = read_all(sock)
+        head, _, body = reply.partition(b"\r\n\r\n")
         if b"chunked" in head:
             body = unchunked(body)
         assert body == BIG
@@ -273,8 +273,8 @@ def test_100_continue_is_sent_if_the_body_cannot_be_buffered(full: Proxy) -> Non
 def test_http10_client_gets_no_100_continue() -> None:
     """An HTTP/1.0 client would treat a 100 as the final response (RFC 9110 10.1.1)."""
     with Origin(response_script(response())) as origin, Proxy([origin], upstream=buffered(MEMORY)) as proxy:
-        answer = proxy.talk(EXPECTS.replace(b"HTTP/1.1", b"HTTP/1.0") + b"body")
-        assert answer.startswith(b"HTTP/1.1 200 ")
+        reply = proxy.talk(EXPECTS.replace(b"HTTP/1.1", b"HTTP/1.0") + b"body")
+        assert reply.startswith(b"HTTP/1.1 200 ")
 
 
 def test_connection_with_a_partly_sent_request_is_not_reused() -> None:

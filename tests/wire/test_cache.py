@@ -121,8 +121,8 @@ def test_expired_response_is_revalidated() -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
         connection.send(response(b"old", b"Cache-Control: max-age=60", b"Age: 59", b'ETag: "v1"'))
-        asked = connection.request() or b""
-        assert b'\r\nIf-None-Match: "v1"\r\n' in asked
+        request = connection.request() or b""
+        assert b'\r\nIf-None-Match: "v1"\r\n' in request
         connection.send(b"HTTP/1.1 304 Not Modified\r\nCache-Control: max-age=70\r\nX-New: 1\r\n\r\n")
         connection.request()
 
@@ -226,8 +226,8 @@ def test_response_too_large_to_cache_uses_backpressure() -> None:
     text = bytes(range(256)) * 9000
     route = replace(ROUTE, cache=RouteCache(body_max=500_000))
     chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n" + MINUTE + b"\r\n\r\n"
-    answer = chunked + b"%x\r\n" % len(text) + text + b"\r\n0\r\n\r\n"
-    with caching(answer, route, memory=10**7, narrow=True) as (proxy, _):
+    reply = chunked + b"%x\r\n" % len(text) + text + b"\r\n0\r\n\r\n"
+    with caching(reply, route, memory=10**7, narrow=True) as (proxy, _):
         with proxy.connect_slowly() as slow:
             slow.sendall(b"GET / HTTP/1.0\r\nHost: a\r\n\r\n")
             until(lambda: proxy.is_write_blocked, "a client that does not read")
@@ -452,9 +452,9 @@ def test_cors_plugin_applies_to_hits_as_it_does_to_misses() -> None:
     fields = b"Cache-Control: public, max-age=60", b"Access-Control-Allow-Origin: *"
     with caching(counting_script(*fields)) as (proxy, _):
         install_bundled(proxy, "cors", {"origins": ["https://a.example"]})
-        answers = [ask(proxy, "/", "Origin: https://evil.example") for _ in range(2)]
-        assert [body(each) for each in answers] == [b"1", b"1"]
-        assert not [each for each in answers if b"Allow-Origin" in each]
+        responses = [ask(proxy, "/", "Origin: https://evil.example") for _ in range(2)]
+        assert [body(each) for each in responses] == [b"1", b"1"]
+        assert not [each for each in responses if b"Allow-Origin" in each]
 
 
 def test_sticky_cookie_is_not_cached() -> None:

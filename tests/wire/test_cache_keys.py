@@ -84,9 +84,9 @@ def http2_backend(h2: H2Connection, event: Event, *_: object) -> None:
 def fetch(proxy: Proxy, path: str, lines: list[str], *, http2: bool) -> tuple[bytes, bool]:
     """Return the response body, and whether it was a hit."""
     if not http2:
-        answer = ask(proxy, path, *lines)
-        assert answer.startswith(b"HTTP/1.1 200"), answer
-        return body(answer), b"; hit;" in answer
+        reply = ask(proxy, path, *lines)
+        assert reply.startswith(b"HTTP/1.1 200"), reply
+        return body(reply), b"; hit;" in reply
     pairs = [line.encode().partition(b":")[::2] for line in lines if "Connection" not in line]
     with connect(proxy) as client:
         client.authority = b"a"

@@ -102,8 +102,8 @@ def test_response_replaced_by_a_plugin_is_the_only_one_sent() -> None:
         install(proxy, {"one": hooks})
         ask(proxy)
         age_cache(proxy, 100)
-        answer = ask(proxy)
-        assert (answer.count(b"HTTP/1.1"), answer[9:12]) == (1, b"502")
+        reply = ask(proxy)
+        assert (reply.count(b"HTTP/1.1"), reply[9:12]) == (1, b"502")
 
 
 def test_response_that_times_out_during_a_hook_is_not_cached() -> None:
@@ -118,8 +118,8 @@ def test_response_that_times_out_during_a_hook_is_not_cached() -> None:
         install(proxy, {"one": hooks})
         ask(proxy)
         age_cache(proxy, 100)
-        answer = ask(proxy)
-        assert (answer.count(b"HTTP/1.1"), answer[9:12]) == (1, b"504")
+        reply = ask(proxy)
+        assert (reply.count(b"HTTP/1.1"), reply[9:12]) == (1, b"504")
         assert body(ask(proxy)) == b"3"
 
 

@@ -22,14 +22,14 @@ def test_purge_invalidates_only_matching_entries() -> None:
             return [body(ask(proxy, path)) for path in ("/x", "/y/z")]
 
         assert shown() == [b"1", b"2"]
-        for said, then in (
+        for header, then in (
             ({"tag": "other"}, [b"1", b"2"]),
             ({"tag": "b", "path": "/x"}, [b"3", b"2"]),
             ({"route": "shop", "path": "/y"}, [b"3", b"4"]),
             ({"tag": "c d"}, [b"5", b"6"]),
         ):
-            purge(proxy, None, **said)
-            assert shown() == then, said
+            purge(proxy, None, **header)
+            assert shown() == then, header
 
 
 @pytest.mark.parametrize("host", ["a.example", "A.example:8080", "a.example."])
@@ -106,12 +106,12 @@ def test_only_a_trusted_proxy_receives_tags() -> None:
 
 
 def test_purge_during_a_fetch_makes_waiters_fetch_again() -> None:
-    asked, go = threading.Event(), threading.Event()
+    requested, go = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
         while connection.request() is not None:
-            first = not asked.is_set()
-            asked.set()
+            first = not requested.is_set()
+            requested.set()
             if first:
                 assert go.wait(DEADLINE_S)
             connection.send(response(b"old" if first else b"new", MINUTE))
@@ -119,7 +119,7 @@ def test_purge_during_a_fetch_makes_waiters_fetch_again() -> None:
     with caching(script) as (proxy, origin), proxy.connect() as before, proxy.connect() as after:
         places = proxy.server.config.cache.store.slots
         before.sendall(GET)
-        assert asked.wait(DEADLINE_S)
+        assert requested.wait(DEADLINE_S)
         purge(proxy, path="/")
         after.sendall(GET)
         until(

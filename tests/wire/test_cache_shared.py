@@ -197,9 +197,9 @@ def test_new_worker_ignores_older_responses_until_it_knows_all_purges() -> None:
         assert body(ask(new)) == b"1"
 
 
-@pytest.mark.parametrize(("answer", "then"), [(NOT_MODIFIED, b"old"), (response(b"new", MINUTE), b"new")])
-def test_revalidation_by_one_worker_serves_the_other(answer: bytes, then: bytes) -> None:
-    with two_workers(in_order(response(b"old", MINUTE, b"ETag: 1"), answer)) as (one, other, origin):
+@pytest.mark.parametrize(("reply", "then"), [(NOT_MODIFIED, b"old"), (response(b"new", MINUTE), b"new")])
+def test_revalidation_by_one_worker_serves_the_other(reply: bytes, then: bytes) -> None:
+    with two_workers(in_order(response(b"old", MINUTE, b"ETag: 1"), reply)) as (one, other, origin):
         assert body(ask(one)) == body(ask(other)) == b"old"
         age_cache(one)
         assert body(ask(other)) == then

@@ -62,8 +62,8 @@ def test_http2_streams_without_window_leave_room() -> None:
         with connect(proxy) as client:
             client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
             for number in range(READERS):
-                answer = client.answers[client.send(b"/%d" % number)]
-                while not answer.status:
+                reply = client.answers[client.send(b"/%d" % number)]
+                while not reply.status:
                     client.read()
             assert becomes_a_hit(proxy)
         assert_nothing_is_pinned(proxy)
@@ -119,8 +119,8 @@ def test_a_stalled_reader_keeps_no_evicted_body_alive(how: str) -> None:
         client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
         if how == "replaced":
             age_cache(proxy)
-        answer = client.answers[client.send(b"/", (b"range", b"bytes=0-9"))]
-        while not answer.status:
+        reply = client.answers[client.send(b"/", (b"range", b"bytes=0-9"))]
+        while not reply.status:
             client.read()
         proxy.call(lambda: store.set_limit(0))
         gc.collect()

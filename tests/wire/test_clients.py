@@ -61,10 +61,10 @@ def report(**wanted: object) -> OutputCheck:
     """Return a check of the request that the backend reports it received."""
 
     def evaluate(out: bytes) -> bool:
-        said = json.loads(out)
-        fields = {name.lower(): value for name, value in said["fields"].items()}
+        result = json.loads(out)
+        fields = {name.lower(): value for name, value in result["fields"].items()}
         return all(
-            (said | fields).get(name.replace("_", "-"), said.get(name)) == value
+            (result | fields).get(name.replace("_", "-"), result.get(name)) == value
             for name, value in wanted.items()
         )
 
@@ -188,14 +188,14 @@ def test_openssl_s_client_resumes(version: str, tmp_path: Path) -> None:
     """The second connection resumes the TLS session of the first."""
     (tmp_path / "ca.pem").write_bytes(PEM_FILES["ca"])
     session = str(tmp_path / "session")
-    asked = b"GET /etag HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
+    request = b"GET /etag HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 
     def s_client(*words: str) -> bytes:
         command = [program("openssl"), "s_client", "-connect", f"127.0.0.1:{proxy.port}", "-quiet",
                    "-servername", "a.example", "-verify_return_error", "-verify_hostname",
                    "a.example", "-CAfile", str(tmp_path / "ca.pem"), version, "-ign_eof",
                    "-alpn", "http/1.1", *words]  # fmt: skip
-        done = subprocess.run(command, input=asked, capture_output=True, check=True, timeout=DEADLINE_S)
+        done = subprocess.run(command, input=request, capture_output=True, check=True, timeout=DEADLINE_S)
         return done.stdout
 
     with feature_proxy(replace(LISTENER, tls=TLS)) as proxy:

@@ -118,8 +118,8 @@ def test_proxy_header_without_an_address_uses_the_peer_address(header: bytes) ->
 def test_proxy_header_may_arrive_byte_by_byte(header: bytes) -> None:
     with serving(PROXIED) as (proxy, origin), proxy.connect() as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        for octet in header:
-            sock.sendall(bytes([octet]))
+        for byte in header:
+            sock.sendall(bytes([byte]))
             proxy.call(lambda: None)
         for _ in range(3):  # One header applies to all requests on the connection.
             sock.sendall(GET)
@@ -129,17 +129,17 @@ def test_proxy_header_may_arrive_byte_by_byte(header: bytes) -> None:
 
 def test_client_in_the_proxy_header_is_not_trusted() -> None:
     """Otherwise any client of a trusted proxy could spoof X-Forwarded-For."""
-    said = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\nConnection: close\r\n\r\n"
+    raw_request = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\nConnection: close\r\n\r\n"
     with serving(PROXIED) as (proxy, origin):
-        proxy.talk(V1 + said)
+        proxy.talk(V1 + raw_request)
         assert b"\r\nX-Forwarded-For: 192.0.2.7\r\n" in origin.requests[0]
 
 
 def test_trusted_proxy_chain_starts_at_the_proxy_header() -> None:
-    said = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\nConnection: close\r\n\r\n"
+    raw_request = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\nConnection: close\r\n\r\n"
     trusts = replace(PROXIED, trusted_proxies=(*LOOPBACK, "192.0.2.7/32"))
     with serving(trusts) as (proxy, origin):
-        proxy.talk(V1 + said)
+        proxy.talk(V1 + raw_request)
         assert b"\r\nX-Forwarded-For: 203.0.113.9, 192.0.2.7\r\n" in origin.requests[0]
 
 
@@ -251,9 +251,9 @@ def test_connections_per_client_are_limited() -> None:
         for sock in socks:
             sock.sendall(GET)
             read_response(sock)
-        answer = proxy.talk(b"")
-        assert answer.startswith(b"HTTP/1.1 429 "), answer
-        assert b"limits.connections_per_client is 3" in answer
+        reply = proxy.talk(b"")
+        assert reply.startswith(b"HTTP/1.1 429 "), reply
+        assert b"limits.connections_per_client is 3" in reply
         assert refused(proxy, "connections_per_client") == limit_met(proxy, "connections_per_client") == 1
         with socket.create_connection(  # Another address is another client.
             ("127.0.0.1", proxy.port), DEADLINE_S, source_address=("127.0.0.2", 0)

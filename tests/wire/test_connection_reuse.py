@@ -34,9 +34,9 @@ def number_of(sock: socket.socket, request: bytes = GET) -> bytes:
     """Send a request and return the backend connection's number, or b"" for HEAD."""
     sock.sendall(request)
     if request == HEAD:
-        answer = b""
-        while not answer.endswith(b"\r\n\r\n"):
-            answer += sock.recv(65536)
+        reply = b""
+        while not reply.endswith(b"\r\n\r\n"):
+            reply += sock.recv(65536)
         return b""
     return read_response(sock)[1]
 

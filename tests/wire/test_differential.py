@@ -23,12 +23,12 @@ SHOWN_MAX: Final = 40
 NO_REASON: Final = "\N{EN DASH}"
 
 
-def outcome(answer: bytes, passed: Sequence[bytes]) -> str:
+def outcome(response: bytes, passed: Sequence[bytes]) -> str:
     """Summarise the response statuses and the requests that the backend received."""
-    codes = re.findall(rb"HTTP/1\.[01] ([0-9]{3})(?: |\r)", answer)
+    codes = re.findall(rb"HTTP/1\.[01] ([0-9]{3})(?: |\r)", response)
     words = " ".join(code.decode() for code in codes)
     if not words:
-        words = "closed" if not answer else "no HTTP head"
+        words = "closed" if not response else "no HTTP head"
     return "; ".join([words, *(format_request(each) for each in passed)])
 
 
@@ -41,8 +41,8 @@ def format_request(request: bytes) -> str:
     shown = f"{method} {target}"
     for field in fields:
         name, _, value = field.partition(":")
-        told = name.lower().startswith(("x-odd", "x_odd", "te", "expect", "upgrade"))
-        if told or (name.lower() == "host" and value.strip() != "a"):
+        is_reported = name.lower().startswith(("x-odd", "x_odd", "te", "expect", "upgrade"))
+        if is_reported or (name.lower() == "host" and value.strip() != "a"):
             shown += f", {name.lower()}:{value}".rstrip()
     if body:
         shown += f", body {body.decode('latin-1')!r}"

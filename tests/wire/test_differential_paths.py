@@ -143,9 +143,9 @@ def asked(path: str) -> bytes:
     return f"GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".encode("latin-1")
 
 
-def result(answer: bytes) -> str:
+def result(reply: bytes) -> str:
     """Return the redirect target, the backend's reading of the path, or the status."""
-    head, _, body = answer.partition(b"\r\n\r\n")
+    head, _, body = reply.partition(b"\r\n\r\n")
     status = head[9:12].decode()
     if status in ("301", "302", "308"):
         where = re.search(rb"(?i)\r\nlocation: ([^\r]*)", head)
@@ -187,8 +187,8 @@ def test_accepted_paths_are_forwarded_unchanged() -> None:
     ):
         for path in PATHS:
             before = len(origin.requests)
-            answer = proxy.talk(asked(path))
-            if answer.startswith(b"HTTP/1.1 200 "):
+            reply = proxy.talk(asked(path))
+            if reply.startswith(b"HTTP/1.1 200 "):
                 line = origin.requests[-1].partition(b"\r\n")[0]
                 assert line == f"GET {path} HTTP/1.1".encode()
             else:
@@ -224,6 +224,6 @@ def test_documented_path_table_matches_observed_behaviour(tmp_path: Path) -> Non
     assert all(why for _, _, why in rows_of_page().values())
 
 
-def said(answer: bytes) -> str:
-    status = answer[9:12].decode()
+def said(reply: bytes) -> str:
+    status = reply[9:12].decode()
     return {"200": "passed on", "403": "403 by the rule"}.get(status, status)

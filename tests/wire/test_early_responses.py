@@ -39,12 +39,12 @@ SEALED: dict[str, Any] = {"listener": replace(LISTENER, tls=TLS), "material": PE
 # --- Expect -----------------------------------------------------------------------------------
 
 
-def responding_to_headers(answer: bytes) -> Callable[[Connection, int], None]:
+def responding_to_headers(reply: bytes) -> Callable[[Connection, int], None]:
     """Make a script that responds after the request headers, then reads until EOF."""
 
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
-        connection.send(answer)
+        connection.send(reply)
         while connection.sock.recv(65536):
             pass
 
@@ -84,17 +84,17 @@ def test_proxy_rejection_of_expect_100_closes_the_connection() -> None:
         Route("small", path="/small", upstream="app", body_max=3),
     ]
     with Origin(response_script(response())) as origin, Proxy([origin], routes=routes) as proxy:
-        answers = [proxy.talk(EXPECTING), proxy.talk(EXPECTING.replace(b"/ ", b"/small "))]
-    assert [answer[9:12] for answer in answers] == [b"403", b"413"]
-    assert all(b"\r\nConnection: close\r\n" in answer for answer in answers)
+        responses = [proxy.talk(EXPECTING), proxy.talk(EXPECTING.replace(b"/ ", b"/small "))]
+    assert [reply[9:12] for reply in responses] == [b"403", b"413"]
+    assert all(b"\r\nConnection: close\r\n" in reply for reply in responses)
     assert not origin.requests
 
 
 def test_expect_from_an_http10_client_is_ignored() -> None:
     data = b"POST / HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\nbody"
     with Origin(response_script(CONTINUE + response())) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(data)
-    assert answer.startswith(b"HTTP/1.1 200 ")
+        reply = proxy.talk(data)
+    assert reply.startswith(b"HTTP/1.1 200 ")
     assert b"Expect" not in origin.requests[0]
 
 
@@ -151,9 +151,9 @@ def uploading(proxy: Proxy) -> bytes:
     client = http.client.HTTPConnection("127.0.0.1", proxy.port, timeout=DEADLINE_S)
     try:
         client.request("POST", "/", b"x" * (8 * MEGABYTE))
-        answer = client.getresponse()
-        assert answer.status == 403
-        return answer.read()
+        reply = client.getresponse()
+        assert reply.status == 403
+        return reply.read()
     except (http.client.HTTPException, ConnectionError):
         return b""
     finally:

@@ -53,8 +53,8 @@ def hang_up(connection: Connection, number: int) -> None:
 def test_backend_that_closes_or_sends_on_accept_causes_502(script: Callable[[Connection, int], None]) -> None:
     """Clients waited forever if a backend closed or sent data right after accepting."""
     with Origin(script) as origin, Proxy([origin]) as proxy:
-        answers = [proxy.talk(GET_CLOSE) for _ in range(10)]
-        assert [answer[:13] for answer in answers] == [b"HTTP/1.1 502 "] * 10
+        responses = [proxy.talk(GET_CLOSE) for _ in range(10)]
+        assert [reply[:13] for reply in responses] == [b"HTTP/1.1 502 "] * 10
         until(lambda: proxy.running == 0, "all requests end")
 
 
@@ -105,8 +105,8 @@ def test_idle_connection_dies_after_another_backend_refused() -> None:
         connection.request()
 
     with Origin(script) as origin, Proxy([gone, origin]) as proxy:
-        answers = [proxy.talk(GET_CLOSE)[:13] for _ in range(20)]
-    assert answers == [b"HTTP/1.1 200 "] * 20
+        responses = [proxy.talk(GET_CLOSE)[:13] for _ in range(20)]
+    assert responses == [b"HTTP/1.1 200 "] * 20
 
 
 def test_408_on_an_idle_connection_is_ignored() -> None:
@@ -169,8 +169,8 @@ def test_internal_error_while_connecting_causes_502() -> None:
 
 def test_chunked_http10_response_prevents_connection_reuse() -> None:
     """Ambiguous framing could give a client the rest of another client's response."""
-    answer = b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
-    with Origin(response_script(answer)) as origin, Proxy([origin]) as proxy:
+    reply = b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+    with Origin(response_script(reply)) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200")
     assert len(origin.connections) == 3
@@ -226,10 +226,10 @@ def test_refused_connections_do_not_count_towards_the_limit() -> None:
             for sock in refused:
                 assert sock.recv(1000).startswith(b"HTTP/1.1 503 ")
         until(lambda: proxy.clients == 3, "only who was refused left")
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
         for sock in refused:
             sock.close()
-    assert answer.startswith(b"HTTP/1.1 200")
+    assert reply.startswith(b"HTTP/1.1 200")
 
 
 def test_large_headers_are_not_retained_for_idle_connections() -> None:

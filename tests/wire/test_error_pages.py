@@ -69,8 +69,8 @@ def test_page_replaces_the_error_and_the_backend_connection_is_reused(parts: tup
                 assert b"Set-Cookie" not in head
                 assert body == b"<h1>Soon</h1> 503 app "
         with connect(proxy) as client:
-            answer = client.ask()
-            assert (answer.status, answer.body) == (503, b"<h1>Soon</h1> 503 app ")
+            reply = client.ask()
+            assert (reply.status, reply.body) == (503, b"<h1>Soon</h1> 503 app ")
             assert len(origin.connections) == 1
             assert client.ask(method=b"HEAD").body == b""
 
@@ -108,15 +108,15 @@ def test_unlisted_statuses_are_not_replaced() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "reply",
     [
         b"HTTP/1.1 503 No\r\n\r\nuntil the end",
         b"HTTP/1.1 503 No\r\nContent-Length: 9000000\r\n\r\nx",
         CHUNKED + b"%x\r\n" % (4 * REPLACED_BYTES_MAX) + b"x" * (3 * REPLACED_BYTES_MAX),
     ],
 )
-def test_long_error_body_is_not_drained(answer: bytes) -> None:
-    with Origin(response_script(answer)) as origin, paged(origin) as proxy, proxy.connect() as sock:
+def test_long_error_body_is_not_drained(reply: bytes) -> None:
+    with Origin(response_script(reply)) as origin, paged(origin) as proxy, proxy.connect() as sock:
         for _ in range(2):
             sock.sendall(GET)
             assert read_response(sock)[1].startswith(b"<h1>Soon</h1>")

@@ -83,13 +83,13 @@ def refused_address() -> str:
 )
 def test_bad_requests(raw_bytes: bytes, status: int) -> None:
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(raw_bytes)
+        reply = proxy.talk(raw_bytes)
         good = proxy.talk(GET_CLOSE)
 
-    assert answer.startswith(b"HTTP/1.1 %d " % status), answer[:200]
-    assert b"\r\nConnection: close\r\n" in answer
-    assert b"\r\nProxy-Status: lb-00000000; error=" in answer
-    assert answer.count(b"HTTP/1.1 ") == 1
+    assert reply.startswith(b"HTTP/1.1 %d " % status), reply[:200]
+    assert b"\r\nConnection: close\r\n" in reply
+    assert b"\r\nProxy-Status: lb-00000000; error=" in reply
+    assert reply.count(b"HTTP/1.1 ") == 1
     assert good.startswith(b"HTTP/1.1 200")
     assert len(origin.requests) <= 1 + (status == 400)
 
@@ -98,37 +98,37 @@ def test_refused_connection_fails_no_request() -> None:
     gone = Endpoint("gone", refused_address())
     with Origin(response_script(response())) as origin, Proxy([gone, origin]) as proxy:
         post_close = POST.replace(b"Host", b"Connection: close\r\nHost")
-        answers = [proxy.talk(data) for data in [GET_CLOSE, post_close] * 6]
+        responses = [proxy.talk(data) for data in [GET_CLOSE, post_close] * 6]
 
-    assert all(answer.startswith(b"HTTP/1.1 200") for answer in answers)
+    assert all(reply.startswith(b"HTTP/1.1 200") for reply in responses)
     assert len(origin.requests) == 12
 
 
 def test_requests_succeed_if_all_but_one_backend_refuse() -> None:
     gone = [Endpoint(f"gone{n}", refused_address()) for n in range(5)]
     with Origin(response_script(response())) as origin, Proxy([*gone, origin]) as proxy:
-        answers = [proxy.talk(GET_CLOSE)[:12] for _ in range(12)]
+        responses = [proxy.talk(GET_CLOSE)[:12] for _ in range(12)]
 
-    assert set(answers) == {b"HTTP/1.1 200"}
+    assert set(responses) == {b"HTTP/1.1 200"}
 
 
 def test_all_backends_refuse() -> None:
     gone = Endpoint("gone", refused_address())
     with Proxy([gone]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
 
-    assert answer.startswith(b"HTTP/1.1 502 ")
-    assert b"error=connection_refused" in answer
-    assert b"Retry-After: 1" in answer
+    assert reply.startswith(b"HTTP/1.1 502 ")
+    assert b"error=connection_refused" in reply
+    assert b"Retry-After: 1" in reply
 
 
 def test_no_backend_at_all() -> None:
     with Proxy([]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
 
-    assert answer.startswith(b"HTTP/1.1 503 ")
-    assert b"error=destination_unavailable" in answer
-    assert b"Retry-After: 1" in answer
+    assert reply.startswith(b"HTTP/1.1 503 ")
+    assert b"error=destination_unavailable" in reply
+    assert b"Retry-After: 1" in reply
 
 
 def test_closed_idle_connection_fails_no_request() -> None:
@@ -221,13 +221,13 @@ def test_backend_disconnects_at_every_byte(reset: bool) -> None:
 
     with Origin(script) as origin, Proxy([origin]) as proxy:
         for cut in range(len(whole)):
-            answer = proxy.talk(GET_CLOSE)
+            reply = proxy.talk(GET_CLOSE)
             if cut < head_size:
-                assert answer.startswith(b"HTTP/1.1 502"), (cut, answer)
+                assert reply.startswith(b"HTTP/1.1 502"), (cut, reply)
             else:
                 # The response has started, so it is truncated. A RST may discard even the headers.
-                assert answer.startswith(b"HTTP/1.1 200") or not answer
-                assert len(answer.partition(b"\r\n\r\n")[2]) < 10
+                assert reply.startswith(b"HTTP/1.1 200") or not reply
+                assert len(reply.partition(b"\r\n\r\n")[2]) < 10
         until(lambda: proxy.clients == 0, "every client connection forgotten")
     assert len(origin.requests) == head_size * 2 + 10, "retried once, unless the headers were complete"
 
@@ -263,7 +263,7 @@ def test_client_gone_mid_upload_ends_the_backend_request() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answered", "why"),
+    ("backend_response", "why"),
     [
         (b"HTTP/2.0 200 OK\r\n\r\n", "status line"),
         (b"220 smtp ready\r\n\r\n", "malformed"),
@@ -277,15 +277,15 @@ def test_client_gone_mid_upload_ends_the_backend_request() -> None:
         (b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: x\r\n\r\n", "upgrade"),
     ],
 )
-def test_bad_responses(answered: bytes, why: str) -> None:
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+def test_bad_responses(backend_response: bytes, why: str) -> None:
+    with Origin(response_script(backend_response)) as origin, Proxy([origin]) as proxy:
+        reply = proxy.talk(GET_CLOSE)
 
-    final = answer.rpartition(b"HTTP/1.1 ")[2]
-    if answer.startswith(b"HTTP/1.1 103"):
+    final = reply.rpartition(b"HTTP/1.1 ")[2]
+    if reply.startswith(b"HTTP/1.1 103"):
         assert len(origin.requests) == 1
     else:
-        assert final.startswith(b"502 "), answer
+        assert final.startswith(b"502 "), reply
         assert why.encode() in final or b"http_protocol_error" in final
         assert len(origin.requests) == 1, "an invalid response is not retried"
 
@@ -316,10 +316,10 @@ def stalling(raw_bytes: bytes) -> Callable[[Connection, int], None]:
 def test_slow_response_headers_cause_504_without_a_retry() -> None:
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.3))
     with Origin(stalling(b"HTTP/1.1 200")) as origin, Proxy([origin], upstream=upstream) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
 
-    assert answer.startswith(b"HTTP/1.1 504 ")
-    assert b"timeouts.response_header" in answer
+    assert reply.startswith(b"HTTP/1.1 504 ")
+    assert b"timeouts.response_header" in reply
     assert len(origin.requests) == 1
 
 
@@ -327,9 +327,9 @@ def test_stalled_response_body_is_aborted() -> None:
     upstream = Upstream("app", timeouts=UpstreamTimeouts(stall=0.3))
     whole = response(b"0123456789")
     with Origin(stalling(whole[:-3])) as origin, Proxy([origin], upstream=upstream) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
 
-    assert not answer.endswith(b"789")
+    assert not reply.endswith(b"789")
     assert len(origin.requests) == 1
 
 
@@ -343,12 +343,12 @@ def test_connect_timeout_causes_504() -> None:
             filler.connect_ex(full.getsockname())
         hole = Endpoint("hole", f"127.0.0.1:{full.getsockname()[1]}")
         with Proxy([hole], upstream=upstream) as proxy:
-            answer = proxy.talk(GET_CLOSE)
+            reply = proxy.talk(GET_CLOSE)
         for filler in fillers:
             filler.close()
 
-    assert answer.startswith(b"HTTP/1.1 504 ")
-    assert b"timeouts.connect" in answer
+    assert reply.startswith(b"HTTP/1.1 504 ")
+    assert b"timeouts.connect" in reply
 
 
 def test_slow_request_headers_cause_408_and_idle_connections_close() -> None:
@@ -363,23 +363,23 @@ def test_slow_request_headers_cause_408_and_idle_connections_close() -> None:
 def test_body_over_the_routes_limit() -> None:
     route = Route("up", path="/", upstream="app", body_max=10)
     with Origin(response_script(response())) as origin, Proxy([origin], routes=[route]) as proxy:
-        answers = [
+        responses = [
             proxy.talk(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 11\r\n\r\n" + b"x" * 11),
             proxy.talk(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nb\r\n" + b"x" * 11),
         ]
 
-    for answer in answers:
-        assert answer.startswith(b"HTTP/1.1 413 "), answer
-        assert b"route.up.body_max" in answer
+    for reply in responses:
+        assert reply.startswith(b"HTTP/1.1 413 "), reply
+        assert b"route.up.body_max" in reply
 
 
 def test_route_timeout_causes_504() -> None:
     route = Route("slow", path="/", upstream="app", timeout=0.3)
     with Origin(stalling(b"")) as origin, Proxy([origin], routes=[route]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
 
-    assert answer.startswith(b"HTTP/1.1 504 ")
-    assert b"route.slow.timeout" in answer
+    assert reply.startswith(b"HTTP/1.1 504 ")
+    assert b"route.slow.timeout" in reply
 
 
 def test_shutdown_returns_503_for_aborted_requests() -> None:
@@ -388,10 +388,10 @@ def test_shutdown_returns_503_for_aborted_requests() -> None:
         sock.sendall(POST)
         until(lambda: origin.requests, "a request that runs")
         proxy.call(lambda: proxy.listeners.drain(0.0))
-        answer = read_all(sock)
+        reply = read_all(sock)
 
-    assert answer.startswith(b"HTTP/1.1 503 ")
-    assert b"node.drain_timeout" in answer
+    assert reply.startswith(b"HTTP/1.1 503 ")
+    assert b"node.drain_timeout" in reply
 
 
 def test_connections_over_the_limit_get_503() -> None:

@@ -35,9 +35,9 @@ GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 
 def test_request_and_response_are_forwarded() -> None:
     with Origin(response_script(response(b"hello", b"X-Kept: 1"))) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(b"GET /a%2fb?x=1 HTTP/1.1\r\nHost: A.example\r\nConnection: close\r\n\r\n")
+        reply = proxy.talk(b"GET /a%2fb?x=1 HTTP/1.1\r\nHost: A.example\r\nConnection: close\r\n\r\n")
 
-    head, _, body = answer.partition(b"\r\n\r\n")
+    head, _, body = reply.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200 OK\r\nX-Kept: 1\r\nContent-Length: 5\r\nDate: ")
     assert head.endswith(b"\r\nConnection: close")
     assert body == b"hello"
@@ -77,8 +77,12 @@ def test_hop_by_hop_and_spoofed_headers_are_removed() -> None:
         b"X_Amz-Meta-Key: 1",
         b"Via: 1.0 other",
     ]
-    answered = response(b"ok", b"Connection: X-Gone", b"X-Gone: 1", b"Keep-Alive: timeout=9")
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    backend_response = response(b"ok", b"Connection: X-Gone", b"X-Gone: 1", b"Keep-Alive: timeout=9")
+    with (
+        Origin(response_script(backend_response)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(b"\r\n".join(sent) + b"\r\n\r\n")
         head, _ = read_response(sock)
 
@@ -106,8 +110,8 @@ def test_identical_requests_get_their_own_client_address() -> None:
                     sock.sendall(GET)
                     read_response(sock)
 
-    said = [re.findall(rb"\r\n(?:X-Real-IP|X-Forwarded-For): (.*)\r", each) for each in origin.requests]
-    assert said == [[b"127.0.0.%d" % each] * 2 for each in (1, 1, 2, 2, 3, 3)]
+    received = [re.findall(rb"\r\n(?:X-Real-IP|X-Forwarded-For): (.*)\r", each) for each in origin.requests]
+    assert received == [[b"127.0.0.%d" % each] * 2 for each in (1, 1, 2, 2, 3, 3)]
 
 
 def test_underscore_headers_are_allowed_unless_they_alias_another() -> None:
@@ -265,9 +269,9 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\
 
 def test_chunked_response_is_rechunked() -> None:
     with Origin(response_script(CHUNKED)) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
+        reply = proxy.talk(GET_CLOSE)
 
-        head, _, body = answer.partition(b"\r\n\r\n")
+        head, _, body = reply.partition(b"\r\n\r\n")
         assert b"\r\nTransfer-Encoding: chunked" in head
         assert unchunk(body) == b"abcde"
         assert b"x=y" not in body
@@ -278,9 +282,9 @@ def test_chunked_response_is_rechunked() -> None:
 
 def test_http10_client_gets_no_chunks_and_a_close() -> None:
     with Origin(response_script(CHUNKED)) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
+        reply = proxy.talk(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
 
-    head, _, body = answer.partition(b"\r\n\r\n")
+    head, _, body = reply.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200 OK")
     assert b"chunked" not in head
     assert b"Connection: close" in head
@@ -304,7 +308,7 @@ def test_close_delimited_body_is_sent_chunked() -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "answered"),
+    ("method", "backend_response"),
     [
         (b"HEAD", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
         (b"GET", b"HTTP/1.1 304 Not Modified\r\nContent-Length: 1000\r\n\r\n"),
@@ -313,22 +317,26 @@ def test_close_delimited_body_is_sent_chunked() -> None:
     ],
 )
 def test_responses_without_a_body_keep_the_connection(
-    method: bytes, answered: bytes, monkeypatch: pytest.MonkeyPatch
+    method: bytes, backend_response: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http1, "REUSE_DELAY_S", 0.0)
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(backend_response)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         for _ in range(3):
             sock.sendall(method + b" / HTTP/1.1\r\nHost: a\r\n\r\n")
             received = b""
             while not received.endswith(b"\r\n\r\n"):
                 received += sock.recv(65536)
-            assert received.startswith(answered[:20])
+            assert received.startswith(backend_response[:20])
         assert len(origin.connections) == 1
 
 
 def test_interim_responses_skip_http10_clients() -> None:
-    answered = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + response()
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
+    backend_response = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + response()
+    with Origin(response_script(backend_response)) as origin, Proxy([origin]) as proxy:
         new = proxy.talk(GET_CLOSE)
         old = proxy.talk(b"GET / HTTP/1.0\r\n\r\n")
 
@@ -361,11 +369,11 @@ def test_early_response_reaches_a_sending_client() -> None:
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9000000\r\n\r\n" + b"x" * 300_000)
-        answer = read_all(sock)
+        reply = read_all(sock)
 
-    assert answer.startswith(b"HTTP/1.1 401")
-    assert b"Connection: close" in answer
-    assert answer.endswith(b"no")
+    assert reply.startswith(b"HTTP/1.1 401")
+    assert b"Connection: close" in reply
+    assert reply.endswith(b"no")
 
 
 def test_half_closed_client_gets_its_response() -> None:
@@ -410,12 +418,12 @@ def test_routing_and_local_responses() -> None:
         Proxy([origin], listener=listener, routes=routes) as proxy,
         proxy.connect() as sock,
     ):
-        answers = []
+        responses = []
         for target in (b"/old/x", b"/form", b"/else", b"/-/ready", b"/o%6cd", b"/a/../../b"):
             sock.sendall(b"GET %b HTTP/1.1\r\nHost: a\r\n\r\n" % target)
-            answers.append(read_response(sock))
+            responses.append(read_response(sock))
 
-    header_blocks = [head for head, _ in answers]
+    header_blocks = [head for head, _ in responses]
     assert [head[9:12] for head in header_blocks] == [b"308", b"405", b"404", b"200", b"308", b"400"]
     assert b"\r\nLocation: https://new.example/" in header_blocks[0]
     assert b"\r\nAllow: POST" in header_blocks[1]
@@ -560,12 +568,12 @@ def test_acme_challenge_is_forwarded_while_other_paths_redirect(tmp_path: Path) 
         try:
             with Proxy([Endpoint(address, address)], routes=routes) as proxy:
                 ask = b"GET %b HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
-                answer = proxy.talk(ask % f"/.well-known/acme-challenge/{token}".encode())
-                assert answer.startswith(b"HTTP/1.1 200 ")
-                assert answer.endswith(f"\r\n\r\n{token}.thumbprint".encode())
+                reply = proxy.talk(ask % f"/.well-known/acme-challenge/{token}".encode())
+                assert reply.startswith(b"HTTP/1.1 200 ")
+                assert reply.endswith(f"\r\n\r\n{token}.thumbprint".encode())
                 for path in (b"/", b"/.well-known/acme-challenge", b"/.well-known/other"):
-                    said = proxy.talk(ask % path)[:13]
-                    assert said != b"HTTP/1.1 200 ", path
+                    received = proxy.talk(ask % path)[:13]
+                    assert received != b"HTTP/1.1 200 ", path
                 assert proxy.talk(ask % b"/x").startswith(b"HTTP/1.1 308 ")
         finally:
             server.shutdown()

@@ -123,7 +123,7 @@ class FakeContext:
         """
         with self.proxy.connect() as sock:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            answer = b""
+            response = b""
             with suppress(OSError):  # The proxy may close first.
                 for piece in pieces:
                     sock.sendall(piece)
@@ -133,13 +133,13 @@ class FakeContext:
                 elif end == "half":
                     sock.shutdown(socket.SHUT_WR)
             if end == "half":
-                answer = read_all(sock)
+                response = read_all(sock)
         # On a busy machine the test backend may occasionally time out.
         alive = until(lambda: self.proxy.talk(ALIVE).startswith(b"HTTP/1.1 200 "), "a plain answer")
         assert alive, pieces
         assert not self.proxy.errors, (pieces, self.proxy.errors)
         assert not self.complaints, (pieces, self.complaints)
-        return answer
+        return response
 
     def _serve(self, connection: Connection, number: int) -> None:
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=EVENT_MAX)
@@ -240,12 +240,12 @@ def mutate(data: bytes, others: Sequence[bytes], rng: random.Random) -> bytes:
     return data
 
 
-def check_what_a_client_got(answer: bytes, method: bytes) -> None:
+def check_what_a_client_got(response: bytes, method: bytes) -> None:
     """Check that h11 can parse the response, which may be truncated."""
     parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=EVENT_MAX)
     parser.send(h11.Request(method=method, target="/", headers=[("Host", "a")]))
     parser.send(h11.EndOfMessage())
-    parser.receive_data(answer)
+    parser.receive_data(response)
     while True:
         event = parser.next_event()
         if event is h11.NEED_DATA or isinstance(event, h11.EndOfMessage):
@@ -346,8 +346,8 @@ def test_responses_mutated(tmp_path: Path) -> None:
             method = rng.choice([b"GET", b"HEAD", b"DELETE"])
             mutant = mutate(rng.choice(RESPONSES), RESPONSES, rng)
             bench.answer = cut(mutant, [rng.randrange(200) for _ in range(rng.randint(0, 3))])
-            answer = bench.send([method + b" / HTTP/1.1\r\nHost: a\r\n\r\n"], "half")
-            check_what_a_client_got(answer, method)
+            response = bench.send([method + b" / HTTP/1.1\r\nHost: a\r\n\r\n"], "half")
+            check_what_a_client_got(response, method)
 
 
 def test_responses_made_of_plausible_parts(tmp_path: Path) -> None:
@@ -358,7 +358,7 @@ def test_responses_made_of_plausible_parts(tmp_path: Path) -> None:
         def run(status: int, more: list[bytes], body: bytes, where: list[int]) -> None:
             head = b"HTTP/1.1 %d Why\r\n" % status + b"".join(more) + b"\r\n"
             bench.answer = cut(head + body, where)
-            answer = bench.send([b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"], "half")
-            check_what_a_client_got(answer, b"GET")
+            response = bench.send([b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"], "half")
+            check_what_a_client_got(response, b"GET")
 
         run()

@@ -42,9 +42,9 @@ def test_a_request_over_a_limit(limit: str, status: int, end: str, raw_bytes: by
         Origin(response_script(response())) as origin,
         Proxy([origin], listener=listener, routes=ROUTES, log=str(log)) as proxy,
     ):
-        answer = proxy.talk(raw_bytes)
-        assert answer.startswith(b"HTTP/1.1 %d " % status), answer
-        assert limit.encode() in answer, "it names the key"
+        reply = proxy.talk(raw_bytes)
+        assert reply.startswith(b"HTTP/1.1 %d " % status), reply
+        assert limit.encode() in reply, "it names the key"
         assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "listener", "limit") == {
             ("web", limit): 1
         }
@@ -61,9 +61,9 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
             for sock in (one, other):
                 sock.sendall(GET)
                 read_response(sock)
-            answer = proxy.talk(b"")
-        assert answer.startswith(b"HTTP/1.1 503 ")
-        assert b"listener.web.limits.connections" in answer
+            reply = proxy.talk(b"")
+        assert reply.startswith(b"HTTP/1.1 503 ")
+        assert b"listener.web.limits.connections" in reply
         assert proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit") == {("connections",): 1}
         refused = proxy.reading.sum_by("lb_connections_refused_total", "reason")
         assert refused == {("limit",): 1}
@@ -74,9 +74,9 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
 def test_malformed_request_is_not_counted_as_a_limit_rejection() -> None:
     """Regression: the hint was reported as a setting, "listener.web.write % as %25"."""
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(request(b"GET /% HTTP/1.1"))
-        assert answer.startswith(b"HTTP/1.1 400 ")
-        assert b"(write % as %25)" in answer
+        reply = proxy.talk(request(b"GET /% HTTP/1.1"))
+        assert reply.startswith(b"HTTP/1.1 400 ")
+        assert b"(write % as %25)" in reply
         assert not proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit")
 
 

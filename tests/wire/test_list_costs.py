@@ -81,8 +81,8 @@ def forwarded(entry: bytes) -> Work:
 
 
 def conditional(line: bytes) -> Work:
-    asked = ConditionalHeaders(b"\r\n" + line)
-    return lambda: evaluate_conditions(b"GET", asked, etag=b'"x"', modified=b"", size=10)
+    conditions = ConditionalHeaders(b"\r\n" + line)
+    return lambda: evaluate_conditions(b"GET", conditions, etag=b'"x"', modified=b"", size=10)
 
 
 @cache

@@ -87,18 +87,18 @@ def test_streaming_requests_are_recognised_by_their_target(target: bytes, follow
 )
 def test_long_polls_are_exempt_from_the_response_header_timeout(request_: bytes) -> None:
     """Regression: long polls got a 504 every 30 seconds, which counted against the backend."""
-    asked, happens = threading.Event(), threading.Event()
+    requested, happens = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        asked.set()
+        requested.set()
         happens.wait(DEADLINE_S)
         connection.send(response(b"news"))
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(request_)
-        assert asked.wait(DEADLINE_S)
+        assert requested.wait(DEADLINE_S)
         proxy.await_ticks(3)  # Each tick exceeds the response header timeout.
         happens.set()
         assert read_response(sock)[1] == b"news"
@@ -137,17 +137,17 @@ def test_long_polls_are_recognised_by_their_target(target: bytes, polls: bool) -
 
 
 def test_long_poll_gets_the_normal_timeout_once_its_client_closes() -> None:
-    asked, over = threading.Event(), threading.Event()
+    requested, over = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        asked.set()
+        requested.set()
         over.wait(DEADLINE_S)
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy, proxy.connect() as sock:
         sock.sendall(GET.replace(b"/", b"/v1/kv/a?index=7", 1))
-        assert asked.wait(DEADLINE_S)
+        assert requested.wait(DEADLINE_S)
         proxy.await_ticks(3)
         assert proxy.running
         sock.shutdown(socket.SHUT_WR)

@@ -144,8 +144,8 @@ def test_slow_start_applies_to_backends_added_later() -> None:
         addresses = (one.address, two.address, new.address)
         proxy.install(endpoints=[Endpoint(each, each) for each in addresses])
         began = time.monotonic()
-        answers = [proxy.talk(GET) for _ in range(42)]
-        share = sum(b"new" in each for each in answers) / len(answers)
+        responses = [proxy.talk(GET) for _ in range(42)]
+        share = sum(b"new" in each for each in responses) / len(responses)
         assert share < 0.2 or time.monotonic() - began > 0.5
         until(lambda: weights(proxy) == {20}, "its whole share")
 
@@ -180,9 +180,9 @@ def test_responses_get_connection_close_after_the_soft_drain_timeout() -> None:
         proxy.install(endpoints=[])
         proxy.await_ticks(2)
         gone.append(True)
-        answer = client.recv(65536)
-        assert b"late" in answer
-        assert b"connection: close" in answer.lower()
+        reply = client.recv(65536)
+        assert b"late" in reply
+        assert b"connection: close" in reply.lower()
 
 
 @pytest.mark.parametrize("left", ["another", "none"])

@@ -382,11 +382,11 @@ def test_descriptor_exhaustion_causes_503_without_blaming_the_backend() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (STANDARD_STREAMS, hard))
             try:
                 client.sendall(GET_CLOSE)
-                answer = read_all(client)
+                reply = read_all(client)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        assert answer.startswith(b"HTTP/1.1 503 ")
-        assert b"Retry-After" in answer
+        assert reply.startswith(b"HTTP/1.1 503 ")
+        assert b"Retry-After" in reply
         assert not proxy.call(lambda: proxy.backends[0].failures)
 
 
@@ -403,10 +403,10 @@ def test_overloaded_worker_sheds_requests_except_readiness_checks() -> None:
             proxy.server.shedder.shed_ratio = 100.0  # Decreases by 0.1 per tick.
 
         proxy.call(drown)
-        answer = proxy.talk(GET_CLOSE)
-        assert answer.startswith(b"HTTP/1.1 503 ")
-        assert b"Retry-After: 1" in answer
-        assert b"this worker is overloaded" in answer
+        reply = proxy.talk(GET_CLOSE)
+        assert reply.startswith(b"HTTP/1.1 503 ")
+        assert b"Retry-After: 1" in reply
+        assert b"this worker is overloaded" in reply
         assert proxy.talk(GET_CLOSE.replace(b"/ H", b"/-/ready H")).startswith(b"HTTP/1.1 200 ")
         assert not origin.requests
 

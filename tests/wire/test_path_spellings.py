@@ -70,10 +70,12 @@ def test_no_spelling_bypasses_a_route() -> None:
 def test_explain_reports_the_documented_status() -> None:
     plans = WorkerConfig("n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),))
     for path, status in SPELLINGS.items():
-        answer = explain_request(ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1))
-        assert answer["status"] == int(status), path
-    answer = explain_request(ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1))
-    assert answer["action"] == "forward"
+        explanation = explain_request(
+            ExplainRequest("GET", f"http://a{path}"), DecodedSnapshot(plans, {}, {}, 1)
+        )
+        assert explanation["status"] == int(status), path
+    explanation = explain_request(ExplainRequest("GET", "http://a/x;y"), DecodedSnapshot(plans, {}, {}, 1))
+    assert explanation["action"] == "forward"
 
 
 class Guard(Plugin[None]):

@@ -172,12 +172,12 @@ def test_disabled_plugin_gets_on_finish_for_requests_it_saw(on_error: str) -> No
         if "x-odd" not in req.headers:
             self.running -= 1
     """
-    answers = threading.Event()
+    may_respond = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
         while (request := connection.request()) is not None:
             if b"/slow" in request:
-                answers.wait(DEADLINE_S)
+                may_respond.wait(DEADLINE_S)
             connection.send(response())
 
     odd = CLOSE.replace(b"\r\n\r\n", b"\r\nX-Odd: 1\r\n\r\n")
@@ -194,7 +194,7 @@ def test_disabled_plugin_gets_on_finish_for_requests_it_saw(on_error: str) -> No
             proxy.talk(odd)
         assert proxy.reading.refresh().total("lb_plugin_disabled", plugin="one") == 1
         proxy.talk(CLOSE)
-        answers.set()
+        may_respond.set()
         read_response(slow)
         until(lambda: plugin(proxy).running == 0, "its end")
 
@@ -305,9 +305,9 @@ def test_failed_start_is_retried_and_logged_once(
         assert last is made
         until(lambda: made.beats > 2, "the periodic task runs")
         assert first.beats < made.beats, "who failed does nothing more"
-    said = [text for text in caplog.messages if "cannot be started" in text]
-    assert len(said) == 1, said
-    assert "the database is down" in said[0]
+    messages = [text for text in caplog.messages if "cannot be started" in text]
+    assert len(messages) == 1, messages
+    assert "the database is down" in messages[0]
     assert sum("started after a retry" in text for text in caplog.messages) == 1
 
 

@@ -53,9 +53,9 @@ def test_plugin_reply_during_an_upload_is_not_lost(expects: bytes) -> None:
     with Origin(response_script(response())) as origin, proxy_with_hooks([origin], {"one": SAYS_NO}) as proxy:
         with proxy.connect() as sock:
             sock.sendall(head + b"x" * 1000)
-            answer = read_all(sock)
-        assert answer.startswith(b"HTTP/1.1 403 ")
-        assert b"\r\nConnection: close\r\n" in answer
+            reply = read_all(sock)
+        assert reply.startswith(b"HTTP/1.1 403 ")
+        assert b"\r\nConnection: close\r\n" in reply
 
 
 def test_pipelined_requests_get_responses_in_order() -> None:
@@ -153,7 +153,7 @@ def test_replace_body_works_with_or_without_a_client_body() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "request_", "body"),
+    ("reply", "request_", "body"),
     [
         (response(b"abc"), CLOSE, b"\r\n\r\n3\r\nABC\r\n1\r\n!\r\n0\r\n\r\n"),
         (response(b"abc"), b"GET / HTTP/1.0\r\n\r\n", b"\r\n\r\nABC!"),
@@ -163,12 +163,12 @@ def test_replace_body_works_with_or_without_a_client_body() -> None:
          b"\r\n\r\n2\r\nAB\r\n1\r\n!\r\n0\r\n\r\n"),
     ],
 )  # fmt: skip
-def test_response_body_is_transformed(answer: bytes, request_: bytes, body: bytes) -> None:
+def test_response_body_is_transformed(reply: bytes, request_: bytes, body: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
-        asked = connection.request()
-        assert asked is not None
-        connection.send(answer.partition(b"\r\n\r\n")[0] + b"\r\n\r\n" if asked[:4] == b"HEAD"
-                        else answer)  # fmt: skip
+        request = connection.request()
+        assert request is not None
+        connection.send(reply.partition(b"\r\n\r\n")[0] + b"\r\n\r\n" if request[:4] == b"HEAD"
+                        else reply)  # fmt: skip
 
     with Origin(script) as origin, proxy_with_hooks([origin], {"one": transforming("response")}) as proxy:
         got = proxy.talk(request_)
@@ -199,10 +199,10 @@ def test_on_response_edits_backend_and_local_responses() -> None:
         if res.status == 500:
             res.status = 502
     """
-    answer = response(b"ok", b"Server: secret", status=b"500 Oh")
+    reply = response(b"ok", b"Server: secret", status=b"500 Oh")
     routes = [Route("r", path="/given", respond=Respond(200, body="r"))]
     with (
-        Origin(response_script(answer)) as origin,
+        Origin(response_script(reply)) as origin,
         proxy_with_hooks([origin], {"one": hooks}, routes=routes) as proxy,
     ):
         got = proxy.talk(CLOSE)
@@ -279,12 +279,12 @@ def test_pinned_ntlm_connection_respects_forbid() -> None:
     def on_request(self, req):
         req.forbid(req.headers.get("X-Forbid"))
     """
-    said = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM hello\r\nX-Forbid: %b\r\n\r\n"
+    raw_request = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM hello\r\nX-Forbid: %b\r\n\r\n"
     with Origin(response_script(response(b"a"))) as one, Origin(response_script(response(b"b"))) as two:
         endpoints = [Endpoint("a", one.address), Endpoint("b", two.address)]
         with proxy_with_hooks(endpoints, {"one": hooks}) as proxy, proxy.connect() as sock:
             for forbidden, asked in ((b"a", b"b"), (b"c", b"b"), (b"b", b"a")):
-                sock.sendall(said % forbidden)
+                sock.sendall(raw_request % forbidden)
                 assert read_response(sock)[1] == asked
 
 
@@ -303,12 +303,12 @@ def test_retry_respects_forbid() -> None:
 
 def test_on_finish_is_called_once_for_every_outcome() -> None:
     def script(connection: Connection, number: int) -> None:
-        asked = connection.request()
-        if asked is not None and b"/cut" in asked:
+        request = connection.request()
+        if request is not None and b"/cut" in request:
             connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nabc")
-        elif asked is not None and b"/gone" not in asked:
+        elif request is not None and b"/gone" not in request:
             connection.send(response())
-        elif asked is not None:
+        elif request is not None:
             connection.request()  # Blocks until the client disconnects.
 
     policy = Upstream("app")

@@ -276,17 +276,17 @@ def all_plugins_notified(proxy: Proxy, number: int) -> bool:
 
 def evaluate(play: Scenario, sock: socket.socket) -> None:
     """Check the response. If the connection stays open, check that a plain request works."""
-    answer = Answer(sock, play.method)
-    assert not answer.extra
-    if not answer.whole:
+    response = Answer(sock, play.method)
+    assert not response.extra
+    if not response.whole:
         # Only a failure after the response started may truncate it.
         assert play.backend in ("cut", "reset") or "fail" in " ".join(play.shown)
     if play.harmless and play.backend not in ("dies", "cut", "reset"):
         none = play.backend == "none" and play.method != "HEAD"
-        assert answer.status == (204 if none else 200)
-        if play.method != "HEAD" and answer.status == 200:
-            assert answer.body == 2 * PIECE
-    if answer.whole and answer.fields.get(b"connection") != b"close":
+        assert response.status == (204 if none else 200)
+        if play.method != "HEAD" and response.status == 200:
+            assert response.body == 2 * PIECE
+    if response.whole and response.fields.get(b"connection") != b"close":
         sock.sendall(b"GET /a HTTP/1.1\r\nHost: a\r\nX-Back: length\r\n\r\n")
         again = Answer(sock, "GET")
         assert (again.status, again.body) == (200, 2 * PIECE)

@@ -144,10 +144,10 @@ def test_oversized_body_received_during_a_hook_is_rejected() -> None:
 
 
 def test_connection_is_reusable_after_an_async_hook_rejects() -> None:
-    says_no = WAITS + "    return reply(403)\n"
+    rejects = WAITS + "    return reply(403)\n"
     with (
         Origin(response_script(response())) as origin,
-        proxy_with_hooks([origin], {"one": says_no}) as proxy,
+        proxy_with_hooks([origin], {"one": rejects}) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(ALL_AT_ONCE[0])

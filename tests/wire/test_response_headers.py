@@ -140,12 +140,12 @@ def test_unix_socket_clients_are_spread_across_backends(tmp_path: Path) -> None:
         listener = replace(proxy.listener, addresses=(*proxy.listener.addresses, f"unix:{file}"))
         proxy.install(replace(proxy._plans, listeners=(listener,)))
         proxy.call(lambda: proxy.listeners.open(f"unix:{file}", 0, listening.dup()))
-        answers = []
+        responses = []
         for _ in range(40):
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(DEADLINE_S)
                 sock.connect(file)
                 sock.sendall(GET)
                 head, body = read_response(sock)[:2]
-                answers.append(body if head[9:12] == b"200" else b"")
-    assert all(5 <= answers.count(each) <= 30 for each in (b"", b"a", b"b")), answers
+                responses.append(body if head[9:12] == b"200" else b"")
+    assert all(5 <= responses.count(each) <= 30 for each in (b"", b"a", b"b")), responses

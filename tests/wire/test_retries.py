@@ -39,9 +39,9 @@ def test_listed_statuses_are_retried_on_another_backend(raw_bytes: bytes) -> Non
         Origin(response_script(response(b"good"))) as good,
         Proxy([busy, good], upstream=upstream) as proxy,
     ):
-        answers = {proxy.talk(raw_bytes)[-4:] for _ in range(6)}
+        responses = {proxy.talk(raw_bytes)[-4:] for _ in range(6)}
 
-    assert answers == {b"good"}
+    assert responses == {b"good"}
     assert busy.requests
     body = raw_bytes.partition(b"\r\n\r\n")[2]
     assert {request.partition(b"\r\n\r\n")[2] for request in good.requests} == {body}
@@ -73,7 +73,7 @@ def test_404_can_be_retried_on_another_mirror() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "rest"),
+    ("header", "rest"),
     [
         (b'"new"', b"rest"),
         (b'"old"', b"whole"),
@@ -81,7 +81,7 @@ def test_404_can_be_retried_on_another_mirror() -> None:
         (b"Wed, 01 Jan 2025 00:00:00 GMT", b"whole"),
     ],
 )
-def test_range_response_that_violates_if_range_is_refetched(said: bytes, rest: bytes) -> None:
+def test_range_response_that_violates_if_range_is_refetched(header: bytes, rest: bytes) -> None:
     """WhiteNoise, aiohttp and others ignore If-Range and send a partial response."""
 
     def script(connection: Connection, number: int) -> None:
@@ -94,9 +94,9 @@ def test_range_response_that_violates_if_range_is_refetched(said: bytes, rest: b
                 assert b"If-Range" not in request
                 connection.send(response(b"whole", *dated))
 
-    asked = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nRange: bytes=1-\r\nIf-Range: "
+    raw_request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nRange: bytes=1-\r\nIf-Range: "
     with Origin(script) as origin, Proxy([origin]) as proxy:
-        assert proxy.talk(asked + said + b"\r\n\r\n").partition(b"\r\n\r\n")[2] == rest
+        assert proxy.talk(raw_request + header + b"\r\n\r\n").partition(b"\r\n\r\n")[2] == rest
 
 
 def test_unlisted_statuses_are_not_retried() -> None:
@@ -137,9 +137,9 @@ def test_all_in_flight_requests_of_a_dead_backend_are_retried() -> None:
         Proxy([one, good]) as proxy,
         ThreadPoolExecutor(40) as clients,
     ):
-        answers = list(clients.map(proxy.talk, [GET_CLOSE] * 40))
+        responses = list(clients.map(proxy.talk, [GET_CLOSE] * 40))
 
-    assert [answer[-4:] for answer in answers] == [b"good"] * 40
+    assert [reply[-4:] for reply in responses] == [b"good"] * 40
 
 
 def test_read_only_webdav_methods_are_retried() -> None:

@@ -67,16 +67,16 @@ def request(*fields: bytes, line: bytes = b"GET / HTTP/1.1", body: bytes = b"") 
 def through(*requests: bytes, upstream: Upstream | None = None) -> tuple[list[bytes], list[bytes]]:
     """Send each request on a new connection; return the responses and forwarded requests."""
     with Origin(response_script(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
-        answers = [proxy.talk(each) for each in requests]
-    return answers, origin.requests
+        responses = [proxy.talk(each) for each in requests]
+    return responses, origin.requests
 
 
 def refused(raw_bytes: bytes, status: int = 400) -> None:
     """Assert that the proxy rejects a request, closes the connection and forwards nothing."""
-    answers, passed = through(raw_bytes + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
-    assert answers[0].startswith(b"HTTP/1.1 %d " % status), answers[0][:100]
-    assert answers[0].count(b"HTTP/1.1 ") == 1
-    assert b"\r\nConnection: close\r\n" in answers[0]
+    responses, passed = through(raw_bytes + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
+    assert responses[0].startswith(b"HTTP/1.1 %d " % status), responses[0][:100]
+    assert responses[0].count(b"HTTP/1.1 ") == 1
+    assert b"\r\nConnection: close\r\n" in responses[0]
     assert not passed
 
 
@@ -148,25 +148,25 @@ def test_duty_03_unknown_headers_are_forwarded_in_order() -> None:
     assert kept == [*sent, b"x: 2", b"X:\t3 "]
 
 
-@pytest.mark.parametrize("octet", [b"\r", b"\n", b"\0"])
+@pytest.mark.parametrize("byte", [b"\r", b"\n", b"\0"])
 @pytest.mark.parametrize("place", [b"X-%b: 1", b"X: 1%b2", b"X: 1%b"])
-def test_duty_04_cr_lf_and_nul_in_a_header_are_rejected(octet: bytes, place: bytes) -> None:
-    refused(request(place % octet))
+def test_duty_04_cr_lf_and_nul_in_a_header_are_rejected(byte: bytes, place: bytes) -> None:
+    refused(request(place % byte))
 
 
-@pytest.mark.parametrize("octet", [b"\x01", b"\x0b", b"\x0c", b"\x1b", b"\x7f"])
-def test_duty_04_other_control_characters_are_rejected(octet: bytes) -> None:
-    refused(request(b"X: 1" + octet))
+@pytest.mark.parametrize("byte", [b"\x01", b"\x0b", b"\x0c", b"\x1b", b"\x7f"])
+def test_duty_04_other_control_characters_are_rejected(byte: bytes) -> None:
+    refused(request(b"X: 1" + byte))
 
 
 def test_duty_05_repeated_via_entries_are_detected_as_a_loop() -> None:
     ours = b"1.1 lb-00000000"
-    answers, passed = through(
+    responses, passed = through(
         request(b"Via: " + b", ".join([ours] * 3)),
         request(b"Via: " + b", ".join([ours] * 4)),
         request(*[b"Via: " + ours] * 4),
     )
-    assert [answer[9:12] for answer in answers] == [b"200", b"508", b"508"]
+    assert [reply[9:12] for reply in responses] == [b"200", b"508", b"508"]
     assert len(passed) == 1
 
 
@@ -192,10 +192,12 @@ def test_via_false_adds_no_via_entry() -> None:
 @pytest.mark.parametrize("method", [b"OPTIONS", b"TRACE"])
 def test_duty_07_max_forwards_is_decremented_and_stops_at_zero(method: bytes) -> None:
     line = method + b" / HTTP/1.1"
-    answers, passed = through(request(b"Max-Forwards: 2", line=line), request(b"Max-Forwards: 0", line=line))
+    responses, passed = through(
+        request(b"Max-Forwards: 2", line=line), request(b"Max-Forwards: 0", line=line)
+    )
     assert [values(each, b"Max-Forwards") for each in passed] == [[b"1"]]
-    assert answers[1][9:12] == (b"200" if method == b"OPTIONS" else b"405")
-    assert b"\r\nAllow:" in answers[1] or method == b"OPTIONS"
+    assert responses[1][9:12] == (b"200" if method == b"OPTIONS" else b"405")
+    assert b"\r\nAllow:" in responses[1] or method == b"OPTIONS"
 
 
 def test_duty_07_max_forwards_of_other_methods_is_left_alone() -> None:
@@ -210,9 +212,9 @@ def test_duty_07_invalid_max_forwards_is_rejected(value: bytes) -> None:
 
 @pytest.mark.parametrize("version", [b"HTTP/1.0", b"HTTP/1.1"])
 def test_duty_08_proxy_uses_http11_for_any_client_version(version: bytes) -> None:
-    answers, [passed] = through(request(line=b"GET / " + version))
+    responses, [passed] = through(request(line=b"GET / " + version))
     assert passed.startswith(b"GET / HTTP/1.1\r\n")
-    assert answers[0].startswith(b"HTTP/1.1 200 ")
+    assert responses[0].startswith(b"HTTP/1.1 200 ")
 
 
 @pytest.mark.parametrize(
@@ -389,9 +391,9 @@ def test_duty_23_truncated_body_closes_the_backend_connection(framing: bytes) ->
 )
 def test_duty_24_and_25_malformed_chunks_and_trailers_are_rejected(chunks: bytes) -> None:
     sent = request(b"Transfer-Encoding: chunked", line=b"POST / HTTP/1.1", body=chunks)
-    answers, passed = through(sent + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
-    assert answers[0].startswith(b"HTTP/1.1 400 "), answers[0][:100]
-    assert answers[0].count(b"HTTP/1.1 ") == 1
+    responses, passed = through(sent + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
+    assert responses[0].startswith(b"HTTP/1.1 400 "), responses[0][:100]
+    assert responses[0].count(b"HTTP/1.1 ") == 1
     assert not any(b"smuggled" in each or each.endswith(b"0\r\n\r\n") for each in passed)
 
 
@@ -426,8 +428,8 @@ def test_duty_27_host_is_forwarded_unchanged(host: bytes) -> None:
 
 
 def test_duty_27_http10_client_may_omit_host() -> None:
-    answers, [passed] = through(b"GET / HTTP/1.0\r\n\r\n")
-    assert answers[0].startswith(b"HTTP/1.1 200 ")
+    responses, [passed] = through(b"GET / HTTP/1.0\r\n\r\n")
+    assert responses[0].startswith(b"HTTP/1.1 200 ")
     assert re.fullmatch(rb"127\.0\.0\.1:[0-9]+", values(passed, b"Host")[0])
 
 
@@ -554,24 +556,24 @@ def test_duty_36_invalid_or_unsupported_request_lines_are_rejected(line: bytes, 
 
 def test_duty_33_http10_client_gets_no_keep_alive() -> None:
     old = b"GET / HTTP/1.0\r\nHost: a\r\nConnection: keep-alive\r\nKeep-Alive: timeout=60\r\n\r\n"
-    answers, passed = through(old + old)
-    assert answers[0].count(b"HTTP/1.1 200 ") == 1
-    assert b"\r\nConnection: close\r\n" in answers[0]
-    assert b"keep-alive" not in answers[0].lower()
+    responses, passed = through(old + old)
+    assert responses[0].count(b"HTTP/1.1 200 ") == 1
+    assert b"\r\nConnection: close\r\n" in responses[0]
+    assert b"keep-alive" not in responses[0].lower()
     assert len(passed) == 1
 
 
 def test_duty_35_requests_after_connection_close_are_ignored() -> None:
-    answers, passed = through(request() + request(line=b"POST /more HTTP/1.1"))
-    assert answers[0].count(b"HTTP/1.1 ") == 1
+    responses, passed = through(request() + request(line=b"POST /more HTTP/1.1"))
+    assert responses[0].count(b"HTTP/1.1 ") == 1
     assert len(passed) == 1
 
 
 @pytest.mark.parametrize("option", [b"CLOSE", b"keep-alive, close", b"x ,\tClose", b"close, x"])
 def test_duty_35_close_is_found_among_other_options(option: bytes) -> None:
     with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: " + option + b"\r\n\r\n")
-    assert b"\r\nConnection: close\r\n" in answer
+        reply = proxy.talk(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: " + option + b"\r\n\r\n")
+    assert b"\r\nConnection: close\r\n" in reply
 
 
 def test_duty_35_client_close_does_not_close_the_backend_connection() -> None:

@@ -33,15 +33,19 @@ OLD = b"GET / HTTP/1.0\r\n\r\n"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
-def through(answered: bytes, request: bytes = GET_CLOSE) -> bytes:
-    """Return what the client receives when the backend sends `answered`."""
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
+def through(backend_response: bytes, request: bytes = GET_CLOSE) -> bytes:
+    """Return what the client receives when the backend sends `backend_response`."""
+    with Origin(response_script(backend_response)) as origin, Proxy([origin]) as proxy:
         return proxy.talk(request)
 
 
-def refused(answered: bytes) -> None:
+def refused(backend_response: bytes) -> None:
     """Assert that the response causes a 502 and that its connection is not reused."""
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(backend_response)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         for number in (1, 2):
             sock.sendall(GET)
             head, body = read_response(sock)
@@ -51,9 +55,9 @@ def refused(answered: bytes) -> None:
         assert proxy.idle == 0
 
 
-def connections_after(answered: bytes, request: bytes = GET_CLOSE) -> int:
+def connections_after(backend_response: bytes, request: bytes = GET_CLOSE) -> int:
     """Return how many backend connections three requests on new connections took."""
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy:
+    with Origin(response_script(backend_response)) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             assert proxy.talk(request).startswith(b"HTTP/1.1 ")
         return len(origin.connections)
@@ -67,10 +71,10 @@ def fields_of(head: bytes) -> list[bytes]:
 
 
 def test_duty_01_headers_listed_in_connection_are_removed() -> None:
-    answer = through(response(b"ok", b"Connection: , X-A ,,x-b", b"X-Kept: 1", b"X-A: 1", b"X-b: 2"))
-    assert answer.startswith(b"HTTP/1.1 200 OK\r\nX-Kept: 1\r\n")
-    assert b"x-a" not in answer.lower()
-    assert b"x-b" not in answer.lower()
+    reply = through(response(b"ok", b"Connection: , X-A ,,x-b", b"X-Kept: 1", b"X-A: 1", b"X-b: 2"))
+    assert reply.startswith(b"HTTP/1.1 200 OK\r\nX-Kept: 1\r\n")
+    assert b"x-a" not in reply.lower()
+    assert b"x-b" not in reply.lower()
 
 
 @pytest.mark.parametrize(
@@ -92,28 +96,28 @@ def test_duty_03_and_11_other_headers_are_forwarded_in_order() -> None:
         b"Allow: GET, BREW", b"Server: mine", b"Set-Cookie: c=\xff", b"X-Empty:", b"Via: 1.1 far",
         b"WWW-Authenticate: Negotiate", b'ETag: W/"x"', b"Content-Range: bytes 0-1/9",
     ]  # fmt: skip
-    answer = through(response(b"ok", *own, status=b"206 Partial"))
-    assert answer.startswith(b"HTTP/1.1 206 Partial\r\n")
-    assert [field for field in fields_of(answer) if field in own] == own
+    reply = through(response(b"ok", *own, status=b"206 Partial"))
+    assert reply.startswith(b"HTTP/1.1 206 Partial\r\n")
+    assert [field for field in fields_of(reply) if field in own] == own
 
 
-@pytest.mark.parametrize("octet", [b"\r", b"\n", b"\0", b"\x01", b"\x0b", b"\x7f"])
-def test_duty_04_control_characters_in_a_header_cause_502(octet: bytes) -> None:
-    refused(response(b"ok", b"X: 1" + octet + b"2"))
+@pytest.mark.parametrize("byte", [b"\r", b"\n", b"\0", b"\x01", b"\x0b", b"\x7f"])
+def test_duty_04_control_characters_in_a_header_cause_502(byte: bytes) -> None:
+    refused(response(b"ok", b"X: 1" + byte + b"2"))
 
 
 def test_duty_08_proxy_uses_http11_for_any_backend_version() -> None:
     for request in (GET_CLOSE, OLD):
-        answer = through(b"HTTP/1.0 200 Fine\r\nContent-Length: 2\r\n\r\nok", request)
-        assert answer.startswith(b"HTTP/1.1 200 Fine\r\n")
+        reply = through(b"HTTP/1.0 200 Fine\r\nContent-Length: 2\r\n\r\nok", request)
+        assert reply.startswith(b"HTTP/1.1 200 Fine\r\n")
 
 
 def test_duty_10_content_is_left_alone() -> None:
     body = b"\x1f\x8b\x08 not really \0\xff\r\n"
     own = [b"Content-Encoding: gzip", b"Cache-Control: no-transform", b"Content-Type: x"]
-    answer = through(response(body, *own))
-    assert answer.endswith(b"\r\n\r\n" + body)
-    assert [field for field in fields_of(answer) if field in own] == own
+    reply = through(response(body, *own))
+    assert reply.endswith(b"\r\n\r\n" + body)
+    assert [field for field in fields_of(reply) if field in own] == own
 
 
 def test_duty_16_date_is_added_where_it_is_missing() -> None:
@@ -139,25 +143,25 @@ def test_duty_18_duplicate_content_length_causes_502() -> None:
     for second in (b"1", b"2", b"02"):
         twice = b"Content-Length: 2\r\nContent-Length: " + second
         refused(b"HTTP/1.1 200 OK\r\n" + twice + b"\r\n\r\nok")
-    answer = through(b"HTTP/1.1 200 OK\r\nContent-Length: 002\r\n\r\nok")
-    assert answer.count(b"Content-Length: 2\r\n") == 1
+    reply = through(b"HTTP/1.1 200 OK\r\nContent-Length: 002\r\n\r\nok")
+    assert reply.count(b"Content-Length: 2\r\n") == 1
 
 
 @pytest.mark.parametrize("length", [b"", b"Content-Length: 0\r\n", b"Content-Length: 5\r\n"])
 def test_duty_19_no_length_and_no_chunks_in_204(length: bytes) -> None:
     for coding in (b"", b"Transfer-Encoding: chunked\r\n"):
         if not (length and coding):
-            answer = through(b"HTTP/1.1 204 No Content\r\n" + length + coding + b"\r\n")
-            assert answer.startswith(b"HTTP/1.1 204 ")
-            assert b"content-length" not in answer.lower()
-            assert b"transfer-encoding" not in answer.lower()
+            reply = through(b"HTTP/1.1 204 No Content\r\n" + length + coding + b"\r\n")
+            assert reply.startswith(b"HTTP/1.1 204 ")
+            assert b"content-length" not in reply.lower()
+            assert b"transfer-encoding" not in reply.lower()
 
 
 def test_duty_19_no_length_and_no_chunks_in_1xx() -> None:
     for field in (b"Content-Length: 5", b"Transfer-Encoding: chunked"):
-        answer = through(b"HTTP/1.1 103 Hints\r\nX: y\r\n" + field + b"\r\n\r\n" + response())
-        assert answer.startswith(b"HTTP/1.1 103 Hints\r\nX: y\r\n\r\nHTTP/1.1 200 OK\r\n")
-        assert answer.endswith(b"\r\n\r\nok")
+        reply = through(b"HTTP/1.1 103 Hints\r\nX: y\r\n" + field + b"\r\n\r\n" + response())
+        assert reply.startswith(b"HTTP/1.1 103 Hints\r\nX: y\r\n\r\nHTTP/1.1 200 OK\r\n")
+        assert reply.endswith(b"\r\n\r\nok")
 
 
 @pytest.mark.parametrize("length", [b"2", b"0", b"x"])
@@ -181,7 +185,7 @@ def test_duty_21_a_coding_other_than_chunked_is_a_502(coding: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "answered",
+    "backend_response",
     [
         b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf",
         CHUNKED + b"9\r\nhalf",
@@ -190,20 +194,20 @@ def test_duty_21_a_coding_other_than_chunked_is_a_502(coding: bytes) -> None:
         CHUNKED + b"4\r\nhalf\r\n0\r\nX: y\r\n",
     ],
 )
-def test_duty_23_truncated_response_never_looks_complete(answered: bytes) -> None:
+def test_duty_23_truncated_response_never_looks_complete(backend_response: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        connection.send(answered)
+        connection.send(backend_response)
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
         pieces: list[bytes] = []
         with pytest.raises(ConnectionResetError):  # Some clients do not check the length.
             pieces.extend(iter(lambda: sock.recv(65536), b""))
-        answer = b"".join(pieces)
-        assert answer.startswith(b"HTTP/1.1 200 ")
-        assert b"half" in answer
-        assert b"\r\n0\r\n" not in answer
+        reply = b"".join(pieces)
+        assert reply.startswith(b"HTTP/1.1 200 ")
+        assert b"half" in reply
+        assert b"\r\n0\r\n" not in reply
         assert proxy.idle == 0
     assert len(origin.requests) == 1
 
@@ -214,32 +218,32 @@ def test_duty_23_truncated_response_never_looks_complete(answered: bytes) -> Non
      b"2;" + b"x" * 300 + b"\r\nok\r\n0\r\n\r\n", b"0\r\n" + b"X: y\r\n" * 3000 + b"\r\n"],
 )  # fmt: skip
 def test_duty_24_malformed_chunks_abort_the_response(chunks: bytes) -> None:
-    answer = through(CHUNKED + chunks)
-    assert answer.startswith((b"HTTP/1.1 502 ", b"HTTP/1.1 200 "))
-    assert answer.count(b"HTTP/1.1 ") == 1
-    assert not (answer.startswith(b"HTTP/1.1 200 ") and answer.endswith(b"0\r\n\r\n"))
+    reply = through(CHUNKED + chunks)
+    assert reply.startswith((b"HTTP/1.1 502 ", b"HTTP/1.1 200 "))
+    assert reply.count(b"HTTP/1.1 ") == 1
+    assert not (reply.startswith(b"HTTP/1.1 200 ") and reply.endswith(b"0\r\n\r\n"))
 
 
 @pytest.mark.parametrize(
-    ("asked", "said", "passes"),
+    ("asked", "header", "passes"),
     [(b"", b"", False), (b"TE: trailers\r\n", b"", True), (b"", b"Trailer: X-Error\r\n", True)],
 )
 def test_duty_25_trailers_are_forwarded_if_requested_or_announced(
-    asked: bytes, said: bytes, passes: bool
+    asked: bytes, header: bytes, passes: bool
 ) -> None:
     """Without an error trailer, a partial download would look complete."""
     trailers = b"X-Error: disk\r\nSet-Cookie: a=1\r\nContent-Length: 7\r\n"
-    answered = CHUNKED.replace(b"\r\n\r\n", b"\r\n" + said + b"\r\n") + b"2\r\nok\r\n0\r\n"
+    backend_response = CHUNKED.replace(b"\r\n\r\n", b"\r\n" + header + b"\r\n") + b"2\r\nok\r\n0\r\n"
     request = GET_CLOSE.replace(b"Host: a\r\n", b"Host: a\r\n" + asked)
-    answer = through(answered + trailers + b"\r\n", request)
-    assert said in answer
-    assert answer.endswith(b"2\r\nok\r\n0\r\n" + (b"X-Error: disk\r\n" if passes else b"") + b"\r\n")
+    reply = through(backend_response + trailers + b"\r\n", request)
+    assert header in reply
+    assert reply.endswith(b"2\r\nok\r\n0\r\n" + (b"X-Error: disk\r\n" if passes else b"") + b"\r\n")
 
 
 def test_duty_25_and_26_trailers_are_dropped_and_http10_gets_no_chunks() -> None:
-    answered = CHUNKED + b"2;x\r\nok\r\n0\r\nSet-Cookie: evil\r\n\r\n"
-    assert through(answered).endswith(b"\r\n\r\n2\r\nok\r\n0\r\n\r\n")
-    old = through(answered, OLD)
+    backend_response = CHUNKED + b"2;x\r\nok\r\n0\r\nSet-Cookie: evil\r\n\r\n"
+    assert through(backend_response).endswith(b"\r\n\r\n2\r\nok\r\n0\r\n\r\n")
+    old = through(backend_response, OLD)
     assert old.endswith(b"\r\n\r\nok")
     assert b"Transfer-Encoding" not in old
     assert b"\r\nConnection: close\r\n" in old
@@ -275,16 +279,16 @@ def test_duty_31_malformed_status_lines_cause_502(line: bytes) -> None:
 
 @pytest.mark.parametrize("text", [b"200", b"200 ", b"200 \xc3\xa4 ok", b"299 X", b"599", b"999 X"])
 def test_duty_31_status_and_reason_are_forwarded_unchanged(text: bytes) -> None:
-    answer = through(b"HTTP/1.1 " + text + b"\r\nContent-Length: 2\r\n\r\nok")
-    assert answer.startswith(b"HTTP/1.1 " + text + b"\r\n")
+    reply = through(b"HTTP/1.1 " + text + b"\r\nContent-Length: 2\r\n\r\nok")
+    assert reply.startswith(b"HTTP/1.1 " + text + b"\r\n")
 
 
 @pytest.mark.parametrize("whole", [True, False])
 def test_oversized_response_headers_cause_502(whole: bool) -> None:
     big = b"HTTP/1.1 200 OK\r\nX: " + b"y" * RESPONSE_HEAD_BYTES_MAX
-    answer = through(big + (b"\r\nContent-Length: 0\r\n\r\n" if whole else b""))
-    assert answer.startswith(b"HTTP/1.1 502 ")
-    assert b"65536" in answer
+    reply = through(big + (b"\r\nContent-Length: 0\r\n\r\n" if whole else b""))
+    assert reply.startswith(b"HTTP/1.1 502 ")
+    assert b"65536" in reply
     many = response(b"ok", *[b"X: y"] * 300)
     assert through(many).startswith(b"HTTP/1.1 502 ")
     most = response(b"ok", *[b"X: y"] * 200)
@@ -295,7 +299,7 @@ def test_oversized_response_headers_cause_502(whole: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "answered"),
+    ("method", "backend_response"),
     [
         (b"HEAD", response(b"a body that HEAD may not have")),
         (b"HEAD", CHUNKED + b"2\r\nok\r\n0\r\n\r\n"),
@@ -306,20 +310,24 @@ def test_oversized_response_headers_cause_502(whole: bool) -> None:
         (b"GET", CHUNKED + b"0\r\n\r\n\r\n"),
     ],
 )
-def test_bytes_after_the_end_of_a_response_are_discarded(method: bytes, answered: bytes) -> None:
+def test_bytes_after_the_end_of_a_response_are_discarded(method: bytes, backend_response: bytes) -> None:
     request = method + b" / HTTP/1.1\r\nHost: a\r\n\r\n"
-    with Origin(response_script(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+    with (
+        Origin(response_script(backend_response)) as origin,
+        Proxy([origin]) as proxy,
+        proxy.connect() as sock,
+    ):
         sock.sendall(request * 2)
         sock.sendall(request.replace(b"\r\n\r\n", b"\r\n" + CLOSE))
-        answer = read_all(sock)
+        reply = read_all(sock)
         assert proxy.idle == 0
     assert len(origin.connections) == 3
-    assert answer.count(b"HTTP/1.1 ") == 3
-    assert not re.search(rb"may not|more|nobody", answer)
+    assert reply.count(b"HTTP/1.1 ") == 3
+    assert not re.search(rb"may not|more|nobody", reply)
 
 
 @pytest.mark.parametrize(
-    ("answered", "request_", "connections"),
+    ("backend_response", "request_", "connections"),
     [
         (response(), GET_CLOSE, 1),
         (response(b"ok", b"Connection: close"), GET_CLOSE, 3),
@@ -331,9 +339,9 @@ def test_bytes_after_the_end_of_a_response_are_discarded(method: bytes, answered
     ],
 )
 def test_duty_35_which_backend_connections_are_reused(
-    answered: bytes, request_: bytes, connections: int
+    backend_response: bytes, request_: bytes, connections: int
 ) -> None:
-    assert connections_after(answered, request_) == connections
+    assert connections_after(backend_response, request_) == connections
 
 
 def test_close_delimited_body_is_forwarded() -> None:
@@ -363,9 +371,9 @@ def test_close_delimited_body_that_is_reset_does_not_look_complete() -> None:
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
-        answer = b""
-        while not answer.endswith(b"half\r\n"):
-            answer += sock.recv(1000)
+        reply = b""
+        while not reply.endswith(b"half\r\n"):
+            reply += sock.recv(1000)
         got.set()
         assert read_all(sock) == b"", "no last chunk"
 
@@ -376,15 +384,15 @@ def test_close_delimited_body_that_is_reset_does_not_look_complete() -> None:
 def test_duty_14_interim_responses_are_forwarded_in_order() -> None:
     interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early\r\nLink: </a>\r\n\r\n"
     more = b"HTTP/1.1 102 Processing\r\nX: y\r\n\r\nHTTP/1.1 199 Odd\r\n\r\n"
-    answer = through(interim + more + response())
-    assert answer.startswith(interim + more + b"HTTP/1.1 200 OK\r\n")
+    reply = through(interim + more + response())
+    assert reply.startswith(interim + more + b"HTTP/1.1 200 OK\r\n")
 
 
 def test_number_of_interim_responses_is_unlimited() -> None:
     """Backends use them as heartbeats. Many in one read must not cause deep recursion."""
-    answer = through(b"HTTP/1.1 102 Processing\r\n\r\n" * 2000 + response(b"done"))
-    assert answer.count(b"HTTP/1.1 102 ") == 2000
-    assert answer.endswith(b"done")
+    reply = through(b"HTTP/1.1 102 Processing\r\n\r\n" * 2000 + response(b"done"))
+    assert reply.count(b"HTTP/1.1 102 ") == 2000
+    assert reply.endswith(b"done")
 
 
 def test_interim_responses_restart_the_response_header_timeout() -> None:
@@ -423,8 +431,8 @@ def test_interim_responses_respect_client_backpressure() -> None:
 
 
 def test_duty_14_hop_by_hop_headers_are_removed_from_1xx() -> None:
-    answer = through(b"HTTP/1.1 103 E\r\nConnection: X-A\r\nX-A: 1\r\nKeep-Alive: x\r\n\r\n" + response())
-    assert answer.startswith(b"HTTP/1.1 103 E\r\n\r\nHTTP/1.1 200 OK\r\n")
+    reply = through(b"HTTP/1.1 103 E\r\nConnection: X-A\r\nX-A: 1\r\nKeep-Alive: x\r\n\r\n" + response())
+    assert reply.startswith(b"HTTP/1.1 103 E\r\n\r\nHTTP/1.1 200 OK\r\n")
 
 
 @pytest.mark.parametrize(
@@ -445,9 +453,9 @@ def test_non_http_response_fails_immediately_with_a_hint(raw_bytes: bytes, advic
         assert connection.sock.recv(1) == b"", "we leave"
 
     with Origin(script) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
-    assert answer.startswith(b"HTTP/1.1 502 ")
-    assert advice in answer
+        reply = proxy.talk(GET_CLOSE)
+    assert reply.startswith(b"HTTP/1.1 502 ")
+    assert advice in reply
 
 
 def test_interim_response_without_a_final_one_is_not_retried() -> None:
@@ -456,17 +464,17 @@ def test_interim_response_without_a_final_one_is_not_retried() -> None:
         connection.send(b"HTTP/1.1 103 Early\r\n\r\n")
 
     with Origin(script) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(GET_CLOSE)
-    assert answer.startswith(b"HTTP/1.1 103 Early\r\n\r\n")
-    assert answer.count(b"HTTP/1.1 200") == 0
+        reply = proxy.talk(GET_CLOSE)
+    assert reply.startswith(b"HTTP/1.1 103 Early\r\n\r\n")
+    assert reply.count(b"HTTP/1.1 200") == 0
     assert len(origin.requests) == 1, "a response had begun, so there is no retry"
 
 
 @pytest.mark.parametrize("upgrade", [b"", b"Connection: Upgrade\r\nUpgrade: websocket\r\n"])
 def test_duty_37_unsolicited_101_causes_502(upgrade: bytes) -> None:
-    answer = through(b"HTTP/1.1 101 Switching\r\n" + upgrade + b"\r\nraw octets")
-    assert answer.startswith(b"HTTP/1.1 502 ")
-    assert b"raw octets" not in answer
+    reply = through(b"HTTP/1.1 101 Switching\r\n" + upgrade + b"\r\nraw octets")
+    assert reply.startswith(b"HTTP/1.1 502 ")
+    assert b"raw octets" not in reply
 
 
 # --- Unsolicited responses ------------------------------------------------------------------------
@@ -481,13 +489,13 @@ def test_duty_34_response_before_the_request_prevents_reuse() -> None:
             connection.send(response(b"good"))
 
     with Origin(script) as origin, Proxy([origin]) as proxy:
-        answers = []
+        responses = []
         for _ in range(4):
-            answers.append(proxy.talk(GET_CLOSE))
+            responses.append(proxy.talk(GET_CLOSE))
             until(lambda: proxy.idle == 0, "a connection with unread data is closed")
     # A response that crosses the request cannot be told from the real one. The real one that
     # follows must not reach any client.
-    assert all(answer.count(b"HTTP/1.1 ") == 1 for answer in answers)
+    assert all(reply.count(b"HTTP/1.1 ") == 1 for reply in responses)
     assert len(origin.connections) >= 4
 
 
@@ -555,6 +563,6 @@ def test_headers_with_only_bare_lf_line_endings_are_accepted(pieces: int) -> Non
         connection.close()
 
     with Origin(script) as origin, Proxy([origin]) as proxy:
-        answer = proxy.talk(GET_CLOSE.replace(b"1.1", b"1.0"))
-    assert answer.startswith(b"HTTP/1.1 200 OK\r\nX-A: 1\r\n")
-    assert answer.endswith(b"\r\n\r\na\r\n\r\nb\n\nc")
+        reply = proxy.talk(GET_CLOSE.replace(b"1.1", b"1.0"))
+    assert reply.startswith(b"HTTP/1.1 200 OK\r\nX-A: 1\r\n")
+    assert reply.endswith(b"\r\n\r\na\r\n\r\nb\n\nc")

@@ -99,11 +99,11 @@ def test_over_tls_the_header_comes_first(version: str) -> None:
 
 def test_addresses_from_an_incoming_proxy_header_are_forwarded() -> None:
     listener = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
-    said = ProxyAddresses(("2001:db8::7", 99), ("2001:db8::1", 443))
+    addresses = ProxyAddresses(("2001:db8::7", 99), ("2001:db8::1", 443))
     policy = Upstream("app", proxy_protocol="v2")
     with ProxyHeaderBackend() as origin, Proxy([origin], listener=listener, upstream=policy) as proxy:
-        proxy.talk(encode_proxy_header("v1", said) + CLOSE)
-        assert origin.told == [said]
+        proxy.talk(encode_proxy_header("v1", addresses) + CLOSE)
+        assert origin.told == [addresses]
 
 
 def test_x_forwarded_for_from_a_trusted_proxy_sets_the_source() -> None:
@@ -155,13 +155,13 @@ def test_changing_proxy_protocol_prevents_connection_reuse() -> None:
         proxy.talk(CLOSE)
         until(lambda: proxy.idle == 1, "a connection kept")
         policy = Upstream("app", proxy_protocol="v1")
-        with ProxyHeaderBackend() as told:
-            endpoint = Endpoint(told.address, told.address)
+        with ProxyHeaderBackend() as received:
+            endpoint = Endpoint(received.address, received.address)
             for proxy_protocol, count in (("v1", 1), ("v2", 2), ("v2", 3)):
                 upstreams = (replace(policy, proxy_protocol=proxy_protocol),)
                 proxy.install(replace(proxy._plans, upstreams=upstreams), [endpoint])
                 proxy.talk(CLOSE)
-                assert len(told.told) == count
+                assert len(received.told) == count
         assert len(origin.connections) == 1
 
 
@@ -193,20 +193,20 @@ def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> Non
             subject = replace(subject, address=address, tls=trusting_context(), server_name="127.0.0.1")
 
         async def probe() -> ProbeResult:
-            asker = ProbeClient()
+            client = ProbeClient()
             try:
-                return await asker.probe(subject)
+                return await client.probe(subject)
             finally:
-                await asker.close()
+                await client.close()
                 await no_sockets_left()
 
-        answer = asyncio.run(probe())
-        assert answer.ok, answer
+        result = asyncio.run(probe())
+        assert result.ok, result
         until(lambda: origin.told, "the header")
-        [told] = origin.told
+        [received] = origin.told
         if version == "v2":
-            assert told is None
+            assert received is None
         else:  # Version 1 has UNKNOWN for this, but gunicorn rejects it.
-            assert told is not None
-            assert told.source[0] == "127.0.0.1"
-            assert "{}:{}".format(*told.target) == origin.address
+            assert received is not None
+            assert received.source[0] == "127.0.0.1"
+            assert "{}:{}".format(*received.target) == origin.address

@@ -82,8 +82,8 @@ def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
                     until(lambda: proxy.is_write_blocked or proxy.idle, "more than it takes")
                     if proxy.idle == 0:  # It came in two reads.
                         sock.recv(65_536)
-                answer = proxy.talk(GET_CLOSE)
-                assert answer.startswith(b"HTTP/1.1 200"), answer[:60]
+                reply = proxy.talk(GET_CLOSE)
+                assert reply.startswith(b"HTTP/1.1 200"), reply[:60]
     assert len(origin.connections) == 1
 
 
@@ -322,9 +322,9 @@ def test_body_slower_than_body_rate_gets_408(monkeypatch: pytest.MonkeyPatch, tm
         while not readable(sock, 0.02):
             sock.sendall(b"x")
             sent += 1
-        answer = read_all(sock)
-        assert answer.startswith(b"HTTP/1.1 408 ")
-        assert b"more slowly than listener.web.limits.body_rate" in answer
+        reply = read_all(sock)
+        assert reply.startswith(b"HTTP/1.1 408 ")
+        assert b"more slowly than listener.web.limits.body_rate" in reply
         assert sent > 3, "as long as the grace lasted"
         met = proxy.reading.refresh().sum_by("lb_limit_rejections_total", "limit")
         assert met == {("body_rate",): 1}
@@ -484,10 +484,10 @@ def test_headers_are_acknowledged_without_a_delayed_ack(who: str) -> None:
     times = []
     with Origin(answer) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for _ in range(40):
-            asked = monotonic()
+            sent_at = monotonic()
             apart(sock, POST_HEAD + b"body" if who == "client" else GET)
             read_response(sock)
-            times.append(monotonic() - asked)
+            times.append(monotonic() - sent_at)
 
     assert min(times[20:]) < 0.02
 

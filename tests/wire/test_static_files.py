@@ -459,23 +459,23 @@ def test_large_files_are_streamed_over_http2_and_tls(workdir: Path) -> None:
 
 
 def test_hung_disk_read_does_not_block_other_requests(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers, asked = threading.Event(), threading.Event()
+    may_respond, requested = threading.Event(), threading.Event()
 
     def open_slowly(top: str, name: str, **how: bool) -> int:
         if name.startswith("docs"):
-            asked.set()
-            answers.wait(DEADLINE_S)
+            requested.set()
+            may_respond.wait(DEADLINE_S)
         return open_beneath(top, name, **how)  # type: ignore[arg-type]
 
     monkeypatch.setattr("lb.proxy.static.file_cache.open_beneath", open_slowly)
     with serving(workdir) as proxy, proxy.connect() as waiting, proxy.connect() as left:
         for sock in (left, waiting):
             sock.sendall(b"GET /s/docs/ HTTP/1.1\r\nHost: a\r\n\r\n")
-        until(asked.is_set, "a request waits for the disk")
+        until(requested.is_set, "a request waits for the disk")
         left.close()
         for _ in range(3):
             assert ask(proxy, "/s/a.css")[0] == 200
-        answers.set()
+        may_respond.set()
         assert read_response(waiting)[1] == b"<h1>docs</h1>"
 
 
@@ -609,10 +609,10 @@ async def on_response(self, req, res):
 
 
 def test_disk_result_after_a_timeout_is_ignored(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answers, opened = threading.Event(), threading.Event()
+    may_respond, opened = threading.Event(), threading.Event()
 
     def open_slowly(top: str, name: str, **how: bool) -> int:
-        answers.wait(DEADLINE_S)
+        may_respond.wait(DEADLINE_S)
         opened.set()
         return open_beneath(top, name, **how)  # type: ignore[arg-type]
 
@@ -623,7 +623,7 @@ def test_disk_result_after_a_timeout_is_ignored(workdir: Path, monkeypatch: pyte
         install(proxy, {"one": PONDERING})
         sock.sendall(b"GET /s/a.css HTTP/1.1\r\nHost: a\r\n\r\n")
         until(lambda: plugin(proxy).pondering, "a plugin that looks at our 504")
-        answers.set()
+        may_respond.set()
         until(opened.is_set, "the file")
         (files,) = proxy.server.config._static_roots._caches.values()
         until(lambda: not files.disk.pending, "the disk's word")

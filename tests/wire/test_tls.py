@@ -178,7 +178,7 @@ def stall(sock: socket.socket) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw_bytes", "result", "answer"),
+    ("raw_bytes", "result", "reply"),
     [
         (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", "failed", b"HTTP/1.1 400 "),
         (b"\0" * 400, "failed", b""),
@@ -187,12 +187,12 @@ def stall(sock: socket.socket) -> None:
         (b"", "timeout", b""),
     ],
 )
-def test_invalid_handshake_is_closed_and_counted(raw_bytes: bytes, result: str, answer: bytes) -> None:
+def test_invalid_handshake_is_closed_and_counted(raw_bytes: bytes, result: str, reply: bytes) -> None:
     short_timeout = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3))
     with serving(listener=short_timeout if result == "timeout" else LISTENER) as (proxy, _):
         with proxy.connect() as sock:
             sock.sendall(raw_bytes)
-            assert read_all(sock).startswith(answer)
+            assert read_all(sock).startswith(reply)
         until(lambda: handshakes(proxy, result) == 1, "a count")
         until(lambda: proxy.clients == 0, "the client's end")
         # On a busy machine, a valid handshake can take longer than the short timeout.
@@ -350,18 +350,18 @@ def test_handshake_may_arrive_byte_by_byte() -> None:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = trusting_context().wrap_bio(incoming, outgoing, server_hostname="a.example")
-        answer = b""
+        reply = b""
         sent = False
-        while b"\r\n\r\nok" not in answer:
+        while b"\r\n\r\nok" not in reply:
             try:
                 if not sent:
                     tls.do_handshake()
                     tls.write(GET)
                     sent = True
-                answer += tls.read(65536)
+                reply += tls.read(65536)
             except ssl.SSLWantReadError:
-                for octet in outgoing.read():
-                    raw.send(bytes([octet]))
+                for byte in outgoing.read():
+                    raw.send(bytes([byte]))
                 incoming.write(raw.recv(65536))
         assert handshakes(proxy, "ok") == 1
 
@@ -390,10 +390,10 @@ def test_a_tunnel_from_tls_to_tls() -> None:
         connected(proxy) as sock,
     ):
         sock.sendall(asking)
-        answer = b""
-        while not answer.endswith(b"\r\n\r\nhello"):
-            answer += sock.recv(65536)
-        assert answer.startswith(b"HTTP/1.1 101 ")
+        reply = b""
+        while not reply.endswith(b"\r\n\r\nhello"):
+            reply += sock.recv(65536)
+        assert reply.startswith(b"HTTP/1.1 101 ")
         for size in (1, 20_000, 300_000):
             sock.sendall(b"x" * size)
             left = size

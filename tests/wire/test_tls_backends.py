@@ -52,10 +52,10 @@ def test_backend_that_fails_verification_gets_no_request(
         tls_origin(response_script(response()), cert) as origin,
         Proxy([tls_endpoint(origin, host)], upstream=upstream(**tls), material=PEM_FILES) as proxy,
     ):
-        answer = proxy.talk(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
+        reply = proxy.talk(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
 
-        assert answer.startswith(b"HTTP/1.1 502 ")
-        assert words in answer.decode().lower()
+        assert reply.startswith(b"HTTP/1.1 502 ")
+        assert words in reply.decode().lower()
         assert not origin.requests
         kinds = proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")
         assert kinds[("tls",)] >= 1
@@ -89,21 +89,21 @@ def test_post_is_retried_after_a_failed_handshake() -> None:
 
 
 def test_no_fallback_to_plain_text() -> None:
-    heard = []
+    received = []
 
     def plain(connection: Connection, number: int) -> None:
-        heard.append(connection.sock.recv(65536))
+        received.append(connection.sock.recv(65536))
         connection.send(response())
 
     with (
         Origin(plain) as origin,
         Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
     ):
-        answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
-    assert answer.startswith(b"HTTP/1.1 502 ")
-    assert b"does not use TLS; you may need http:// instead of https://" in answer
-    assert heard
-    assert not any(b"HTTP" in each for each in heard)
+        reply = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
+    assert reply.startswith(b"HTTP/1.1 502 ")
+    assert b"does not use TLS; you may need http:// instead of https://" in reply
+    assert received
+    assert not any(b"HTTP" in each for each in received)
 
 
 def test_verify_false_accepts_any_certificate() -> None:
@@ -138,9 +138,9 @@ def test_close_delimited_body_without_close_notify_is_truncated() -> None:
         tls_origin(cut) as origin,
         Proxy([tls_endpoint(origin)], upstream=upstream(), material=PEM_FILES) as proxy,
     ):
-        answer = proxy.talk(GET)
-        assert b"half a bo" in answer
-        assert not answer.endswith(b"0\r\n\r\n")
+        reply = proxy.talk(GET)
+        assert b"half a bo" in reply
+        assert not reply.endswith(b"0\r\n\r\n")
 
 
 def test_close_delimited_body_with_close_notify_is_complete() -> None:
@@ -332,10 +332,10 @@ def test_alert_after_the_handshake_is_logged_by_name(
         rejecting_origin() as origin,
         Proxy([tls_endpoint(origin)], upstream=policy, material=PEM_FILES) as proxy,
     ):
-        answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
+        reply = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
         assert proxy.reading.refresh().sum_by("lb_backend_errors_total", "kind")["tls",] >= 1
-    assert answer.startswith(b"HTTP/1.1 502 ")
-    assert alert.encode() in answer
+    assert reply.startswith(b"HTTP/1.1 502 ")
+    assert alert.encode() in reply
     assert caplog.text.count(f"the backend sent the TLS alert {alert}; ") == 1
 
 

@@ -236,9 +236,9 @@ def test_postgres_ssl_request_is_answered_and_replayed(reply: bytes) -> None:
 
     with Origin(server) as origin, tcp_proxy(origin, routes=[replace(PASS, upstream="app")]) as proxy:
         with proxy.connect() as client:
-            for request, answer in ((postgres.GSS_REQUEST, b"N"), (postgres.SSL_REQUEST, b"S")):
+            for request, received in ((postgres.GSS_REQUEST, b"N"), (postgres.SSL_REQUEST, b"S")):
                 client.sendall(request)
-                assert receive(client, 1) == answer
+                assert receive(client, 1) == received
             client.sendall(HELLO)
             client.shutdown(socket.SHUT_WR)
 

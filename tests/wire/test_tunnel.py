@@ -93,10 +93,10 @@ def test_invalid_upgrade_is_removed_and_its_101_rejected(asked: bytes) -> None:
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(asked.replace(b"Host: a\r\n", b"Host: a\r\nConnection: close\r\n"))
         assert read_all(sock).endswith(b"plain")
-        answer = first_line(proxy, asked)
+        reply = first_line(proxy, asked)
 
     assert b"upgrade: " not in origin.requests[0].lower()
-    assert answer.startswith(b"HTTP/1.1 502 ")
+    assert reply.startswith(b"HTTP/1.1 502 ")
 
 
 @pytest.mark.parametrize("early", [False, True])
@@ -183,44 +183,44 @@ def test_a_route_may_allow_other_protocols_or_none() -> None:
 
 
 def test_idle_tunnel_ends_with_a_close_frame_to_the_backend() -> None:
-    heard: list[bytes] = []
+    received: list[bytes] = []
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(SWITCHING)
         while data := connection.sock.recv(1000):
-            heard.append(data)
+            received.append(data)
 
     upstream = Upstream("app", timeouts=UpstreamTimeouts(stall=0.2, tunnel=0.6))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         with open_tunnel(proxy) as sock:
             assert read_all(sock) == b"", "clients come back from an end without a word"
-        until(lambda: b"".join(heard) == GOING_AWAY, "the backend's goodbye")
+        until(lambda: b"".join(received) == GOING_AWAY, "the backend's goodbye")
         until(lambda: proxy.clients == 0)
         until(lambda: not proxy.server.worker.deadlines._watched, "nothing waited for")
 
 
 @pytest.mark.parametrize(
-    ("said", "goodbye"),
+    ("payload", "close_frame"),
     [(b"\x81\x85mask.....", GOING_AWAY), (b"\x81\xfe\x01\x00maskbegun", b"")],
     ids=["between frames", "within a frame"],
 )
-def test_a_drain_ends_tunnels(said: bytes, goodbye: bytes) -> None:
-    heard: list[bytes] = []
+def test_a_drain_ends_tunnels(payload: bytes, close_frame: bytes) -> None:
+    received: list[bytes] = []
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(SWITCHING)
         while data := connection.sock.recv(1000):
-            heard.append(data)
-        heard.append(b"the end")
+            received.append(data)
+        received.append(b"the end")
 
     with Origin(script) as origin, Proxy([origin]) as proxy, open_tunnel(proxy) as sock:
-        sock.sendall(said)
-        until(lambda: b"".join(heard) == said)
+        sock.sendall(payload)
+        until(lambda: b"".join(received) == payload)
         proxy.call(lambda: proxy.listeners.drain(0.0))
         assert read_all(sock) == b""
-        until(lambda: b"".join(heard) == said + goodbye + b"the end")
+        until(lambda: b"".join(received) == payload + close_frame + b"the end")
 
 
 def test_tunnels_survive_a_reload() -> None:

@@ -56,8 +56,8 @@ export async function act(done, request, undo = null) {
 // missing input. The user confirms an irreversible action by typing the target's name.
 
 export function openDialog({ title, intro = "", fields = [], verb, className = "", typed = "", submit, done }) {
-  const trouble = make("p", "bad trouble");
-  trouble.setAttribute("role", "alert");
+  const errorLine = make("p", "bad trouble");
+  errorLine.setAttribute("role", "alert");
   const go = make("button", className || "first", verb);
   go.type = "submit";
   const anyway = button("Apply anyway", "danger", () => send(true));
@@ -73,22 +73,22 @@ export function openDialog({ title, intro = "", fields = [], verb, className = "
     go.disabled = true;
     form.append(label(`Type ${typed} to confirm`, confirmed));
   }
-  form.append(trouble, make("div", "buttons", cancel, anyway, go));
+  form.append(errorLine, make("div", "buttons", cancel, anyway, go));
 
   async function send(force) {
     const request = submit(force);
     if (typeof request === "string") {
-      setText(trouble, request);
+      setText(errorLine, request);
       return;
     }
     go.disabled = true;
     try {
-      const answer = await ask(...request);
+      const response = await ask(...request);
       dialog.close();
-      const { text, undo } = done(answer);
+      const { text, undo } = done(response);
       say(text, undo && (() => act("Undone.", undo)));
     } catch (error) {
-      setText(trouble, inWords(error));
+      setText(errorLine, inWords(error));
       anyway.hidden = error.code !== "would-empty";
     } finally {
       go.disabled = false;

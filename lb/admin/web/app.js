@@ -48,7 +48,7 @@ async function look() {
     try {
       draw(overview, view);
     } catch (error) { // After an upgrade, the old page may not understand the response.
-      trouble(`Cannot display the data from Accord ${overview.version}. Reload the page (${error.message}).`);
+      showError(`Cannot display the data from Accord ${overview.version}. Reload the page (${error.message}).`);
     }
     followEvents();
   } catch (error) {
@@ -57,7 +57,7 @@ async function look() {
       stop();
       delete document.body.dataset.role;
       mark("warn", "signed out");
-      trouble("");
+      showError("");
       askForToken(error.message);
       return;
     }
@@ -66,13 +66,13 @@ async function look() {
       return;
     }
     mark("bad", "not responding");
-    trouble(error.code ? `The instance returned an error: ${error.message}.`
+    showError(error.code ? `The instance returned an error: ${error.message}.`
       : `The instance is not responding: ${error.message}. The data below is out of date.`);
   }
   timer = setTimeout(look, EVERY_MS);
 }
 
-function trouble(text) {
+function showError(text) {
   byId("trouble").hidden = !text;
   setText(byId("trouble"), text);
 }
@@ -95,7 +95,7 @@ function draw(overview, view) {
     uptime: span(overview.uptime_s),
     version: overview.version,
   });
-  trouble(isHealthy(cluster) ? "" : `${alarm(cluster)}.`);
+  showError(isHealthy(cluster) ? "" : `${alarm(cluster)}.`);
   if (view === "upstreams") drawUpstreams(overview.upstreams);
   drawTables(overview);
 }

@@ -144,6 +144,6 @@ function offer() {
     verb: "Roll out",
     submit: () => ["/v1/rollouts", "POST",
       { config: text.value, name, ...(within.value ? { confirm_within: within.value } : {}) }],
-    done: (answer) => ({ text: `${answer.name} is active on all instances.` }),
+    done: (response) => ({ text: `${response.name} is active on all instances.` }),
   });
 }

@@ -19,16 +19,16 @@ const WORDS = {
 
 let cluster = null;
 let summaries = {};
-let trouble = null; // The table of backends that are down on any member. Rebuilt if members change.
+let unusableTable = null; // The table of backends that are down on any member. Rebuilt if members change.
 
 const members = new Table("Members", [
   { title: "Instance", className: "name", fill: nameCell((each) => [each.name, each.address]) },
   { title: "Role", fill: wordCell(role) },
-  { title: "Requests/s", number: true, show: (each) => told(each, (said) => number(sumOf(said))) },
-  { title: "5xx/s", number: true, show: (each) => told(each, (said) => number(said["5xx"])) },
-  { title: "p99", number: true, show: (each) => told(each, (said) => millis(said.p99_ms)) },
-  { title: "Connections", number: true, less: true, show: (each) => told(each, (said) => count(said.connections)) },
-  { title: "Usable", number: true, show: (each) => told(each, (said) => `${said.usable} of ${said.backends}`) },
+  { title: "Requests/s", number: true, show: (each) => fromSummary(each, (summary) => number(sumOf(summary))) },
+  { title: "5xx/s", number: true, show: (each) => fromSummary(each, (summary) => number(summary["5xx"])) },
+  { title: "p99", number: true, show: (each) => fromSummary(each, (summary) => millis(summary.p99_ms)) },
+  { title: "Connections", number: true, less: true, show: (each) => fromSummary(each, (summary) => count(summary.connections)) },
+  { title: "Usable", number: true, show: (each) => fromSummary(each, (summary) => `${summary.usable} of ${summary.backends}`) },
   { title: "Match", number: true, less: true, hint: "Index of the last log entry that matches the leader's log", show: (each) => each.match },
   { title: "Lag", number: true, less: true, hint: "Log entries behind the leader", show: (each) => each.lag },
   { title: "Last contact", number: true, show: contact },
@@ -49,16 +49,16 @@ const members = new Table("Members", [
 ], (each) => each.name, "No members yet.");
 
 function role(member) {
-  const said = summaries[member.name];
-  const why = said && !said.error && !said.ready ? `not ready: ${said.not_ready_reason}` : said?.error ?? "";
+  const summary = summaries[member.name];
+  const why = summary && !summary.error && !summary.ready ? `not ready: ${summary.not_ready_reason}` : summary?.error ?? "";
   if (member.live === false) return [member.role, "bad", "not responding"];
   if (member.name === cluster.leader) return ["leader", why ? "warn" : "good", why];
   return [member.role, why ? "warn" : "faint", why];
 }
 
-function told(member, show) {
-  const said = summaries[member.name];
-  return said && !said.error ? show(said) : "–";
+function fromSummary(member, show) {
+  const summary = summaries[member.name];
+  return summary && !summary.error ? show(summary) : "–";
 }
 
 function contact({ last_contact_ms: ms }) {
@@ -83,20 +83,20 @@ export function drawCluster(next) {
 export async function followInstances() {
   ({ members: summaries } = await ask("/v1/overview?view=cluster"));
   if (cluster) drawCluster(cluster);
-  const said = Object.entries(summaries).filter(([, each]) => !each.error);
-  const sum = (of) => said.reduce((all, [, each]) => all + of(each), 0);
+  const responding = Object.entries(summaries).filter(([, each]) => !each.error);
+  const sum = (of) => responding.reduce((all, [, each]) => all + of(each), 0);
   setText(byId("cluster-sum"), `Cluster total: ${number(sum(sumOf))} requests/s, `
     + `${number(sum((each) => each["5xx"]))} of them 5xx, ${count(sum((each) => each.connections))} connections, `
-    + `${said.length} of ${Object.keys(summaries).length} instances responding.`);
-  drawTrouble(said);
+    + `${responding.length} of ${Object.keys(summaries).length} instances responding.`);
+  drawUnusable(responding);
 }
 
-function drawTrouble(said) {
-  const names = said.map(([name]) => name);
-  if (trouble?.names !== names.join()) {
+function drawUnusable(responding) {
+  const names = responding.map(([name]) => name);
+  if (unusableTable?.names !== names.join()) {
     const columns = [
       { title: "Backend", className: "name", show: (each) => each.key },
-      ...said.map(([name]) => ({
+      ...responding.map(([name]) => ({
         title: name,
         className: "reason",
         fill: wordCell((each) => (each.by[name]
@@ -104,13 +104,13 @@ function drawTrouble(said) {
           : ["usable", "good", ""])),
       })),
     ];
-    trouble = new Table("Unavailable backends", columns, (each) => each.key, "Every instance can use every backend.");
-    trouble.names = names.join();
-    byId("cluster-unusable").replaceChildren(trouble.element);
+    unusableTable = new Table("Unavailable backends", columns, (each) => each.key, "Every instance can use every backend.");
+    unusableTable.names = names.join();
+    byId("cluster-unusable").replaceChildren(unusableTable.element);
   }
-  const keys = new Set(said.flatMap(([, each]) => Object.keys(each.unusable)));
-  trouble.update([...keys].sort().map((key) => ({
-    key, by: Object.fromEntries(said.map(([name, each]) => [name, each.unusable[key]])),
+  const keys = new Set(responding.flatMap(([, each]) => Object.keys(each.unusable)));
+  unusableTable.update([...keys].sort().map((key) => ({
+    key, by: Object.fromEntries(responding.map(([name, each]) => [name, each.unusable[key]])),
   })));
 }
 
@@ -144,6 +144,6 @@ function transfer(to) {
     intro: "Changes pause briefly during the transfer. Traffic is not affected.",
     verb: "Make leader",
     submit: () => ["/v1/cluster/transfer-leader", "POST", { to }],
-    done: (answer) => ({ text: `${answer.leader} is now the leader.` }),
+    done: (response) => ({ text: `${response.leader} is now the leader.` }),
   });
 }

@@ -17,8 +17,8 @@ export function make(tag, className, ...children) {
   return element;
 }
 
-export function setText(element, said) {
-  const text = printable(said ?? "");
+export function setText(element, value) {
+  const text = printable(value ?? "");
   if (element.textContent !== text) element.textContent = text;
 }
 
@@ -116,25 +116,25 @@ function classOf(column, name) {
 }
 
 // A cell with a name and a line of detail below it.
-export function nameCell(tell) {
+export function nameCell(describe) {
   return (cell) => {
     const name = make("strong");
     const more = make("small", "faint");
     cell.append(name, more);
     return (item) => {
-      const [said, detail] = tell(item);
-      setText(name, said);
+      const [label, detail] = describe(item);
+      setText(name, label);
       setText(more, detail);
     };
   };
 }
 
-// A cell with one line for each string that `tell` returns.
-export function listCell(tell) {
+// A cell with one line for each string that `describe` returns.
+export function listCell(describe) {
   return (cell) => {
     let shown = null;
     return (item) => {
-      const lines = tell(item);
+      const lines = describe(item);
       if (lines.join("\n") === shown) return;
       shown = lines.join("\n");
       cell.replaceChildren(...(lines.length ? lines : ["–"]).map((line) => make("div", "", line)));
@@ -143,15 +143,15 @@ export function listCell(tell) {
 }
 
 // A cell with a coloured dot, a status label, and a line of detail below them.
-export function wordCell(tell) {
+export function wordCell(describe) {
   return (cell) => {
     const text = make("span");
     const more = make("small", "faint");
     const word = make("span", "word", make("span", "dot"), " ", text);
     cell.append(word, more);
     return (item) => {
-      const [said, tone, detail] = tell(item);
-      setText(text, said);
+      const [label, tone, detail] = describe(item);
+      setText(text, label);
       word.className = `word ${tone}`;
       setText(more, detail ?? "");
     };

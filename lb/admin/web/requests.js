@@ -56,7 +56,7 @@ export function placeRequests() {
     event.preventDefault();
     const text = byId("asked").value.trim();
     const [method, url] = text.split(/\s+/);
-    await tell(text, url || text.includes("/")
+    await fetchAndShow(text, url || text.includes("/")
       ? ["/v1/explain", "POST", url ? { method, url } : { method: "GET", url: text }]
       : [`/v1/requests/${encodeURIComponent(text)}`]);
   });
@@ -71,10 +71,10 @@ export async function followRequests() {
 }
 
 function showExchange(exchange) {
-  return tell(`${exchange.method} ${exchange.path}`, [`/v1/requests/${encodeURIComponent(exchange.id)}`]);
+  return fetchAndShow(`${exchange.method} ${exchange.path}`, [`/v1/requests/${encodeURIComponent(exchange.id)}`]);
 }
 
-async function tell(title, request) {
+async function fetchAndShow(title, request) {
   setText(byId("asked-trouble"), "");
   try {
     show(title, await ask(...request));
@@ -83,32 +83,32 @@ async function tell(title, request) {
   }
 }
 
-function show(title, told) {
+function show(title, explanation) {
   const known = make("dl", "facts");
   facts(known, {
-    time: told.ts && time(Date.parse(told.ts) / 1000),
-    id: told.id,
-    client: told.proto ? `${told.client} (${told.proto})` : told.client,
-    instance: told.node && `${told.node}, worker ${told.worker}, listener ${told.listener}`,
-    response: told.id ? `${told.status}, ${outcomeOf(told)}, in ${millis(told.duration_ms)}` : told.status,
-    "closed by": told.closed_by,
-    route: told.route || "none",
-    reason: told.reason || null,
-    upstream: told.upstream,
-    ...Object.fromEntries((told.tries ?? []).map((tried, i) =>
+    time: explanation.ts && time(Date.parse(explanation.ts) / 1000),
+    id: explanation.id,
+    client: explanation.proto ? `${explanation.client} (${explanation.proto})` : explanation.client,
+    instance: explanation.node && `${explanation.node}, worker ${explanation.worker}, listener ${explanation.listener}`,
+    response: explanation.id ? `${explanation.status}, ${outcomeOf(explanation)}, in ${millis(explanation.duration_ms)}` : explanation.status,
+    "closed by": explanation.closed_by,
+    route: explanation.route || "none",
+    reason: explanation.reason || null,
+    upstream: explanation.upstream,
+    ...Object.fromEntries((explanation.tries ?? []).map((tried, i) =>
       [`attempt ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${attemptOutcome(tried.outcome)} after ${millis(tried.duration_ms)}`])),
   });
   const candidates = new Table("Candidates", [
     { title: "Backend", className: "name", show: (each) => each.backend },
     {
-      title: told.id ? "Eligible at the time" : "Eligible",
+      title: explanation.id ? "Eligible at the time" : "Eligible",
       className: "reason",
       fill: wordCell((each) => [each.reason, each.eligible ? "good" : "warn",
         each.outcome ? `attempt outcome: ${attemptOutcome(each.outcome)}` : ""]),
     },
   ], (each) => each.backend + each.address);
-  candidates.update(told.candidates);
+  candidates.update(explanation.candidates);
   const dialog = showDialog(title, "wide", make("form", "", make("h2", "", title), known,
-    told.candidates.length ? candidates.element : "",
+    explanation.candidates.length ? candidates.element : "",
     make("div", "buttons", button("Close", "first", () => dialog.close()))));
 }

@@ -25,11 +25,11 @@ export async function ask(path, method = "GET", body = undefined, headers = {}) 
     options.headers["Content-Type"] = "application/json";
     options.body = JSON.stringify(body);
   }
-  const answer = await fetch(path.slice(1), options); // Relative, as a proxy may add a path prefix.
-  if (answer.ok) return answer.status === 204 ? null : answer.json();
-  const problem = await answer.json().catch(() => ({}));
-  if (answer.status === 401) throw new NoTokenError(problem.detail ?? "a token is required");
-  throw new Refusal(problem, answer.status, path);
+  const response = await fetch(path.slice(1), options); // Relative, as a proxy may add a path prefix.
+  if (response.ok) return response.status === 204 ? null : response.json();
+  const problem = await response.json().catch(() => ({}));
+  if (response.status === 401) throw new NoTokenError(problem.detail ?? "a token is required");
+  throw new Refusal(problem, response.status, path);
 }
 
 export function sessionKey() {

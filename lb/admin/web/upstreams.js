@@ -283,8 +283,8 @@ function editBackend(upstream, latest) {
 function removeBackend(upstream, backend) {
   const path = pathOf(upstream.name, backend.key);
   const { address, weight, state, backup } = backend;
-  const said = { address, weight, state, backup };
-  ask(path).then((all) => Object.assign(said, { labels: all.labels })).catch(() => null);
+  const previous = { address, weight, state, backup };
+  ask(path).then((all) => Object.assign(previous, { labels: all.labels })).catch(() => null);
   openDialog({
     title: `Remove ${backend.key}?`,
     intro: "The backend is removed from the upstream on all instances. Its in-flight requests are allowed to finish.",
@@ -294,7 +294,7 @@ function removeBackend(upstream, backend) {
     submit: (force) => [`${path}${force ? "?force=true" : ""}`, "DELETE", undefined, condition(backend)],
     done: () => ({
       text: `${backend.key} was removed.`,
-      undo: backend.ttl ? null : [path, "PUT", said],
+      undo: backend.ttl ? null : [path, "PUT", previous],
     }),
   });
 }

@@ -37,20 +37,20 @@ class MemberAdmin(AdminHarness):
         self._group_sock = sock
 
     async def _open(self) -> None:
-        group = ClusterMember(self._directory, self.instance.name, lambda: self.config, wall_time)
-        self.group = group
-        await group.open()
-        operations = ClusterOperations(group)
+        member = ClusterMember(self._directory, self.instance.name, lambda: self.config, wall_time)
+        self.group = member
+        await member.open()
+        operations = ClusterOperations(member)
 
-        self.instance.store = group
+        self.instance.store = member
         self.instance.cluster = operations  # type: ignore[assignment]  # The fake's place.
-        self.instance.rollouts = Rollouts(group)  # type: ignore[arg-type]  # It only proposes.
+        self.instance.rollouts = Rollouts(member)  # type: ignore[arg-type]  # It only proposes.
         self.admin = AdminServer(self.instance)
         self._probe = ProbeAndMetricsServer(self.instance, self.admin.alarms)
-        group.subscribe_applied(self.admin.events.on_applied)
+        member.subscribe_applied(self.admin.events.on_applied)
         await self.admin.start(self._sock)
         await self._probe.start(self._probe_sock)
-        await group.serve(self._group_sock, operations.rpc_handlers())
+        await member.serve(self._group_sock, operations.rpc_handlers())
 
     async def _close(self) -> None:
         await super()._close()
@@ -60,9 +60,9 @@ class MemberAdmin(AdminHarness):
         """Send a request like `AdminHarness`. If patient, retry while there is no quorum."""
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while True:
-            answer = super().ask(*words, **more)
-            if not self.patient or answer.status != 503 or time.monotonic() > deadline:
-                return answer
+            result = super().ask(*words, **more)
+            if not self.patient or result.status != 503 or time.monotonic() > deadline:
+                return result
             time.sleep(0.02)
 
     def use_store(self, store: str | None) -> None:
@@ -78,10 +78,10 @@ class MemberAdmin(AdminHarness):
         """Wait until this instance has joined the cluster."""
 
         def here() -> bool:
-            group = self.group
-            if group.replica is None or not group.has_leader:
+            member = self.group
+            if member.replica is None or not member.has_leader:
                 return False  # It still uses its previously saved state.
-            names = {each.name for each in group.registry.members.values()}
+            names = {each.name for each in member.registry.members.values()}
             return self.instance.name in names
 
         assert await self.group.wait_until(here, WAIT_TIMEOUT_S), ClusterOperations(self.group).status()

@@ -35,10 +35,10 @@ class Certificates:
     directory: Path
 
     def make(self) -> None:
-        authority = trustme.CA()
-        authority.cert_pem.write_to_path(self.file("ca.pem"))
+        ca = trustme.CA()
+        ca.cert_pem.write_to_path(self.file("ca.pem"))
         for name in ("server", "client"):
-            pair = authority.issue_cert("127.0.0.1")
+            pair = ca.issue_cert("127.0.0.1")
             # The only format that Java also reads.
             key = load_pem_private_key(pair.private_key_pem.bytes(), None).private_bytes(
                 Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()

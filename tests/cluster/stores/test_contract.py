@@ -145,11 +145,11 @@ def test_leadership_can_be_transferred(pair: Pair) -> None:
 def test_operations_that_do_not_apply_to_a_store_are_rejected(pair: Pair) -> None:
     asked = {"recover": {"lost": ["b"]}, "bootstrap": {}}
     for what, body in asked.items():
-        answer = pair.a.ask("POST", f"/v1/cluster/{what}", body)
-        assert answer.status == 409
-        assert answer.code == ("conflict" if pair.kind == "embedded" else "unsupported-with-store")
+        response = pair.a.ask("POST", f"/v1/cluster/{what}", body)
+        assert response.status == 409
+        assert response.code == ("conflict" if pair.kind == "embedded" else "unsupported-with-store")
 
 
 def test_instance_may_stop_if_no_vote_is_needed(pair: Pair) -> None:
-    said = pair.a.get("/v1/cluster/ok-to-stop").plain
-    assert said["ok"] is (pair.kind != "embedded"), said
+    body = pair.a.get("/v1/cluster/ok-to-stop").plain
+    assert body["ok"] is (pair.kind != "embedded"), body

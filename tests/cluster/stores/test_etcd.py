@@ -149,16 +149,16 @@ async def test_rejection_by_one_server_does_not_hide_an_unknown_outcome(last_wor
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
                 await reader.readexactly(int(head.partition(b"Content-Length: ")[2].split()[0]))
-                status, said = b"200 OK", b"{}"
+                status, body = b"200 OK", b"{}"
                 if b"/kv/range" not in head:
                     writes += 1
                     if writes == 1 and not last_words:
                         break
                     status = b"429 Too Many Requests"
-                    said = b'{"code": 8, "message": "database space exceeded"}'
+                    body = b'{"code": 8, "message": "database space exceeded"}'
                     if writes == 1:
-                        said = b'{"code": 1, "message": "%b"}' % last_words.encode()
-                writer.write(b"HTTP/1.1 %b\r\nContent-Length: %d\r\n\r\n%b" % (status, len(said), said))
+                        body = b'{"code": 1, "message": "%b"}' % last_words.encode()
+                writer.write(b"HTTP/1.1 %b\r\nContent-Length: %d\r\n\r\n%b" % (status, len(body), body))
         writer.close()
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
@@ -184,11 +184,11 @@ async def test_snapshot_with_a_lost_response_counts_as_saved(
     lost: list[str] = []
 
     async def lose_one(self: EtcdJournal, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        answer = await ask_one(self, path, body)
+        response = await ask_one(self, path, body)
         if path == "kv/txn" and not lost:
             lost.append(path)
             raise StoreUnavailable("no answer")
-        return answer
+        return response
 
     monkeypatch.setattr(EtcdJournal, "_call_current_server", lose_one)
     async with journal_at(etcd, also=f",{etcd.address}") as journal:

@@ -35,17 +35,17 @@ def write(node: MemberAdmin, weight: int) -> int:
 
 @pytest.mark.usefixtures("impatient")
 def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
-    with fleet(tmp_path, "etcd") as group:
-        a, b = group.nodes.values()
+    with fleet(tmp_path, "etcd") as cluster:
+        a, b = cluster.nodes.values()
         until(lambda: write(a, 5) == 200, "it is written to")
         until(lambda: weight(b) == 5, "all have it")
-        group.server.kill()
+        cluster.server.kill()
         began = monotonic()
         code = a.ask("PATCH", FIRST, {"weight": 6}).code
         assert code in ("no-quorum", "unknown-outcome")  # The write may already have been sent.
         assert monotonic() - began < ANSWER_SECONDS
         until(lambda: "cannot reach" in detail(b), "the error is reported")
-        group.server.start()
+        cluster.server.start()
         until(lambda: write(b, 7) == 200, "it is written to again")
         until(lambda: weight(a) == 7, "it is read again")
 
@@ -53,9 +53,9 @@ def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("impatient")
 def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
     """Restored from a backup, it has fewer revisions than clients have seen."""
-    with fleet(tmp_path, "etcd") as group:
-        a, b = group.nodes.values()
-        server = group.server
+    with fleet(tmp_path, "etcd") as cluster:
+        a, b = cluster.nodes.values()
+        server = cluster.server
         server.kill()
         shutil.copytree(server.folder / "data", tmp_path / "backup")
         server.start()
@@ -78,26 +78,26 @@ def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("impatient")
 def test_member_absent_during_a_store_rollback_learns_it_from_peers(tmp_path: Path) -> None:
     """It knows no more than the backup, and would reuse revisions that others have issued."""
-    with fleet(tmp_path, "etcd") as group:
-        a, server = group["a"], group.server
+    with fleet(tmp_path, "etcd") as cluster:
+        a, server = cluster["a"], cluster.server
         until(lambda: write(a, 5) == 200, "it is written to")
-        until(lambda: weight(group["b"]) == 5, "all have it")
-        group.stop("b")
+        until(lambda: weight(cluster["b"]) == 5, "all have it")
+        cluster.stop("b")
         server.kill()
         shutil.copytree(server.folder / "data", tmp_path / "backup")
         server.start()
         for value in (6, 7, 8):
             until(lambda value=value: write(a, value) == 200, "it is written to again")  # type: ignore[misc]
-        told = a.instance.store.registry.revision
+        revision = a.instance.store.registry.revision
         server.kill()
         shutil.rmtree(server.folder / "data")
         shutil.copytree(tmp_path / "backup", server.folder / "data")
         server.start()
         until(lambda: "went back to revision" in detail(a), "the connected member notices")
-        group.start("b", wait=False)
-        b = group["b"]
+        cluster.start("b", wait=False)
+        b = cluster["b"]
         until(
-            lambda: f"other members have seen revision {told}" in detail(b),
+            lambda: f"other members have seen revision {revision}" in detail(b),
             "the member that was offline is notified",
         )
         assert b.ask("PATCH", FIRST, {"weight": 9}).code == "no-quorum"
@@ -115,10 +115,10 @@ def test_cancellation_after_a_failed_join_still_closes_the_connection_to_the_sto
         attempts.append((task, replica._journal._session))
         raise StoreError("the store went back to an older revision")
 
-    with fleet(tmp_path, "etcd", "a") as group:
-        group.stop("a")
+    with fleet(tmp_path, "etcd", "a") as cluster:
+        cluster.stop("a")
         monkeypatch.setattr(StoreBootstrap, "_require_store_not_behind_local", fail_and_cancel)
-        group.start("a", wait=False)
+        cluster.start("a", wait=False)
         until(lambda: attempts and attempts[0][0].done(), "the attempt to join has ended")
 
         [(task, session)] = attempts
@@ -127,59 +127,59 @@ def test_cancellation_after_a_failed_join_still_closes_the_connection_to_the_sto
 
 
 def test_restarted_member_keeps_its_id_and_wiped_one_replaces_itself(tmp_path: Path) -> None:
-    with fleet(tmp_path, "etcd") as group:
-        before = {each["name"]: each for each in group["a"].get("/v1/cluster").plain["members"]}
-        until(lambda: write(group["a"], 5) == 200, "it is written to")
-        ids = {each.name: each.id for each in members(group)}
-        group.stop("b")
+    with fleet(tmp_path, "etcd") as cluster:
+        before = {each["name"]: each for each in cluster["a"].get("/v1/cluster").plain["members"]}
+        until(lambda: write(cluster["a"], 5) == 200, "it is written to")
+        ids = {each.name: each.id for each in members(cluster)}
+        cluster.stop("b")
         until(
-            lambda: group["a"].get("/v1/cluster").plain["leader"] == "a",
+            lambda: cluster["a"].get("/v1/cluster").plain["leader"] == "a",
             "the remaining member becomes leader",
         )
-        group.start("b")
-        assert {each.name: each.id for each in members(group)} == ids
-        assert weight(group["b"]) == 5
-        group.stop("b")
+        cluster.start("b")
+        assert {each.name: each.id for each in members(cluster)} == ids
+        assert weight(cluster["b"]) == 5
+        cluster.stop("b")
         shutil.rmtree(tmp_path / "b")
-        group.start("b")
-        after = {each.name: each.id for each in members(group)}
+        cluster.start("b")
+        after = {each.name: each.id for each in members(cluster)}
         assert after["a"] == ids["a"]
         assert after["b"] != ids["b"]
         assert set(after) == set(before)
-        assert weight(group["b"]) == 5
+        assert weight(cluster["b"]) == 5
 
 
-def members(group: Fleet) -> list[Any]:
+def members(cluster: Fleet) -> list[Any]:
     """Return the members known to the first instance once it has caught up."""
-    assert group["a"].get(f"{APP}?consistent=true").status == 200
-    return list(group["a"].instance.store.registry.members.values())
+    assert cluster["a"].get(f"{APP}?consistent=true").status == 200
+    return list(cluster["a"].instance.store.registry.members.values())
 
 
 def test_single_instance_copies_its_registry_into_the_store(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
-    with server.running(), fleet(tmp_path, "embedded", "a") as group:
-        until(lambda: write(group["a"], 5) == 200, "it is written to")
-        before = group["a"].instance.store.registry
-        group.stop("a")
-        group.use(server)
-        group.start("a")
-        after = group["a"].instance.store.registry
-        assert weight(group["a"]) == 5
+    with server.running(), fleet(tmp_path, "embedded", "a") as cluster:
+        until(lambda: write(cluster["a"], 5) == 200, "it is written to")
+        before = cluster["a"].instance.store.registry
+        cluster.stop("a")
+        cluster.use(server)
+        cluster.start("a")
+        after = cluster["a"].instance.store.registry
+        assert weight(cluster["a"]) == 5
         assert after.id == before.id
         assert after.revision > before.revision + 1_000_000
         assert not (tmp_path / "a" / "raft").exists()
-        group.start("b")
-        assert weight(group["b"]) == 5
+        cluster.start("b")
+        assert weight(cluster["b"]) == 5
 
 
 def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
-    with fleet(tmp_path, "etcd", "a") as group:
-        group.stop("a")
-        group.server.kill()
-        shutil.rmtree(group.server.folder / "data")
-        group.server.start()
-        group.start("b")  # It finds the store empty.
-        group.start("a", wait=False)
-        until(lambda: "the external store holds cluster" in detail(group["a"]), "the mismatch is reported")
-        assert weight(group["a"]) == 1
-        assert len(group["b"].instance.store.registry.members) == 1
+    with fleet(tmp_path, "etcd", "a") as cluster:
+        cluster.stop("a")
+        cluster.server.kill()
+        shutil.rmtree(cluster.server.folder / "data")
+        cluster.server.start()
+        cluster.start("b")  # It finds the store empty.
+        cluster.start("a", wait=False)
+        until(lambda: "the external store holds cluster" in detail(cluster["a"]), "the mismatch is reported")
+        assert weight(cluster["a"]) == 1
+        assert len(cluster["b"].instance.store.registry.members) == 1

@@ -25,8 +25,8 @@ def write(node: MemberAdmin, weight: int) -> Any:
 def test_cluster_migrates_to_a_store_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "lb.cluster")
     server = Etcd(tmp_path)
-    with server.running(), fleet(tmp_path, "embedded") as group:
-        nodes = list(group.nodes.values())
+    with server.running(), fleet(tmp_path, "embedded") as cluster:
+        nodes = list(cluster.nodes.values())
         revision = 0
         for node in nodes:
             node.patient = True
@@ -71,8 +71,8 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
 ) -> None:
     """Indexes restart in the new log, and one voter alone outvotes a learner that just joined."""
     monkeypatch.setattr(divergence, "HASH_COST_FACTOR", 0.0)
-    with fleet(tmp_path, "etcd") as group:
-        a, b = group["a"], group["b"]
+    with fleet(tmp_path, "etcd") as cluster:
+        a, b = cluster["a"], cluster["b"]
         a.patient = b.patient = True
         before: dict[int, str] = {}
         for weight in range(2, 2 + divergence.HASHES_MAX):
@@ -96,8 +96,8 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
 
 
 def test_migration_to_an_unusable_store_changes_nothing(tmp_path: Path) -> None:
-    with fleet(tmp_path, "etcd", "a") as group:
-        node, url = group["a"], group.server.url
+    with fleet(tmp_path, "etcd", "a") as cluster:
+        node, url = cluster["a"], cluster.server.url
         for place, code in (
             (url, "conflict"),
             ("consul://x", "bad-request"),
@@ -113,8 +113,8 @@ def test_migration_to_an_unusable_store_changes_nothing(tmp_path: Path) -> None:
 
 def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
-    with server.running(), fleet(tmp_path, "embedded") as group:
-        a, b = group["a"], group["b"]
+    with server.running(), fleet(tmp_path, "embedded") as cluster:
+        a, b = cluster["a"], cluster["b"]
         undone = {"to": ""}
         until(lambda: all(each["role"] == "voter" for each in members(a)), "all have their votes")
         before = write(a, 3).plain["revision"]
@@ -134,8 +134,8 @@ def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) 
 
 def test_cancelling_a_migration_requires_a_reachable_store(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
-    with server.running(), fleet(tmp_path, "embedded", "a") as group:
-        node = group["a"]
+    with server.running(), fleet(tmp_path, "embedded", "a") as cluster:
+        node = cluster["a"]
         assert node.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
         server.kill()
         assert node.ask("POST", "/v1/store/migrate", {"to": ""}).code == "conflict"
@@ -147,15 +147,15 @@ def test_cancelling_a_migration_requires_a_reachable_store(tmp_path: Path) -> No
 
 def test_target_store_gets_its_own_password(tmp_path: Path) -> None:
     server = Redis(tmp_path, "--requirepass", "its-own-password")
-    with server.running(), fleet(tmp_path, "embedded", "a") as group:
-        node = group["a"]
+    with server.running(), fleet(tmp_path, "embedded", "a") as cluster:
+        node = cluster["a"]
         node.config = node.config.model_copy(update={"store_password": "its-own-password"})
         refused = node.ask("POST", "/v1/store/migrate", {"to": server.url})
         assert refused.code == "conflict"
         assert "Authentication" in refused.plain["detail"]
         for place in (server.url, ""):
-            said = {"to": place, "password": "its-own-password"}
-            assert node.ask("POST", "/v1/store/migrate", said).status == 200
+            body = {"to": place, "password": "its-own-password"}
+            assert node.ask("POST", "/v1/store/migrate", body).status == 200
         assert write(node, 3).status == 200
 
 

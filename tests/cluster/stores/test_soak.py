@@ -48,9 +48,9 @@ class Writer:
         while not self._end.is_set():
             weight += 1
             key = f"10.{self._number}.0.{weight % BACKENDS + 1}:80"
-            said = {"weight": weight, "state": "disabled"}
+            body = {"weight": weight, "state": "disabled"}
             path = f"/v1/upstreams/app/backends/{key}"
-            status = self._desk.ask("PUT", path, said).status
+            status = self._desk.ask("PUT", path, body).status
             if status in (200, 201):
                 self.done[key] = weight
                 self.maybe.pop(key, None)
@@ -67,8 +67,8 @@ def is_current(node: MemberAdmin) -> bool:
     return node.get("/v1/upstreams/app?consistent=true").status == 200
 
 
-def registries(group: Fleet) -> list[Registry]:
-    return [node.instance.store.registry for node in group.nodes.values()]
+def registries(cluster: Fleet) -> list[Registry]:
+    return [node.instance.store.registry for node in cluster.nodes.values()]
 
 
 def strike(server: Server, rng: random.Random) -> None:
@@ -96,21 +96,21 @@ def test_no_acknowledged_write_is_lost(kind: str, tmp_path: Path, monkeypatch: p
     for module in (etcd, redis, zookeeper):
         monkeypatch.setattr(module, "CALL_TIMEOUT_S", 2.0)
     rng = random.Random(7)
-    with fleet(tmp_path, kind, "abc") as group:
-        nodes = [*group.nodes.values()] * WRITERS
+    with fleet(tmp_path, kind, "abc") as cluster:
+        nodes = [*cluster.nodes.values()] * WRITERS
         writers = [Writer(node, number) for number, node in enumerate(nodes)]
         until_ = monotonic() + SECONDS
         try:
             while monotonic() < until_:
                 threading.Event().wait(rng.uniform(0.5, 3.0))
-                strike(group.server, rng)
+                strike(cluster.server, rng)
         finally:
             for writer in writers:
                 writer.stop()
-        for node in group.nodes.values():
+        for node in cluster.nodes.values():
             until(partial(is_current, node), "it has all that was written")
-        until(lambda: len({state_hash(each) for each in registries(group)}) == 1, "all are alike")
-        backends = registries(group)[0].upstreams["app"].backends
+        until(lambda: len({state_hash(each) for each in registries(cluster)}) == 1, "all are alike")
+        backends = registries(cluster)[0].upstreams["app"].backends
         for writer in writers:
             assert writer.answers
             for key, weight in writer.done.items():

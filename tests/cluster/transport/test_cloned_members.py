@@ -82,8 +82,8 @@ async def test_unknown_client_at_a_member_address_is_logged_once(
         await until(lambda: a.reaches(b) and "which claims to be x" in caplog.text)
         began = asyncio.get_running_loop().time()
         await until(lambda: asyncio.get_running_loop().time() > began + 2.0)
-        told = [each for each in caplog.messages if "which claims to be x" in each]
-        assert len(told) == 1
+        warnings = [each for each in caplog.messages if "which claims to be x" in each]
+        assert len(warnings) == 1
 
 
 def another_secret() -> PeerCredentials:

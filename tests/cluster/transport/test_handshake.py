@@ -98,7 +98,7 @@ def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
 
 
 @pytest.mark.parametrize(
-    ("dials", "answers", "code"),
+    ("dials", "replies", "code"),
     [
         ([NEW], [NEW], ""),
         ([NEW, OLD], [OLD, NEW], ""),  # During a rotation, in either order.
@@ -109,8 +109,8 @@ def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
         ([OTHER, NEW], [NEW], "wrong-secret"),  # An initiator uses only its first secret.
     ],
 )
-def test_handshake_works_during_secret_rotation(dials: list[bytes], answers: list[bytes], code: str) -> None:
-    initiator, responder = ClientHandshake(side(A, *dials)), ServerHandshake(side(B, *answers), SHOWN)
+def test_handshake_works_during_secret_rotation(dials: list[bytes], replies: list[bytes], code: str) -> None:
+    initiator, responder = ClientHandshake(side(A, *dials)), ServerHandshake(side(B, *replies), SHOWN)
 
     if code:
         assert code_of(lambda: shake(initiator, responder)) == code

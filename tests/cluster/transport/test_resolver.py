@@ -38,9 +38,9 @@ class SlowResolverLoop:
 
     async def getaddrinfo(self, host: str, port: int, **_: object) -> list[Any]:
         self.asked += 1
-        answered = self._loop.create_future()
-        self._loop.call_later(self._seconds, resolve_if_pending, answered, None)
-        await answered
+        resolved = self._loop.create_future()
+        self._loop.call_later(self._seconds, resolve_if_pending, resolved, None)
+        await resolved
         return [(0, 0, 0, "", (each, port)) for each in self._hosts]
 
     def serve(self, instance: Instance) -> None:

@@ -51,8 +51,8 @@ class Files:
         self.cert.write_bytes(b"".join(each.bytes() for each in made.cert_chain_pems))
         self.key.write_bytes(made.private_key_pem.bytes())
 
-    def trust(self, *authorities: trustme.CA) -> None:
-        self.ca.write_bytes(b"".join(each.cert_pem.bytes() for each in authorities))
+    def trust(self, *cas: trustme.CA) -> None:
+        self.ca.write_bytes(b"".join(each.cert_pem.bytes() for each in cas))
 
     def security(self) -> PeerCredentials:
         return PeerCredentials.tls(str(self.cert), str(self.key), str(self.ca))

@@ -119,12 +119,12 @@ async def test_silent_or_partial_handshake_times_out(
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 2.0)
     (a,) = make_instances(1, with_secret)
     async with instances(a):
-        silent, unsaid, halfway = [await RawClient.to(a.address) for _ in "123"]
-        await unsaid.start_tls()
+        silent, idle, halfway = [await RawClient.to(a.address) for _ in "123"]
+        await idle.start_tls()
         await (await halfway.start_tls()).write_bytes(b"\x50\0\0\0\1accrdgrp")
         unproved = await (await Member.to(a.address)).prepare(claim_of("b", 2))
         await unproved.write_bytes(unproved.hello())
-        for each in (silent, unsaid, halfway, unproved):
+        for each in (silent, idle, halfway, unproved):
             await each.wait_closed()
 
     assert len(warnings_in(caplog)) == 1
@@ -302,14 +302,14 @@ async def test_dialler_rejects_reflected_messages() -> None:
         sock = listening_socket()
         sock.setblocking(False)
         loop = asyncio.get_running_loop()
-        for answer, code in ((b"", "self-connection"), (old, "wrong-secret")):
+        for reply, code in ((b"", "self-connection"), (old, "wrong-secret")):
             call = asyncio.ensure_future(a.call(address_of(sock), "identity", {"o": "words"}, 5.0))
             near, _ = await loop.sock_accept(sock)
             near.setblocking(False)
             drawn = PeerCredentials.secret((b"a guess",)).contexts.server
             client = await RawClient(near).start_tls(drawn, answers=True)
-            heard = await client.receive()
-            await client.write_bytes(answer or heard[:4] + b"\2" + heard[5:])
+            received = await client.receive()
+            await client.write_bytes(reply or received[:4] + b"\2" + received[5:])
             await client.write_bytes(await client.receive())
             await client.wait_closed()
             with pytest.raises(PeerRefused) as refused:

@@ -28,8 +28,8 @@ def main(url: str) -> None:
     llama = ollama.Client(url)
 
     def chat(client: Any) -> str:
-        answer = client.chat.completions.create(model="m", messages=ASKED)
-        return str(answer.choices[0].message.content)
+        response = client.chat.completions.create(model="m", messages=ASKED)
+        return str(response.choices[0].message.content)
 
     def chat_in_parts(client: Any) -> str:
         parts = client.chat.completions.create(model="m", messages=ASKED, stream=True)
@@ -40,8 +40,8 @@ def main(url: str) -> None:
         return "".join(each.delta for each in events if each.type == "response.output_text.delta")
 
     def message() -> str:
-        answer: Any = claude.messages.create(model="m", max_tokens=9, messages=ASKED)
-        return str(answer.content[0].text)
+        response: Any = claude.messages.create(model="m", max_tokens=9, messages=ASKED)
+        return str(response.content[0].text)
 
     def message_in_parts() -> str:
         with claude.messages.stream(model="m", max_tokens=9, messages=ASKED) as stream:
@@ -70,8 +70,8 @@ def main(url: str) -> None:
             return f"{type(error).__name__}: {error}"
 
     with ThreadPoolExecutor(len(questions)) as pool:
-        answers = dict(zip(questions, pool.map(ask, questions.values()), strict=True))
-    sys.stdout.write(json.dumps(answers) + "\n")
+        responses = dict(zip(questions, pool.map(ask, questions.values()), strict=True))
+    sys.stdout.write(json.dumps(responses) + "\n")
 
 
 if __name__ == "__main__":
