@@ -40,6 +40,7 @@ RESULT ?= out/bench.md
 OPTIONS :=
 # `make bench` passes OPTIONS to bench/compare.py, and these to its other scripts.
 EDGE_OPTIONS :=
+STRESS_OPTIONS :=
 CERTIFICATES_OPTIONS :=
 TCP_OPTIONS :=
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
@@ -164,9 +165,10 @@ newest: ## Run all tests with the latest dependency versions, in a separate envi
 	$(MAKE) lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
 
-bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 25 minutes)
+bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 30 minutes)
 	@mkdir -p $(dir $(RESULT))
 	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
+	$(BIN)/python bench/stress.py --lb $(COMPILED)/venv/bin/lb $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
 	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \

@@ -126,11 +126,16 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--connections", type=int, default=500, help="idle connections in each memory row")
     parser.add_argument("--certificates", type=int, default=500, help="sites in the certificate rows")
+    add_build_arguments(parser)
+    return parser.parse_args()
+
+
+def add_build_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that select the builds of Accord."""
     parser.add_argument("--lb", default=checkout_lb(), help="the command that runs Accord")
     parser.add_argument(
         "--also", action="append", default=[], metavar="NAME=COMMAND", help="measure another Accord build too"
     )
-    return parser.parse_args()
 
 
 def absolute(command: str) -> str:
@@ -138,9 +143,9 @@ def absolute(command: str) -> str:
     return os.path.abspath(command) if os.path.exists(command) else command
 
 
-def main() -> int:
-    """Run the benchmark, and print each row when it is complete."""
-    arguments = parse_arguments()
+@contextlib.contextmanager
+def running_testbed(arguments: argparse.Namespace) -> Iterator[tuple[Testbed, contextlib.ExitStack]]:
+    """Prepare this process to generate load. Yield the testbed, and the stack that stops its servers."""
     commands = {"accord": arguments.lb, **dict(build.split("=", 1) for build in arguments.also)}
     builds = {name: absolute(command) for name, command in commands.items()}
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -148,9 +153,17 @@ def main() -> int:
     os.sched_setaffinity(0, [LOAD_CORE])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # The exit stops the servers.
     with tempfile.TemporaryDirectory(prefix="edge-") as directory, contextlib.ExitStack() as stack:
-        print(table_header(arguments, list(builds)), flush=True)
-        for name, samples in measure(Testbed(Path(directory), builds, stack), arguments):
-            print(format_row(name, samples, list(builds)), flush=True)
+        yield Testbed(Path(directory), builds, stack), stack
+
+
+def main() -> int:
+    """Run the benchmark, and print each row when it is complete."""
+    arguments = parse_arguments()
+    with running_testbed(arguments) as (testbed, _):
+        builds = list(testbed.builds)
+        print(table_header(arguments, builds), flush=True)
+        for name, samples in measure(testbed, arguments):
+            print(format_row(name, samples, builds), flush=True)
     return 0
 
 

@@ -20,7 +20,8 @@ SMOKE_SECONDS_MAX = 3600
 SHORT_RUNS = {
     "bench": (
         "OPTIONS='--rounds 1 --seconds 1 --size 1k --only nginx,accord' CERTIFICATES_OPTIONS='--sites 20'"
-        " EDGE_OPTIONS='--rounds 1 --connections 100 --certificates 20' TCP_OPTIONS='--rounds 1 --seconds 1'",
+        " EDGE_OPTIONS='--rounds 1 --connections 100 --certificates 20' TCP_OPTIONS='--rounds 1 --seconds 1'"
+        " STRESS_OPTIONS='--rounds 1 --seconds 2 --size 20'",
         "| accord |",
     ),
     "bench-cluster": ("OPTIONS='--only writes --seconds 1'", "etcd"),

@@ -17,7 +17,7 @@ from edge_traffic.browser import FRAME_HEADER_SIZE, Script, frame
 TIMEOUT_S = 90.0  # The longest time without progress.
 CONNECT_BATCH = 50
 _WINDOW_UPDATE_THRESHOLD = 4_000_000
-_STATUS_200 = b"\x88"  # Its index in HPACK's static table.
+STATUS_200 = b"\x88"  # Its index in HPACK's static table.
 
 
 def _client_context(protocol: str) -> ssl.SSLContext:
@@ -99,7 +99,7 @@ class Client:
                 self._unacknowledged_bytes += end - payload
             elif kind == browser.HEADERS:
                 # A table size update may precede the status.
-                self.successes += _STATUS_200 in data[payload : payload + 5]
+                self.successes += STATUS_200 in data[payload : payload + 5]
             elif kind == browser.SETTINGS and not flags:
                 self.sock.send(frame(browser.SETTINGS, browser.ACK, 0))
             elif kind == browser.GOAWAY or (kind == browser.RST_STREAM and any(data[payload:end])):

@@ -68,9 +68,12 @@ class Ports:
     web: int = field(default_factory=low_port)
     api: int = field(default_factory=low_port)
     rpc: int = field(default_factory=low_port)
+    plain: int = field(default_factory=low_port)
+    admin: int = field(default_factory=low_port)
 
 
-def _nginx_file(directory: Path, name: str, workers: int, http: str) -> str:
+def nginx_file(directory: Path, name: str, workers: int, http: str) -> str:
+    """Return a complete nginx config around the contents of its `http` block."""
     return f"""{"user root;" if os.geteuid() == 0 else ""}
 daemon off; worker_processes {workers}; pid {directory}/{name}.pid; error_log stderr error;
 events {{ worker_connections 16000; }}
@@ -90,7 +93,7 @@ server {{ listen 127.0.0.1:{setup.backend_port} backlog=4096; default_type appli
   add_header X-Frame-Options DENY; add_header X-Content-Type-Options nosniff;
   add_header Referrer-Policy same-origin; {files}
   location /1k/ {{ return 200 '{small_body}$request_uri'; }} }}"""
-    return _nginx_file(setup.directory, "backend", 1, http)
+    return nginx_file(setup.directory, "backend", 1, http)
 
 
 def nginx(setup: Setup, ports: Ports, workers: int) -> str:
@@ -122,7 +125,7 @@ server {{ listen 127.0.0.1:{ports.api} {tls};
 server {{ listen 127.0.0.1:{ports.rpc} {tls}; grpc_set_header X-Forwarded-For $remote_addr;
   location / {{ grpc_pass rpc; }}
   location /push.Feed/ {{ grpc_pass 127.0.0.1:{setup.stream_port}; }} }}"""
-    return _nginx_file(setup.directory, "nginx", workers, http)
+    return nginx_file(setup.directory, "nginx", workers, http)
 
 
 def haproxy(setup: Setup, ports: Ports, workers: int) -> str:
@@ -200,7 +203,7 @@ name = "edge"
 data_dir = "{setup.directory}/{name}-{ports.web}"
 workers = {workers}
 [admin]
-address = "127.0.0.1:{low_port()}"
+address = "127.0.0.1:{ports.admin}"
 [access_log]
 output = "{setup.directory}/{name}.log"
 [listener.web]

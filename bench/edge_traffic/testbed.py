@@ -124,16 +124,24 @@ class Testbed:
 
     def configure(self, name: str, workers: int = 1, *, plugins: bool = False) -> Server:
         """Write the config of one proxy, and return the proxy without starting it."""
-        ports, path = configs.Ports(), self.directory / f"{name}.toml"
+        ports = configs.Ports()
         if name == "nginx":
-            path, text = path.with_suffix(".conf"), configs.nginx(self.setup, ports, workers)
-            command = [program("nginx"), "-p", str(self.directory), "-c"]
+            text = configs.nginx(self.setup, ports, workers)
         elif name == "haproxy":
-            path, text = path.with_suffix(".cfg"), configs.haproxy(self.setup, ports, workers)
-            command = [program("haproxy"), "-db", "-f"]
+            text = configs.haproxy(self.setup, ports, workers)
         else:
             text = configs.accord(self.setup, ports, workers, name, plugins=plugins)
-            command = [*shlex.split(self.builds[name]), "run", "-c"]
+        return self.server(name, ports, text)
+
+    def server(self, name: str, ports: configs.Ports, text: str) -> Server:
+        """Write `text` as the config of one proxy, and return the proxy without starting it."""
+        if name == "nginx":
+            suffix, command = "conf", [program("nginx"), "-p", str(self.directory), "-c"]
+        elif name == "haproxy":
+            suffix, command = "cfg", [program("haproxy"), "-db", "-f"]
+        else:
+            suffix, command = "toml", [*shlex.split(self.builds[name]), "run", "-c"]
+        path = self.directory / f"{name}.{suffix}"
         path.touch(0o600)
         path.write_text(text)
         return Server(name, [*command, str(path)], path, ports)

@@ -95,3 +95,21 @@ def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> 
     assert done.returncode == 0, done.stdout + done.stderr
     reported = re.findall(r"^\| ([\w-]+) \|.* \| [\d.]+ \| [≤≥] ", done.stdout, re.MULTILINE)
     assert set(reported) >= set(rows.split(","))
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "scrape",
+        pytest.param("overload-tls,overload-h1,overload-h2,https-start,https-memory", marks=pytest.mark.long),
+        pytest.param("gzip,regex-1000,health,cache-pass,backend-down,add,add-stall", marks=pytest.mark.long),
+    ],
+)
+def test_stress_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> None:
+    options = ["--rows", rows, "--rounds", "1", "--seconds", "2", "--size", "20"]
+
+    done = run_benchmark(tmp_path, "stress.py", *options)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    reported = re.findall(r"^\| ([\w-]+) \|.* \| (?:[≤≥]|not measured:) ", done.stdout, re.MULTILINE)
+    assert reported == rows.split(",")

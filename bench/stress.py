@@ -1,0 +1,130 @@
+"""
+Compare Accord with nginx and HAProxy under overload, with large configs and with failing backends.
+
+    python bench/stress.py --lb out/compiled/venv/bin/lb     # all rows, about five minutes
+    python bench/stress.py --rows health,scrape --size 500 --rounds 3 --seconds 5
+    python bench/stress.py --also old=/other/bin/lb          # a second build in the same rounds
+
+Each proxy has one worker on the first core, and the client and the backends share the last core.
+All traffic uses loopback. bench/README.md explains the rows.
+"""
+
+from __future__ import annotations
+
+import argparse
+import datetime
+import platform
+import statistics
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from compare import comma_list, cpu_model, versions
+from edge import add_build_arguments, running_testbed
+from edge_traffic.testbed import PEERS, Samples
+from proxy_configs import run_script
+from stress_rows import cost
+from stress_rows.overload import measure_overload
+from stress_rows.testbed import NotMeasurableError, Options, StressTestbed
+
+
+@dataclass(frozen=True)
+class Row:
+    """One row of the table."""
+
+    title: str
+    measure: Callable[[StressTestbed], cost.Results]  # One function can measure several rows.
+    target: float  # The limit for the ratio to the better peer, or for the value in a row without peers.
+    higher_is_better: bool = False  # The ratio is then inverted, so that a lower ratio is always better.
+
+
+def _overload_row(name: str, clients: str, target: float) -> Row:
+    title = f"Twice the capacity, {clients}: goodput, % of capacity"
+    return Row(title, partial(measure_overload, row=name), target, higher_is_better=True)
+
+
+ROWS = {
+    "overload-tls": _overload_row("overload-tls", "new TLS clients", 1.2),
+    "overload-h1": _overload_row("overload-h1", "HTTP/1.1 keep-alive", 90),
+    "overload-h2": _overload_row("overload-h2", "HTTP/2", 90),
+    "https-start": Row("Start with 20 https:// upstreams: ms", cost.measure_https_upstreams, 1.0),
+    "https-memory": Row("Worker with 20 https:// upstreams: MiB", cost.measure_https_upstreams, 2.5),
+    "gzip": Row("gzip, 32 KiB of JSON: µs per request", cost.measure_gzip, 0.7),
+    "regex-1000": Row("1,000 regex routes: µs per request", cost.measure_regex_routes, 0.7),
+    "health": Row("Many backends: µs per health check", cost.measure_health_checks, 3.0),
+    "scrape": Row("Many backends: ms per scrape of /metrics", cost.measure_scrape, 2.0),
+    "cache-pass": Row("Private response on a cached route: µs per request", cost.measure_cache_pass, 1.6),
+    "backend-down": Row("The backend refuses connections: µs per request", cost.measure_backend_down, 3.0),
+    "add": Row("Reload that adds many upstreams: ms", cost.measure_added_upstreams, 12),
+    "add-stall": Row("Longest pause of the worker in that reload: ms", cost.measure_added_upstreams, 50),
+}
+
+
+def format_row(name: str, samples: Samples, builds: list[str]) -> str:
+    """Return a Markdown row with the medians, each build's median ratio, and the target."""
+    row = ROWS[name]
+    medians = {proxy: statistics.median(values) for proxy, values in samples.items()}
+    cells = [f"{medians[proxy]:.1f}" if proxy in medians else "-" for proxy in (*PEERS, *builds)]
+    if peers := [peer for peer in PEERS if peer in samples]:
+        peer = (max if row.higher_is_better else min)(peers, key=lambda each: medians[each])
+        ratios = {
+            build: statistics.median(
+                theirs / ours if row.higher_is_better else ours / theirs
+                for ours, theirs in zip(samples[build], samples[peer], strict=True)
+            )
+            for build in builds
+        }
+        cells += [f"{ratio:.2f}" for ratio in ratios.values()]
+        target, missed = f"≤ {row.target:g} x {peer}", ratios["accord"] > row.target
+    else:
+        cells += ["-"] * len(builds)
+        target = f"{'≥' if row.higher_is_better else '≤'} {row.target:g}"
+        missed = medians["accord"] < row.target if row.higher_is_better else medians["accord"] > row.target
+    return f"| {name} | {row.title} | {' | '.join(cells)} | {target}{', missed' if missed else ''} |"
+
+
+def table_header(arguments: argparse.Namespace, builds: list[str]) -> str:
+    """Return a description of the setup, and the first two lines of the table."""
+    programs = versions(argparse.Namespace(only=[*PEERS, "accord"], lb=arguments.lb))
+    columns = [*PEERS, *builds, *(f"{build}'s ratio" for build in builds)]
+    return (
+        f"{datetime.date.today()}, {platform.machine()}, {cpu_model()}; {programs}.\n"
+        f'Times are CPU time, and "many" is {arguments.size:,}. A ratio below 1 means that Accord is ahead.'
+        f"\n\n| row | measurement | {' | '.join(columns)} | target |\n|---|---|{'---:|' * len(columns)}---|"
+    )
+
+
+def parse_arguments() -> argparse.Namespace:
+    """Read the command line."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
+    parser.add_argument("--rows", type=comma_list(tuple(ROWS)), default=list(ROWS), metavar="A,B")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--size", type=int, default=2000, help="backends or upstreams in the large configs")
+    parser.add_argument("--seconds", type=float, default=16, help="duration of the overload and health rows")
+    parser.add_argument("--cpu-share", type=float, default=0.1, help="an overloaded proxy's share of a core")
+    add_build_arguments(parser)
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Run the benchmark, and print each row when it is complete."""
+    arguments = parse_arguments()
+    options = Options(arguments.rounds, arguments.size, arguments.seconds, arguments.cpu_share)
+    with running_testbed(arguments) as (base, stack):
+        testbed, builds = StressTestbed(base, options, stack), list(base.builds)
+        print(table_header(arguments, builds), flush=True)
+        results: cost.Results = {}
+        for name in arguments.rows:
+            try:
+                if name not in results:
+                    results |= ROWS[name].measure(testbed)
+                line = format_row(name, results[name], builds)
+            except NotMeasurableError as error:
+                empty_cells = " - |" * (len(PEERS) + 2 * len(builds))
+                line = f"| {name} | {ROWS[name].title} |{empty_cells} not measured: {error} |"
+            print(line, flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    run_script(main)

@@ -1,0 +1,341 @@
+"""
+Measures goodput at twice a proxy's capacity.
+
+Requests are sent on a fixed schedule, as by independent users, who give up after `PATIENCE_S`. A CPU
+cgroup limits the proxy to a share of a core, so that one Python client can overload it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import select
+import socket
+import ssl
+import statistics
+import struct
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from compare import family
+from edge_traffic import browser
+from edge_traffic.browser import FRAME_HEADER_SIZE, frame
+from edge_traffic.client import CONTEXTS, STATUS_200, close, connect, run_scripts
+from edge_traffic.testbed import Samples, Server
+
+from stress_rows.configs import Features
+from stress_rows.cost import Results, Workload, cpu_per_operation
+from stress_rows.testbed import (
+    NotMeasurableError,
+    StressTestbed,
+    encode_request,
+    parse_response,
+    process_cpu_seconds,
+    send_requests,
+    worker_pid,
+)
+
+PATIENCE_S = 2.0
+LOAD_FACTOR = 2
+_GOODPUT_MIN = 1.0  # Percent. This keeps the ratio finite if a proxy serves nobody.
+_SATURATED_MIN = 0.7  # A proxy that uses less of its CPU share was not overloaded.
+_CPU_PERIOD_US = 20_000
+_NGINX_DEFAULT_BACKLOG = 511
+_HTTP2_CONNECTIONS = 400  # With 100 streams each, these hold all requests that wait.
+_CANCEL = struct.pack("!I", 8)  # An error code (RFC 9113, section 7).
+_REQUEST = encode_request("/1k/")
+# The first header block of a connection fills HPACK's dynamic table, and the later ones refer to it.
+_FIRST_BLOCK, _LATER_BLOCK = map(browser.HpackEncoder().encode, [next(browser.visit(0, ["/1k"]))] * 2)
+
+_Visit = Generator[tuple[socket.socket, int], None, bool]
+
+
+class Users(Protocol):
+    """Sends numbered requests, and collects the numbers of those that get status 200."""
+
+    served: list[int]
+
+    def send(self, number: int) -> None:
+        """Start a request."""
+
+    def give_up(self, number: int) -> None:
+        """Abandon a request, unless it has ended."""
+
+    def on_ready(self, fd: int) -> None:
+        """Handle an event of one socket."""
+
+    def close(self) -> None:
+        """Close all connections."""
+
+
+class Http1Users:
+    """With TLS, each user opens a connection. Otherwise, a user takes an idle connection if there is one."""
+
+    def __init__(self, poll: select.epoll, port: int, *, tls: bool) -> None:
+        self.served: list[int] = []
+        self._poll = poll
+        self._port = port
+        self._tls = tls
+        self._idle: list[socket.socket] = []
+        self._visits: dict[int, _Visit] = {}
+        self._waiting: dict[int, int] = {}  # The request that waits for each file descriptor.
+
+    def send(self, number: int) -> None:
+        self._visits[number] = self._visit()
+        self._advance(number)
+
+    def give_up(self, number: int) -> None:
+        if visit := self._visits.pop(number, None):
+            visit.close()
+
+    def on_ready(self, fd: int) -> None:
+        self._advance(self._waiting.pop(fd))
+
+    def close(self) -> None:
+        for sock in self._idle:
+            sock.close()
+
+    def _advance(self, number: int) -> None:
+        try:
+            sock, event = next(self._visits[number])
+        except StopIteration as end:
+            del self._visits[number]
+            if end.value:
+                self.served.append(number)
+            return
+        self._waiting[sock.fileno()] = number
+        try:
+            self._poll.modify(sock, event | select.EPOLLONESHOT)
+        except FileNotFoundError:
+            self._poll.register(sock, event | select.EPOLLONESHOT)
+
+    def _visit(self) -> _Visit:
+        """Make one request, and yield each socket event to wait for. Return whether the status was 200."""
+        is_new, reusable = not self._idle, False
+        sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) if is_new else self._idle.pop()
+        try:
+            if is_new:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.connect_ex(("127.0.0.1", self._port))
+                yield sock, select.EPOLLOUT
+            if self._tls:
+                sock = CONTEXTS["http/1.1"].wrap_socket(
+                    sock, server_hostname=browser.HOST, do_handshake_on_connect=False
+                )
+                while not _handshake(sock):
+                    yield sock, select.EPOLLIN
+            sock.send(_REQUEST)
+            data = b""
+            while (response := parse_response(data)) is None:
+                yield sock, select.EPOLLIN
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    if not (piece := sock.recv(65536)):
+                        return False
+                    data += piece
+            status, stays_open = response
+            reusable = stays_open and not self._tls
+            return status == 200
+        except OSError:
+            return False
+        finally:
+            if reusable:
+                self._idle.append(sock)
+            else:
+                sock.close()
+
+
+def _handshake(sock: ssl.SSLSocket) -> bool:
+    try:
+        sock.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    return True
+
+
+class Http2Users:
+    """The users take turns on a fixed set of connections. A connection that fails is not replaced."""
+
+    def __init__(self, poll: select.epoll, port: int) -> None:
+        self.served: list[int] = []
+        self._poll = poll
+        self._socks = [client.sock for client in connect(port, "h2", _HTTP2_CONNECTIONS)]
+        self._indexes = {sock.fileno(): index for index, sock in enumerate(self._socks)}
+        self._buffers = [b""] * _HTTP2_CONNECTIONS
+        self._waiting: set[int] = set()
+        for sock in self._socks:
+            poll.register(sock, select.EPOLLIN)
+
+    def send(self, number: int) -> None:
+        self._waiting.add(number)
+        block = _FIRST_BLOCK if number < _HTTP2_CONNECTIONS else _LATER_BLOCK
+        self._send_frame(number, browser.HEADERS, browser.END_STREAM | browser.END_HEADERS, block)
+
+    def give_up(self, number: int) -> None:
+        if number in self._waiting:
+            self._waiting.remove(number)
+            self._send_frame(number, browser.RST_STREAM, 0, _CANCEL)
+
+    def on_ready(self, fd: int) -> None:
+        index = self._indexes[fd]
+        try:
+            while data := self._socks[index].recv(65536):
+                self._on_data(index, self._buffers[index] + data)
+        except ssl.SSLWantReadError:
+            return
+        except OSError:
+            pass  # The requests of this connection count as not served.
+        self._poll.unregister(fd)
+
+    def close(self) -> None:
+        for sock in self._socks:
+            sock.close()
+
+    def _send_frame(self, number: int, kind: int, flags: int, payload: bytes) -> None:
+        turn, index = divmod(number, _HTTP2_CONNECTIONS)
+        with contextlib.suppress(OSError):
+            self._socks[index].send(frame(kind, flags, 2 * turn + 1, payload))
+
+    def _on_data(self, index: int, data: bytes) -> None:
+        while len(data) >= (end := FRAME_HEADER_SIZE + int.from_bytes(data[:3], "big")):
+            kind, flags, stream = struct.unpack_from("!BBI", data, 3)
+            number = stream // 2 * _HTTP2_CONNECTIONS + index
+            if kind == browser.SETTINGS and not flags:
+                self._socks[index].send(frame(browser.SETTINGS, browser.ACK, 0))
+            elif kind in (browser.HEADERS, browser.RST_STREAM) and number in self._waiting:
+                self._waiting.remove(number)
+                if kind == browser.HEADERS and STATUS_200 in data[FRAME_HEADER_SIZE:end][:5]:
+                    self.served.append(number)
+            data = data[end:]
+        self._buffers[index] = data
+
+
+def _offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> None:
+    """Send `total` requests at `rate` per second, and wait until the last user has given up."""
+    start, sent = time.monotonic(), 0
+    deadlines: deque[tuple[float, int]] = deque()
+    while sent < total or deadlines:
+        now = time.monotonic()
+        while sent < min(total, (now - start) * rate):
+            users.send(sent)
+            deadlines.append((start + sent / rate + PATIENCE_S, sent))
+            sent += 1
+        while deadlines and deadlines[0][0] < now:
+            users.give_up(deadlines.popleft()[1])
+        for fd, _ in poll.poll(0.004):
+            users.on_ready(fd)
+
+
+@contextlib.contextmanager
+def _cpu_limit(server: Server, share: float) -> Iterator[None]:
+    """Limit all processes of a proxy to a share of one core, with cgroups of either version."""
+    quota = int(_CPU_PERIOD_US * share)
+    if Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us").exists():
+        root, controller = Path("/sys/fs/cgroup/cpu"), r"[:,]cpu[:,]"
+        settings = {"cpu.cfs_period_us": str(_CPU_PERIOD_US), "cpu.cfs_quota_us": str(quota)}
+    else:
+        root, controller = Path("/sys/fs/cgroup"), "^0::"
+        settings = {"cpu.max": f"{quota} {_CPU_PERIOD_US}"}
+    group = root / f"accord-bench-{server.pid}"
+    with contextlib.ExitStack() as stack:
+        try:
+            group.mkdir()
+            stack.callback(group.rmdir)
+            for name, value in settings.items():
+                (group / name).write_text(value)
+            lines = Path(f"/proc/{server.pid}/cgroup").read_text().splitlines()
+            previous = next(line for line in lines if re.search(controller, line)).rpartition(":/")[2]
+            stack.callback(_move_processes, group, root / previous)
+            for pid in family(server.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    (group / "cgroup.procs").write_text(str(pid))
+        except OSError as error:
+            raise NotMeasurableError(f"it needs a writable CPU cgroup: {error.strerror}") from error
+        yield
+
+
+def _move_processes(source: Path, destination: Path) -> None:
+    for pid in (source / "cgroup.procs").read_text().split():
+        with contextlib.suppress(ProcessLookupError):
+            (destination / "cgroup.procs").write_text(pid)
+
+
+def _new_tls_clients(server: Server) -> int:
+    for _ in range(15):
+        clients = connect(server.ports.web, "http/1.1", 8)
+        run_scripts(clients, [[_REQUEST]] * 8, 8)
+        close(clients)
+    return 15 * 8
+
+
+def _http1_requests(server: Server) -> int:
+    return send_requests(server.ports.plain, ["/1k/"] * 4000, 32)
+
+
+def _http2_requests(server: Server) -> int:
+    flags = browser.END_STREAM | browser.END_HEADERS
+    script = [
+        frame(browser.HEADERS, flags, 2 * turn + 1, _LATER_BLOCK if turn else _FIRST_BLOCK)
+        for turn in range(125)
+    ]
+    clients = connect(server.ports.web, "h2", 32)
+    count = run_scripts(clients, [script] * 32, 32, streams=(1, 1))
+    close(clients)
+    return count
+
+
+@dataclass(frozen=True)
+class _Traffic:
+    """One kind of client."""
+
+    peers: list[str]
+    sample: Workload  # Its CPU time determines the capacity.
+    users: Callable[[select.epoll, Server], Users]
+
+
+_TRAFFIC = {
+    "overload-tls": _Traffic(
+        ["nginx"], _new_tls_clients, lambda poll, server: Http1Users(poll, server.ports.web, tls=True)
+    ),
+    "overload-h1": _Traffic(
+        [], _http1_requests, lambda poll, server: Http1Users(poll, server.ports.plain, tls=False)
+    ),
+    "overload-h2": _Traffic([], _http2_requests, lambda poll, server: Http2Users(poll, server.ports.web)),
+}
+
+
+def _goodput_percent(server: Server, traffic: _Traffic, share: float, seconds: float) -> float:
+    """Return the rate of timely responses in the second half of a run, as a percentage of the capacity."""
+    capacity = share / statistics.median(cpu_per_operation([server], traffic.sample, 3, 1)[server.name])
+    rate, worker = LOAD_FACTOR * capacity, worker_pid(server)
+    total = int(rate * seconds)
+    with (
+        select.epoll() as poll,
+        contextlib.closing(traffic.users(poll, server)) as users,
+        _cpu_limit(server, share),
+    ):
+        before = process_cpu_seconds(worker)
+        _offer_load(poll, users, rate, total)
+        used = (process_cpu_seconds(worker) - before) / seconds
+    goodput = 100 * sum(number >= total / 2 for number in users.served) / (seconds / 2) / capacity
+    details = f"capacity {capacity:.0f}/s, goodput {goodput:.0f} %, {used:.1%} of a core"
+    print(f"  {server.name}: {details}", file=sys.stderr)
+    if used < _SATURATED_MIN * share:
+        raise NotMeasurableError(f"{server.name} was not overloaded; use a lower --cpu-share")
+    return max(goodput, _GOODPUT_MIN)
+
+
+def measure_overload(testbed: StressTestbed, row: str) -> Results:
+    """Overload each proxy in turn with the clients of `row`."""
+    traffic, options = _TRAFFIC[row], testbed.options
+    # A backlog that is scaled like the CPU gives the same wait as nginx's default on a whole core.
+    backlog = max(8, int(_NGINX_DEFAULT_BACKLOG * options.cpu_share))
+    samples: Samples = {}
+    with testbed.proxies(traffic.peers, Features(health_checks=True, nginx_backlog=backlog)) as servers:
+        for server in servers:
+            samples[server.name] = [_goodput_percent(server, traffic, options.cpu_share, options.seconds)]
+    return {row: samples}
