@@ -23,6 +23,7 @@ from lb.registry import (
     Outcome,
     PurgeCache,
     PutBackend,
+    PutHosts,
     RaiseFeatureLevel,
     RefusalCode,
     Registry,
@@ -192,6 +193,7 @@ def full() -> Registry:
         SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0),
         BlockClient(client="203.0.113.7", duration_s=7_200.0, by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
+        PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),
         AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
         MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
     )
