@@ -141,18 +141,14 @@ class Sticky(Plugin["Sticky.Config"]):
         endpoints = req.endpoints
         if endpoints == self._indexed.get(req.upstream):
             return None  # Forged cookies must be cheap to reject.
-        names = {each: each for each in endpoints}
-        for each in endpoints:
-            # Earlier versions signed the backend's key and sent such clients to its first endpoint.
-            names.setdefault(each.rpartition(" ")[0] or each, each)
-        if len(self._by_token) + len(names) * len(self._keys) > TOKEN_CACHE_SIZE:
+        if len(self._by_token) + len(endpoints) * len(self._keys) > TOKEN_CACHE_SIZE:
             self._by_token.clear()
             self._indexed.clear()
         self._indexed[req.upstream] = endpoints
-        for name, endpoint in islice(names.items(), TOKEN_CACHE_SIZE >> 1):
+        for endpoint in islice(endpoints, TOKEN_CACHE_SIZE >> 1):
             for key_index in range(len(self._keys)):
-                found = key_index == 0 and name == endpoint, endpoint
-                self._by_token[req.upstream, self._make_token(key_index, req.upstream, name)] = found
+                found = key_index == 0, endpoint
+                self._by_token[req.upstream, self._make_token(key_index, req.upstream, endpoint)] = found
         return self._by_token.get((req.upstream, token))
 
     def _make_token(self, key_index: int, upstream: str, key: str) -> str:

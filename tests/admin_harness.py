@@ -31,7 +31,7 @@ from lb.config.load import load
 from lb.config.schema import Config
 from lb.errors import AccordError, OperatorError
 from lb.health.overrides import BackendOverrides, Forced
-from lb.health.prober import CheckStatus
+from lb.health.prober import CheckStatus, LastCheck
 from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.worker_messages import ClientsQuery, RequestsQuery, WorkerQuery
@@ -525,7 +525,7 @@ class AdminHarness:
 
     def set_health(self, upstream: str, address: str, health: Health, reason: str = "200") -> None:
         """Record a health check result."""
-        check = {"at": 1.0, "ok": health is Health.HEALTHY, "reason": reason, "duration_ms": 1.5}
+        check: LastCheck = {"at": 1.0, "ok": health is Health.HEALTHY, "reason": reason, "duration_ms": 1.5}
         self.instance.statuses.setdefault(upstream, {})[address] = CheckStatus(health, check)
 
     def backend(self, key: str, upstream: str = "app") -> dict[str, Any]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from time import monotonic
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
@@ -144,7 +144,7 @@ def endpoint_dicts(
         {
             "address": address,
             "health": check.health.value,
-            "last_check": cast("api.CheckResult | None", check.last_check),
+            "last_check": check.last_check,
             "ejected": endpoint in ejections,
             "ejection": _ejection_dict(ejections.get(endpoint)),
         }
@@ -182,7 +182,7 @@ def _best_health(checked: bool, endpoints: Mapping[str, CheckStatus]) -> str:
 def _last_check(endpoints: Mapping[str, CheckStatus]) -> api.CheckResult | None:
     """Return the most recent health check result among the endpoints."""
     checks = [check.last_check for check in endpoints.values() if check.last_check is not None]
-    return cast("api.CheckResult | None", max(checks, key=lambda check: float(check["at"]), default=None))
+    return max(checks, key=lambda check: check["at"], default=None)
 
 
 def _ejection_dict(ejection: Ejection | None) -> api.Ejection | None:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import orjson
 from aiohttp import web
@@ -294,13 +294,13 @@ class EventHandlers:
             async with asyncio.timeout(BOOKMARK_S):
                 await watcher.wake.wait()
         except TimeoutError:
-            bookmark = {"revision": watcher.sent}
+            bookmark: api.Revision = {"revision": watcher.sent}
             await watcher.send(response, encode_sse("bookmark", bookmark, watcher.sent))
 
     async def _send_stream_closed_event(
         self, request: web.Request, response: web.StreamResponse, watcher: EventStream
     ) -> None:
-        data = {
+        data: api.StreamClosed = {
             "reason": watcher.close_reason,
             "detail": CLOSE_DETAILS[watcher.close_reason],
             "revision": watcher.sent,
@@ -315,7 +315,7 @@ class EventHandlers:
                 request.transport.abort()
 
     def _stream_opened_event(self, watcher: EventStream) -> bytes:
-        data = {"revision": self._log.newest, "from": watcher.sent + 1}
+        data: api.StreamCreated = {"revision": self._log.newest, "from": watcher.sent + 1}
         return b"retry: %d\n" % RETRY_MS + encode_sse("created", data)
 
     # Checking the requested revision against the history
@@ -405,7 +405,7 @@ def _parse_revision(text: str, name: str) -> int:
 # Event encoding
 
 
-def encode_sse(kind: str, data: dict[str, Any], revision: int | None = None) -> bytes:
+def encode_sse(kind: str, data: api.Revision, revision: int | None = None) -> bytes:
     """Encode a server-sent event. Without `revision`, the client's last event ID is unchanged."""
     id_ = b"" if revision is None else b"id: %d\n" % revision
     return b"event: %s\n%sdata: %s\n\n" % (kind.encode(), id_, orjson.dumps(data))

@@ -389,7 +389,7 @@ def to_plugin_request(request: ExplainRequest, result: Mapping[str, Any]) -> Sim
     )
 
 
-def add_plugin_results(result: dict[str, Any], outcomes: list[dict[str, Any]]) -> dict[str, Any]:
+def add_plugin_results(result: dict[str, Any], outcomes: list[api.PluginResult]) -> dict[str, Any]:
     """Add plugin results to an explanation. The first plugin that responds decides the outcome."""
     result = result | {"plugins": outcomes}
     first = next((each for each in outcomes if each["status"]), None)

@@ -32,7 +32,7 @@ from lb.admin.middleware import (
     respond,
 )
 from lb.admin.operation_decorator import BACKEND, Operation, Permission
-from lb.admin.plugin_dry_run import dry_run_plugins, pop_request_changes
+from lb.admin.plugin_dry_run import dry_run_plugins
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import require_backend_key, require_upstream, upstream_entry
 from lb.admin.write_endpoints import request_actor
@@ -94,8 +94,8 @@ class ActionHandlers:
                     tried = await dry_run_plugins(uses, code, to_plugin_request(query, result))
             finally:
                 self._waiting -= 1
-            changes = pop_request_changes(tried)
-            result = add_plugin_results(result, tried)
+            changes = tried.changes
+            result = add_plugin_results(result, tried.plugins)
         for cache_query in build_worker_cache_queries(result, query, decoded.config, changes):
             entries = await self._instance.query_workers(cache_query)
             result.setdefault("cache", []).extend(sorted(entries, key=itemgetter("worker")))

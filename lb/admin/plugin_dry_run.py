@@ -12,9 +12,10 @@ import asyncio
 import json
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from lb.admin import api_types as api
 from lb.errors import AccordError
 from lb.http.client_info import direct_client
 from lb.http.local_reply import Reply
@@ -24,7 +25,6 @@ from lb.ipc.worker_reports import RequestChanges
 from lb.model import PluginUse
 from lb.plugin.api import Request, is_async_hook
 from lb.plugin.loader import PLUGIN_FAILURES, build_config, format_error, load_plugin_class
-from lb.support.json_types import JsonDict
 from lb.support.typed_json import from_json
 from lb.testing import FakeContext, FakeRequestSource, request_head
 
@@ -40,9 +40,16 @@ class DryRunJob(Message):
     request: SimulatedRequest
 
 
+class DryRunResult(Message):
+    """The output of the subprocess. `changes` may contain secrets, so it must not be shown."""
+
+    plugins: list[api.routing.PluginResult]
+    changes: RequestChanges | None = None  # As of the last plugin that allowed the request.
+
+
 async def dry_run_plugins(
     uses: Sequence[PluginUse], code: Mapping[str, Mapping[str, str]], request: SimulatedRequest
-) -> list[dict[str, Any]]:
+) -> DryRunResult:
     """Run the plugins in a subprocess. Return their results, up to the first that responds."""
     job = DryRunJob(
         uses=[(use.plugin, use.config_path, use.settings) for use in uses],
@@ -55,18 +62,17 @@ async def dry_run_plugins(
     try:
         async with asyncio.timeout(TIMEOUT_S):
             output, _ = await process.communicate(encode_message(job))
-        found: list[dict[str, Any]] = json.loads(output)
+        return from_json(DryRunResult, json.loads(output))
     except (TimeoutError, ValueError):
-        return [_result_dict(use.plugin, use.config_path, "could not be evaluated") for use in uses]
+        return DryRunResult([_result(use.plugin, use.config_path, "could not be evaluated") for use in uses])
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
-    return found
 
 
-def run_request_hooks(job: DryRunJob) -> Iterator[dict[str, Any]]:
-    """Call each plugin's `on_request` in order, as a worker does, and yield the results."""
+def run_request_hooks(job: DryRunJob) -> DryRunResult:
+    """Call each plugin's `on_request` in order, as a worker does, and return the results."""
     request = job.request
     origin = FakeRequestSource(
         request_head(request.head),
@@ -75,26 +81,30 @@ def run_request_hooks(job: DryRunJob) -> Iterator[dict[str, Any]]:
         b"explained",
         (),
     )
-    req = Request(origin)
+    req, results, changes = Request(origin), [], None
     for name, location, settings in job.uses:
         try:
             cls: Any = load_plugin_class(job.code[name], name)
             plugin = cls(build_config(cls, json.loads(settings)), FakeContext(config_path=location))
             plugin.start()
             if not hasattr(cls, "on_request"):
-                yield _result_dict(name, location, "does not inspect requests")
+                results.append(_result(name, location, "does not inspect requests"))
                 continue
             if is_async_hook(cls.on_request):
-                yield _result_dict(name, location, "not evaluated, because it may call an external service")
+                results.append(
+                    _result(name, location, "not evaluated, because it may call an external service")
+                )
                 continue
             reply = plugin.on_request(req)
         except (AccordError, *PLUGIN_FAILURES) as error:
-            yield _result_dict(name, location, f"fails: {format_error(error)}")
+            results.append(_result(name, location, f"fails: {format_error(error)}"))
             continue
         if isinstance(reply, Reply):
-            yield _result_dict(name, location, f"returns {reply.status}", reply.status)
-            return
-        yield _result_dict(name, location, PASSES) | {"changes": _request_changes(req)}
+            results.append(_result(name, location, f"returns {reply.status}", reply.status))
+            break
+        results.append(_result(name, location, PASSES))
+        changes = _request_changes(req)
+    return DryRunResult(results, changes)
 
 
 def _request_changes(req: Request) -> RequestChanges:
@@ -106,16 +116,11 @@ def _request_changes(req: Request) -> RequestChanges:
     }
 
 
-def pop_request_changes(results: list[JsonDict]) -> RequestChanges | None:
-    """Remove the request changes, which may contain secrets, from results. Return the final ones."""
-    changes = [each.pop("changes") for each in results if "changes" in each]
-    return changes[-1] if changes else None
-
-
-def _result_dict(name: str, location: str, summary: str, status: int | None = None) -> dict[str, Any]:
+def _result(name: str, location: str, summary: str, status: int | None = None) -> api.PluginResult:
     return {"name": name, "config_path": location, "message": summary, "status": status}
 
 
 if __name__ == "__main__":
-    results, sys.stdout = sys.stdout, sys.stderr  # Keep plugin output out of the JSON result.
-    json.dump(list(run_request_hooks(from_json(DryRunJob, json.load(sys.stdin)))), results)
+    output, sys.stdout = sys.stdout.buffer, sys.stderr  # Keep plugin output out of the JSON result.
+    output.write(encode_message(run_request_hooks(from_json(DryRunJob, json.load(sys.stdin)))))
+    output.flush()

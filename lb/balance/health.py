@@ -8,7 +8,7 @@ the eligible endpoints.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypedDict, TypeVar
 
 from lb.model import FAILING, Health, State
 
@@ -17,6 +17,19 @@ if TYPE_CHECKING:
 
 UNDECIDED_INTERVAL_S: Final = 1.0  # longest check interval while the status may be changing
 JITTER: Final = 0.2
+
+
+class SavedHealth(TypedDict):
+    """A `HealthState` as JSON data."""
+
+    state: str
+    streak: int
+    last_ok: bool | None
+    reason: str
+    checked_at: float | None
+    changed_at: float | None
+    down_s: float
+    was_healthy: bool
 
 
 class HealthState:
@@ -92,7 +105,7 @@ class HealthState:
             interval = min(interval, UNDECIDED_INTERVAL_S)
         return interval * rng.uniform(1 - JITTER, 1 + JITTER)
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> SavedHealth:
         """Return the state as a JSON-compatible dict. `rise` and `fall` come from the config."""
         return {
             "state": str(self.state),
@@ -106,7 +119,7 @@ class HealthState:
         }
 
     @classmethod
-    def from_dict(cls, data: dict[str, Any], rise: int, fall: int) -> HealthState:
+    def from_dict(cls, data: SavedHealth, rise: int, fall: int) -> HealthState:
         """Restore the result of `to_dict`, using the current `rise` and `fall`."""
         health = cls(rise, fall, Health(data["state"]))
         health.streak = data["streak"]

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
 from lb.model import Outlier
 
@@ -99,6 +99,14 @@ def ejection_refusal_reason(
     return ""
 
 
+@dataclass(frozen=True, slots=True)
+class SavedEjections:
+    """The state of `Ejections` for the next controller."""
+
+    active: dict[str, Ejection]
+    ended: dict[str, tuple[int, float]]
+
+
 class Ejections:
     """The current ejections of one upstream, and the history of those that have ended."""
 
@@ -154,20 +162,13 @@ class Ejections:
             del self.active[address]
         return bool(removed)
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the state as a JSON-compatible dict."""
-        active = {address: asdict(each) for address, each in self.active.items()}
-        return {"active": active, "ended": dict(self._ended)}
+    def save(self) -> SavedEjections:
+        """Return a copy of the state."""
+        return SavedEjections(dict(self.active), dict(self._ended))
 
     @classmethod
-    def from_dict(cls, data: Mapping[str, Any]) -> Ejections:
-        """Restore the result of `to_dict`."""
+    def from_saved(cls, saved: SavedEjections) -> Ejections:
+        """Restore the result of `save`."""
         ejections = cls()
-        ejections.active = ejections_from_dict(data["active"])
-        ejections._ended = {address: (times, at) for address, (times, at) in data["ended"].items()}
+        ejections.active, ejections._ended = saved.active, saved.ended
         return ejections
-
-
-def ejections_from_dict(data: Mapping[str, Any]) -> dict[str, Ejection]:
-    """Convert the JSON data of ejections, keyed by address."""
-    return {address: Ejection(**each) for address, each in data.items()}

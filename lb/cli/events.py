@@ -155,7 +155,7 @@ class EventCursor:
     def advance(self, event: ServerSentEvent) -> None:
         """Advance the position past `event`."""
         if event.kind == CREATED and self.next is None:
-            self.next = event.data.get("from")
+            self.next = cast("api.StreamCreated", event.data).get("from")
         elif event.id is not None:
             self.next, self.last = event.id + 1, event.id
 
@@ -176,7 +176,8 @@ def _stream_events(instance: AdminClient, cursor: EventCursor) -> Iterator[Serve
         for event in read_events(response):
             cursor.advance(event)
             if event.kind == CLOSED:
-                raise StreamEndedError(str(event.data.get("detail") or event.data.get("reason")))
+                closed = cast("api.StreamClosed", event.data)
+                raise StreamEndedError(str(closed.get("detail") or closed.get("reason")))
             if event.kind not in (CREATED, BOOKMARK):
                 yield event
 

@@ -6,7 +6,6 @@ argument and its output are therefore a compatibility promise; internal module n
 
 from __future__ import annotations
 
-import json
 import os
 from importlib import import_module
 from typing import Final
@@ -16,6 +15,8 @@ import click
 from lb.config.load import load
 from lb.errors import AccordError
 from lb.ipc.build_id import BUILD_ID
+from lb.ipc.message import encode_message
+from lb.supervisor.handover import PreflightReport
 
 # Importing these finds a broken installation before any running process is disturbed.
 ENTRY_MODULES: Final = (
@@ -30,15 +31,11 @@ ENTRY_MODULES: Final = (
 @click.command(hidden=True)
 @click.argument("config")
 def upgrade_preflight(config: str) -> None:
-    """Check that this version can start, and print a JSON report on the last line.
-
-    The report has the keys "build" (this version's build ID) and "workers" (the number of workers
-    that CONFIG specifies, or 0 if CONFIG is invalid and the current number should be kept).
-    """
+    """Check that this version can start, and print a `PreflightReport` for CONFIG on the last line."""
     for name in ENTRY_MODULES:
         import_module(name)
     try:
         workers = load(config, dict(os.environ), at_start=True).config.node.worker_count()
     except AccordError:
         workers = 0
-    print("\n" + json.dumps({"build": BUILD_ID, "workers": workers}))
+    print("\n" + encode_message(PreflightReport(BUILD_ID, workers)).decode())

@@ -13,6 +13,7 @@ import logging
 import os
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import Any, TypedDict
 
 import orjson
 
@@ -27,6 +28,14 @@ log = logging.getLogger(__name__)
 PART = "control/config"
 
 
+class _SavedConfig(TypedDict):
+    loaded: Any  # See `loaded_config_to_dict`.
+    generation: int
+    path: str
+    since: float
+    rolled_back_digest: str
+
+
 @dataclass(frozen=True)
 class ActiveConfig:
     """
@@ -36,15 +45,15 @@ class ActiveConfig:
         generation: The number of configs activated since the instance started.
         path: This instance's own config file. See also `source`.
         since: When the config was activated, in Unix time.
-        undone: The digest of config files that an operator rolled back. They are not reloaded
-            automatically.
+        rolled_back_digest: The digest of config files that an operator rolled back. They are not
+            reloaded automatically.
     """
 
     loaded: LoadedConfig
     generation: int
     path: str
     since: float
-    undone: str = ""
+    rolled_back_digest: str = ""
 
     @property
     def source(self) -> str:
@@ -52,9 +61,9 @@ class ActiveConfig:
         rollout = self.loaded.rollout
         return self.path if rollout is None else f"rollout {rollout.id} ({rollout.name})"
 
-    def next_generation(self, loaded: LoadedConfig, since: float, undone: str) -> ActiveConfig:
+    def next_generation(self, loaded: LoadedConfig, since: float, rolled_back_digest: str) -> ActiveConfig:
         """Return the next generation, reusing the serialised config if it is the same object."""
-        after = ActiveConfig(loaded, self.generation + 1, self.path, since, undone)
+        after = ActiveConfig(loaded, self.generation + 1, self.path, since, rolled_back_digest)
         if loaded.config is self.loaded.config:
             vars(after).update(config_json=self.config_json, hash=self.hash)
         return after
@@ -67,12 +76,12 @@ class ActiveConfig:
     @cached_property
     def part(self) -> bytes:
         """This object as a config snapshot part. Cached, since many config snapshots include it."""
-        data = {
+        data: _SavedConfig = {
             "loaded": loaded_config_to_dict(self.loaded, self.config_json),
             "generation": self.generation,
             "path": self.path,
             "since": self.since,
-            "rolled_back_digest": self.undone,
+            "rolled_back_digest": self.rolled_back_digest,
         }
         return orjson.dumps(data)
 
@@ -96,13 +105,13 @@ class ActiveConfig:
     @classmethod
     def from_snapshot_part(cls, body: bytes) -> ActiveConfig:
         """Deserialise the result of `part`."""
-        data = orjson.loads(body)
+        data: _SavedConfig = orjson.loads(body)
         return cls(
             loaded=loaded_config_from_dict(data["loaded"]),
             generation=data["generation"],
             path=data["path"],
             since=data["since"],
-            undone=data["rolled_back_digest"],
+            rolled_back_digest=data["rolled_back_digest"],
         )
 
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain, cycle, islice
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 import orjson
 
@@ -49,6 +49,7 @@ from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.log_throttle import LogThrottle
 from lb.support.path_watcher import PathWatcher
 from lb.support.safe_open import ProtectedFiles
+from lb.support.typed_json import from_json
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +79,18 @@ class _CertEntry:
     error: str | None = None  # Why the version on disk was rejected.
     retry_at: float = inf  # When to read the files again even if unchanged, in Unix time.
     log_throttle: LogThrottle = field(default_factory=lambda: LogThrottle(WARN_INTERVAL_S))
+
+
+@dataclass(frozen=True, slots=True)
+class _SavedEntry:
+    """An entry for the next controller. A CA bundle has no names or validity period."""
+
+    files: Key
+    digest: str
+    pem: str | None  # Present only if the snapshot has no part for it.
+    names: tuple[str, ...] = ()
+    not_before: float = 0.0
+    not_after: float = 0.0
 
 
 class CertValidityError(BadCertificateError):
@@ -131,16 +144,13 @@ class CertificateStore:
 
     def restore(self, parts: Mapping[str, bytes]) -> None:
         """Restore the previous controller's certificates, in case the files are now invalid."""
-        for files, data in orjson.loads(parts.get(PART, b"[]")):
-            pem = parts.get(TLS + data["digest"])
-            if "pem" in data:
-                pem = data["pem"].encode("latin-1")
-            if pem is not None and len(files) == 2:
-                names = tuple(data["names"])
-                pair = CertKeyPair(data["digest"], names, data["not_before"], data["not_after"], pem)
-                self._entries[tuple(files)] = _CertEntry(pair)
+        for saved in from_json(list[_SavedEntry], orjson.loads(parts.get(PART, b"[]"))):
+            pem = parts.get(TLS + saved.digest) if saved.pem is None else saved.pem.encode("latin-1")
+            if pem is not None and len(saved.files) == 2:
+                pair = CertKeyPair(saved.digest, saved.names, saved.not_before, saved.not_after, pem)
+                self._entries[saved.files] = _CertEntry(pair)
             elif pem is not None:
-                self._entries[tuple(files)] = _CertEntry(CaBundle(data["digest"], pem))
+                self._entries[saved.files] = _CertEntry(CaBundle(saved.digest, pem))
 
     async def preload(
         self, config: Config, checked: CheckedPairs | None = None, *, lenient: bool = False
@@ -413,12 +423,13 @@ class CertificateStore:
             value = entry.value
             if value is None:
                 continue
-            info: dict[str, Any] = {"digest": value.digest}
+            pem = value.pem.decode("latin-1") if self._is_controller_only(key) else None
             if isinstance(value, CertKeyPair):
-                info |= {"names": value.names, "not_before": value.not_before, "not_after": value.not_after}
-            if self._is_controller_only(key):
-                info["pem"] = value.pem.decode("latin-1")
-            data.append((key, info))
+                data.append(
+                    _SavedEntry(key, value.digest, pem, value.names, value.not_before, value.not_after)
+                )
+            else:
+                data.append(_SavedEntry(key, value.digest, pem))
         return orjson.dumps(data)
 
     def status(self) -> list[api.Certificate]:

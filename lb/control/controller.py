@@ -29,7 +29,7 @@ from lb.admin.overview import GetSummary
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.request_history import FindRequest
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
-from lb.balance.outlier import Ejected
+from lb.balance.outlier import Ejected, SavedEjections
 from lb.cluster.calls import GetStatus, InstanceReport
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
@@ -74,6 +74,7 @@ from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
 from lb.support.linux import malloc_trim
 from lb.support.tasks import RestartingTasks
+from lb.support.typed_json import from_json
 from lb.support.wall_clock import wall_time
 from lb.telemetry import daemon_log
 
@@ -294,7 +295,8 @@ class Controller:
             self._resolver.restore(self._address_cache.read())
             self._changes.record("start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH])
         else:
-            self._ejections.restore(orjson.loads(saved.parts[OUTLIERS_PART]))
+            ejections = from_json(dict[str, SavedEjections], orjson.loads(saved.parts[OUTLIERS_PART]))
+            self._ejections.restore(ejections)
             self._overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
             self._prober.restore(orjson.loads(saved.parts[CHECKS_PART]))
             self._resolver.restore(orjson.loads(saved.parts[DNS_PART]))
@@ -371,7 +373,7 @@ class Controller:
         self._cluster.apply_config()
         self._dns.set_servers(config.node.resolver)
         self._kubernetes.configure(config.kubernetes)
-        self._watcher.set_active_config(active.loaded, active.undone)
+        self._watcher.set_active_config(active.loaded, active.rolled_back_digest)
         self._certificates.activate(config)
         self._acme.shorten_backoffs()
         self._on_backends_change()
@@ -483,7 +485,7 @@ class Controller:
             PART: self._active.part,
             CHECKS_PART: orjson.dumps(self._prober.to_dict()),
             DNS_PART: orjson.dumps(self._resolver.to_dict()),
-            OUTLIERS_PART: orjson.dumps(self._ejections.to_dict()),
+            OUTLIERS_PART: orjson.dumps(self._ejections.save()),
             FORCED_PART: orjson.dumps(self._overrides.to_dict()),
             renewal.PART: self._acme.serialize(),
             certificates.PART: self._certificates.serialize(),

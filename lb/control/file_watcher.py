@@ -77,7 +77,7 @@ class FileWatcher:
         self._patterns: tuple[str, ...] = ()  # Glob patterns of `include`.
         self._secrets: tuple[str, ...] = ()  # Paths of secret files.
         self._unloaded: tuple[str, ...] = ()  # Files that only the config on disk uses.
-        self._digest = self._undone = ""
+        self._digest = self._rolled_back_digest = ""
         self._last_read: tuple[tuple[str, ...], str, FileStamps | None] = ((), "", None)
         self._parsed_stamp: FileStamps | None = None  # The stamp at the last parse.
         self._polled_stamp: FileStamps | None = None  # The stamp at the last poll.
@@ -85,12 +85,12 @@ class FileWatcher:
         self.on_disk = SAME
         self.rollout: AppliedRollout | None = None  # How the files last compared with the active rollout.
 
-    def set_active_config(self, loaded: LoadedConfig, undone: str = "") -> None:
-        """Track `loaded` as the active config. `undone` is the digest of rolled-back files."""
+    def set_active_config(self, loaded: LoadedConfig, rolled_back_digest: str = "") -> None:
+        """Track `loaded` as the active config. See `ActiveConfig` for `rolled_back_digest`."""
         self._files, self._patterns, self._digest = loaded.files, loaded.include_patterns, loaded.digest
         # The directories of secret files are not polled, since unrelated files may change there.
         self._secrets = secret_file_paths(loaded.config)
-        self._undone, self.rollout, self._unloaded = undone, None, ()
+        self._rolled_back_digest, self.rollout, self._unloaded = rolled_back_digest, None, ()
         # Do not stat here: the files may have changed since they were read. Unless `read` recorded
         # their stamp, the next poll parses them once and finds the same digest.
         *read, stamp = self._last_read
@@ -155,7 +155,7 @@ class FileWatcher:
             _log_difference(found)
         if found == SAME or found.startswith("unknown"):
             return
-        if disk_digest == self._undone:
+        if disk_digest == self._rolled_back_digest:
             return
         try:
             await self._on_change()

@@ -150,8 +150,10 @@ class Reloader:
             loaded = replace(loaded, config=config)
             if dry_run:
                 return await self._dry_run(loaded, changes, by, force=force)
-            undone = self._active.loaded.digest if undo else ""
-            return await self._apply_config(loaded, changes, by, force=force, undone=undone)
+            rolled_back_digest = self._active.loaded.digest if undo else ""
+            return await self._apply_config(
+                loaded, changes, by, force=force, rolled_back_digest=rolled_back_digest
+            )
 
     async def _diff_with_active(self, wanted: Config) -> tuple[ConfigDiff, Config]:
         """
@@ -179,7 +181,7 @@ class Reloader:
                 "config from `lb rollout apply`",
                 hint,
             )
-        if self._active.undone and not self._previous:
+        if self._active.rolled_back_digest and not self._previous:
             what = "the last reload has already been undone"
             raise RefusedError("no-previous-config", what, "edit the config file and reload it")
         if not self._previous:
@@ -267,11 +269,17 @@ class Reloader:
     # Reloading
 
     async def _apply_config(
-        self, loaded: LoadedConfig, changes: ConfigDiff, by: Actor, *, force: bool, undone: str = ""
+        self,
+        loaded: LoadedConfig,
+        changes: ConfigDiff,
+        by: Actor,
+        *,
+        force: bool,
+        rolled_back_digest: str = "",
     ) -> api.Reload:
         loop, deps, before = asyncio.get_running_loop(), self._deps, self._active
         start = loop.time()
-        after = before.next_generation(loaded, deps.wall(), undone)
+        after = before.next_generation(loaded, deps.wall(), rolled_back_digest)
         await asyncio.to_thread(after.precompute_part_and_hash)
         old, new = listener_addresses(before.loaded.config), listener_addresses(loaded.config)
         with deps.resolver.temporarily_resolve(_backend_addresses(loaded.config)):
@@ -300,7 +308,7 @@ class Reloader:
             )
             deps.supervisor.replace_worker(slot)
         deps.supervisor.unbind(address for address in old if address not in new)
-        if undone:
+        if rolled_back_digest:
             self._previous = b""  # A repeated undo must not bring the undone config back.
         elif loaded.digest != before.loaded.digest:
             # A reload of unchanged files must not overwrite the undo target. A rollout is never an

@@ -11,9 +11,9 @@ import logging
 import random
 from collections.abc import Callable, Iterator, Mapping
 from operator import is_not
-from typing import Any, Final
+from typing import Final
 
-from lb.balance.outlier import Ejected, Ejection, Ejections
+from lb.balance.outlier import Ejected, Ejection, Ejections, SavedEjections
 from lb.ipc.backend_endpoints import (
     KUBERNETES,
     BackendSettingsRow,
@@ -135,13 +135,13 @@ class OutlierEjector:
         if changed:
             self._publish()
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the state for the next controller, as JSON data."""
-        return {name: each.to_dict() for name, each in self._upstreams.items()}
+    def save(self) -> dict[str, SavedEjections]:
+        """Return the state for the next controller."""
+        return {name: each.save() for name, each in self._upstreams.items()}
 
-    def restore(self, data: Mapping[str, Any]) -> None:
+    def restore(self, data: Mapping[str, SavedEjections]) -> None:
         """Restore the state saved by the previous controller."""
-        self._upstreams = {name: Ejections.from_dict(each) for name, each in data.items()}
+        self._upstreams = {name: Ejections.from_saved(each) for name, each in data.items()}
         self.ejections = self._active_ejections()
         for name, ejections in self.ejections.items():
             # The earlier health status is unknown. Assume healthy, so that only an observed

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from lb.ipc.backend_endpoints import backend_rows, endpoint_ids_of
 from lb.ipc.config_snapshot import SnapshotInputs
@@ -75,10 +75,10 @@ class BackendOverrides:
                 ejections[name] = left
         return replace(sources, health=statuses, ejections=ejections, forced=self.forced)
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, dict[str, str]]:
         """Return the state for the next controller, as JSON data."""
         return {name: dict(each) for name, each in self.forced.items()}
 
-    def restore(self, data: Mapping[str, Any]) -> None:
+    def restore(self, data: Mapping[str, Mapping[str, str]]) -> None:
         """Restore the state saved by the previous controller."""
         self.forced = {name: dict(each) for name, each in data.items()}

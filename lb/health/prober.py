@@ -18,10 +18,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from operator import is_not
-from typing import Any
+from typing import TypedDict
 from weakref import WeakValueDictionary
 
-from lb.balance.health import HealthState
+from lb.balance.health import HealthState, SavedHealth
 from lb.config.schema import Config
 from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, ProbeResult, ProbeTarget
@@ -56,13 +56,22 @@ FIRST_RESULTS_S = 10.0  # Maximum seconds that readiness waits for the first res
 Key = tuple[str, str]  # Upstream, `Endpoint.id`.
 
 
+class LastCheck(TypedDict):
+    """The result of one probe. `at` is Unix time."""
+
+    at: float
+    ok: bool
+    reason: str
+    duration_ms: float
+
+
 @dataclass(frozen=True, slots=True)
 class CheckStatus:
     """
     The health check state of one endpoint.
 
     Attributes:
-        last_check: `{"at", "ok", "reason", "duration_ms"}`, or None before the first probe.
+        last_check: The last probe, or None before the first probe.
         passed: Successful probes since the prober started checking the endpoint.
         failed: Failed probes in the same period.
         since: When the health status last changed, in Unix time.
@@ -70,11 +79,19 @@ class CheckStatus:
     """
 
     health: Health
-    last_check: Mapping[str, Any] | None = None
+    last_check: LastCheck | None = None
     passed: int = 0
     failed: int = 0
     since: float | None = None
     down_s: float = 0.0
+
+
+class SavedCheck(TypedDict):
+    """The state of one endpoint for the next controller. `target` is the `ProbeTarget.fingerprint`."""
+
+    health: SavedHealth
+    last_check: LastCheck | None
+    target: list[object]
 
 
 @dataclass(slots=True)
@@ -84,12 +101,12 @@ class _ProbeState:
     target: ProbeTarget
     health: HealthState
     lock: asyncio.Lock  # Shared by all watches of this address.
-    last: dict[str, Any] | None = None
+    last: LastCheck | None = None
     passed: int = 0
     failed: int = 0
     in_service: bool = True
     task: asyncio.Task[None] | None = field(default=None, repr=False)
-    cached: dict[str, Any] | None = field(default=None, repr=False)  # Cached until the next probe.
+    cached: SavedCheck | None = field(default=None, repr=False)  # Cached until the next probe.
 
     def set_in_service(self, in_service: bool) -> None:
         self.in_service = in_service
@@ -97,7 +114,7 @@ class _ProbeState:
             self.health.treat_as_new_if_failing()
             self.cached = None
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> SavedCheck:
         if self.cached is None:  # Needed for thousands of endpoints in every config snapshot.
             self.cached = {
                 "health": self.health.to_dict(),
@@ -179,7 +196,7 @@ def _upstream_targets(
     return found.values()
 
 
-def _passed_without_redirect(last: Mapping[str, Any] | None) -> bool:
+def _passed_without_redirect(last: LastCheck | None) -> bool:
     """Return whether the last probe passed with a response that was not a redirect."""
     return last is not None and last["ok"] and REDIRECT_MARKER not in last["reason"]
 
@@ -219,7 +236,7 @@ class Prober:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._states: dict[Key, _ProbeState] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
-        self._restored: dict[Key, dict[str, Any]] = {}
+        self._restored: dict[Key, SavedCheck] = {}
         self._statuses: dict[str, dict[str, Health]] = {}
         self._updates: dict[str, dict[str, Health]] = {}  # Updates not yet merged into `_statuses`.
         self._ready_by = self._loop.time() + FIRST_RESULTS_S
@@ -257,19 +274,19 @@ class Prober:
         # Iterate over a copy, because admin API threads also call this.
         return sum(not watch.health.is_status_known for watch in tuple(self._states.values()))
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, dict[str, SavedCheck]]:
         """Return the state for the next controller, as JSON data."""
-        data: dict[str, dict[str, Any]] = {}
+        data: dict[str, dict[str, SavedCheck]] = {}
         for (upstream, address), watch in self._states.items():
             data.setdefault(upstream, {})[address] = watch.to_dict()
         return data
 
     # Updates
 
-    def restore(self, data: Mapping[str, Mapping[str, Any]]) -> None:
+    def restore(self, data: Mapping[str, Mapping[str, SavedCheck]]) -> None:
         """Restore the previous prober's state, for endpoints that `update` adds soon after."""
         self._restored = {
-            (upstream, address): dict(each)
+            (upstream, address): each
             for upstream, endpoints in data.items()
             for address, each in endpoints.items()
         }

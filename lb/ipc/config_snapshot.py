@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import orjson
 
-from lb.balance.outlier import Ejected, Ejection, ejections_from_dict
+from lb.balance.outlier import Ejected, Ejection
 from lb.errors import InternalError
 from lb.ipc.backend_endpoints import (
     BackendSettingsRow,
@@ -451,8 +451,7 @@ def decode_health(body: bytes) -> dict[str, dict[str, Health]]:
 
 def decode_ejections(body: bytes) -> dict[str, dict[str, Ejection]]:
     """Decode the `ejections` part: the ejected endpoints, by upstream and endpoint ID."""
-    data = orjson.loads(body)
-    return {upstream: ejections_from_dict(each) for upstream, each in data.items()}
+    return from_json(dict[str, dict[str, Ejection]], orjson.loads(body))
 
 
 _DECODERS: dict[str, Callable[[bytes], Any]] = {

@@ -32,6 +32,13 @@ from lb.supervisor.sockets import AddressSockets, ListenSockets
 PROTOCOL = 2
 
 
+class PreflightReport(Message):
+    """The last line of `lb upgrade-preflight`. It precedes `Hello`, so its fields must never change."""
+
+    build: str
+    workers: int  # From the config file, or 0 if that is invalid and the current number should be kept.
+
+
 class Hello(Message):
     """The first message. Like `Abort`, it must never change, so that any version can refuse another."""
 

@@ -33,6 +33,7 @@ from lb.supervisor.shutdown import Shutdown
 from lb.supervisor.state import InstanceState, Phase
 from lb.supervisor.systemd import SystemdNotifier
 from lb.support.linux import set_subreaper
+from lb.support.typed_json import from_json
 
 log = logging.getLogger(__name__)
 
@@ -147,9 +148,9 @@ class Upgrader:
             return
         try:
             # Plugins run while the config is parsed, and may print lines before the report.
-            report = json.loads(result.stdout.splitlines()[-1])
-            build, workers = str(report["build"]), int(report["workers"])
-        except (ValueError, KeyError, TypeError):
+            report = from_json(handover.PreflightReport, json.loads(result.stdout.splitlines()[-1]))
+            build, workers = report.build, int(report.workers)
+        except (ValueError, TypeError, AttributeError):
             self._fail(
                 "the installed version printed an invalid preflight report (its "
                 "self-check before an upgrade); reinstall it"

@@ -29,20 +29,24 @@ def from_json(kind: type[T], data: object) -> T:
 
 @cache
 def _converter(kind: Any) -> Callable[[Any], Any]:
-    kinds = get_args(kind)
-    if isinstance(kind, UnionType):  # Always `X | None`.
-        read = _converter(kinds[0])
-        return _identity if read is _identity else lambda data: None if data is None else read(data)
-    if get_origin(kind) is list:
-        read = _converter(kinds[0])
-        return _identity if read is _identity else lambda data: list(map(read, data))
-    if get_origin(kind) is tuple:
-        read = _converter(kinds[0])
-        if read is _identity:
-            return tuple
-        return lambda data: data if isinstance(data, tuple) else tuple(map(read, data))  # A tuple is done.
-    if not (isinstance(kind, type) and is_dataclass(kind)):
+    if isinstance(kind, type) and is_dataclass(kind):
+        return _dataclass_converter(kind)
+    origin = get_origin(kind)
+    if origin not in (UnionType, list, tuple, dict):
         return _identity
+    read = _converter(get_args(kind)[1 if origin is dict else 0])
+    if read is _identity:
+        return tuple if origin is tuple else _identity
+    converters: dict[object, Callable[[Any], Any]] = {
+        UnionType: lambda data: None if data is None else read(data),  # Always `X | None`.
+        list: lambda data: list(map(read, data)),
+        tuple: lambda data: data if isinstance(data, tuple) else tuple(map(read, data)),  # A tuple is done.
+        dict: lambda data: {key: read(value) for key, value in data.items()},
+    }
+    return converters[origin]
+
+
+def _dataclass_converter(kind: Any) -> Callable[[Any], Any]:
     hints = get_type_hints(kind)
     readers = {each.name: _converter(hints[each.name]) for each in fields(kind)}
     converters = [(name, read) for name, read in readers.items() if read is not _identity]

@@ -13,6 +13,7 @@ from admin_harness import FIRST, WAIT_TIMEOUT_S, AdminHarness, AdminResponse
 
 from lb.admin import instance_actions as actions
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request
+from lb.admin.plugin_dry_run import DryRunResult
 from lb.admin.problem_details import ApiProblem
 from lb.config.schema import Config
 from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
@@ -208,9 +209,9 @@ def test_requests_waiting_for_a_plugin_trial_are_limited(
 ) -> None:
     resume = threading.Event()
 
-    async def try_plugins(*_: object) -> list[dict[str, Any]]:
+    async def try_plugins(*_: object) -> DryRunResult:
         await asyncio.to_thread(resume.wait, WAIT_TIMEOUT_S)
-        return []
+        return DryRunResult([])
 
     monkeypatch.setattr(actions, "dry_run_plugins", try_plugins)
     path = admin_api.instance.path

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from lb.admin.plugin_dry_run import DryRunJob, pop_request_changes, run_request_hooks
+from lb.admin.plugin_dry_run import DryRunJob, run_request_hooks
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.ipc.worker_config import build_worker_config
@@ -36,8 +36,10 @@ def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
     worker_config = build_worker_config(config, "a", "lb-1")
     uses = (*worker_config.listeners[0].plugins, *worker_config.routes[0].plugins)
 
-    messages = {each["name"]: each["message"] for each in run_request_hooks(job_for(config, uses, "GET /x"))}
-    refused = list(run_request_hooks(job_for(config, uses, "GET /x", "10.1.1.1")))[-1]
+    messages = {
+        each["name"]: each["message"] for each in run_request_hooks(job_for(config, uses, "GET /x")).plugins
+    }
+    refused = run_request_hooks(job_for(config, uses, "GET /x", "10.1.1.1")).plugins[-1]
 
     assert messages == {
         "forward_auth": "not evaluated, because it may call an external service",
@@ -53,9 +55,8 @@ def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:
     config = load(str(path), {}).config
     uses = build_worker_config(config, "a", "lb-1").routes[0].plugins
 
-    results = list(run_request_hooks(job_for(config, uses, "GET /app/x")))
-    changes = pop_request_changes(results)
+    result = run_request_hooks(job_for(config, uses, "GET /app/x"))
 
-    assert changes is not None
-    assert changes["target"] == "/x"
-    assert not any("changes" in each for each in results)
+    assert result.changes is not None
+    assert result.changes["target"] == "/x"
+    assert not any("changes" in each for each in result.plugins)

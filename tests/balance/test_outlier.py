@@ -124,7 +124,7 @@ def test_ejections_survive_serialization() -> None:
     eject(ejections, 0.0)
     ejections.uneject("a", 10.0)
     eject(ejections, 11.0)
-    again = Ejections.from_dict(ejections.to_dict())
+    again = Ejections.from_saved(ejections.save())
     assert again.active == ejections.active
     again.uneject("a", 31.0)
     assert eject(again, 32.0).times == 3

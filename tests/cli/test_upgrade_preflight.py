@@ -33,7 +33,11 @@ def test_last_line_reports_the_build_and_the_worker_count(config: str, workers: 
 
     output = run("upgrade-preflight", str(tmp_path / "lb.toml"))
 
-    assert json.loads(output.splitlines()[-1]) == {"build": BUILD_ID, "workers": workers}
+    assert json.loads(output.splitlines()[-1]) == {
+        "kind": "preflight-report",
+        "build": BUILD_ID,
+        "workers": workers,
+    }
 
 
 def test_help_does_not_list_the_command() -> None:

@@ -30,11 +30,6 @@ def test_acme_certificate_need_not_exist_yet(workdir: ConfigDir) -> None:
     ]
 
 
-def test_unused_section_is_not_serialized(workdir: ConfigDir) -> None:
-    """An older version may take over after a downgrade, and would reject an unknown table."""
-    assert "acme" not in workdir.load(SMALLEST).config.model_dump_json(exclude_unset=True)
-
-
 @pytest.mark.parametrize(
     ("tls", "message"),
     [

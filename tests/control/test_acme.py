@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import astuple, replace
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -131,7 +131,7 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
     assert (await one.share_certificate_with_peer(GetCertificate("a.example"))).refusal is None
 
     refused = OrderFailure(directory, 1, wall_time(), "no", refused=True)
-    one.restore(orjson.dumps({"a.example": astuple(refused)}))
+    one.restore(orjson.dumps({"a.example": refused}))
     shared = await one.share_certificate_with_peer(GetCertificate("a.example"))
     assert shared.refusal == refused
 
@@ -154,7 +154,7 @@ async def test_lock_held_by_a_non_member_does_not_block_orders(
     left: float,
     ordered: bool,
 ) -> None:
-    """Earlier versions let any writer take the lock. It is ignored only after a delay."""
+    """A lock that no current order holds is ignored, but only after a delay."""
     name, asked = "a.example", list[str]()
     config: Any = SimpleNamespace(
         acme=SimpleNamespace(directory="https://x/dir"), acme_dns=None, cluster=True
@@ -187,7 +187,7 @@ async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d", profile=None), acme_dns=None)
     one = AcmeManager(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
     one._files_config, one._files_cache = config, {"a.example": ("a.pem", "a.key")}
-    one.restore(orjson.dumps({"a.example": ["d", 9, NOW - 3601, "no", True]}))
+    one.restore(orjson.dumps({"a.example": OrderFailure("d", 9, NOW - 3601, "no", True)}))
     assert one._in_backoff("a.example")
     one.shorten_backoffs()
     assert not one._in_backoff("a.example")
@@ -315,4 +315,3 @@ async def test_transient_errors_neither_lengthen_nor_reset_the_backoff() -> None
     assert [pause_after(TransientError("503")) for _ in range(6)] == [5, 15, 30, 60, 60, 60]
     assert not one._failures[name].refused, "other members need not wait"
     assert pause_after(CaRefusedError("no")) == 300
-    assert len(orjson.loads(one.serialize())[name]) == 5, "older versions read it"

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from urllib.parse import parse_qsl, urlsplit
 
 import dns.name
@@ -27,7 +27,7 @@ from lb.config.acme import AcmeDns
 from lb.control.acme import dns_challenge, dns_lookup, dns_providers
 from lb.control.acme.dns_challenge import DnsChallenge
 from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
-from lb.control.acme.progress import CacheWait, Progress, RecordInUse
+from lb.control.acme.order_messages import CacheWait, DnsSettings, Progress, RecordInUse
 from waiting import until
 
 RECORDS = f"""
@@ -59,8 +59,9 @@ def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dns_challenge, "POLL_S", 0.05)
 
 
-def settings_for(zone: ReplicatedZone, **changes: Any) -> dict[str, Any]:
-    return dict(AcmeDns.model_validate(zone.settings)) | {"propagation_timeout": 30.0} | changes
+def settings_for(zone: ReplicatedZone, **changes: Any) -> DnsSettings:
+    settings = dict(AcmeDns.model_validate(zone.settings)) | {"propagation_timeout": 30.0} | changes
+    return cast("DnsSettings", settings)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from josepy.b64 import b64decode
 
+from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
 from lb.control.acme.order import RESPONSE_BYTES_MAX, _raise_timeout, order_certificate
 
@@ -129,20 +130,15 @@ def faulty_ca(tmp_path: Path) -> Iterator[FaultyCa]:
         thread.join()
 
 
-def question_for(faulty_ca: FaultyCa) -> dict[str, Any]:
-    return {
-        "name": NAME,
-        "account": AcmeAccount(b"a secret of the tests, 0123456789").pem,
-        "directory": f"{faulty_ca.url}/dir",
-        "ca": str(faulty_ca.ca),
-        "email": None,
-        "eab_id": None,
-        "eab_key": "",
-    }
+def order_request(faulty_ca: FaultyCa) -> msg.OrderRequest:
+    account = AcmeAccount(b"a secret of the tests, 0123456789")
+    return msg.OrderRequest(NAME, account.pem, f"{faulty_ca.url}/dir", str(faulty_ca.ca))
 
 
 def ordered(faulty_ca: FaultyCa) -> str:
-    return order_certificate(question_for(faulty_ca), pytest.fail)["pem"]
+    result = order_certificate(order_request(faulty_ca), lambda event: pytest.fail(str(event)))
+    assert isinstance(result, msg.Issued)
+    return result.pem
 
 
 def test_ordered_certificate_is_stored(faulty_ca: FaultyCa) -> None:

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from control.test_acme import DAY, NOW, USES_DNS, Member, lasts
-from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, question_for
+from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from control.test_acme_renewal_info import ModernCa, Standalone, ca
 from control.test_acme_retries import STEPS, problem, require_a_challenge
 from lb.control.acme import holds, renewal
+from lb.control.acme import order_messages as msg
 from lb.control.acme.holds import ACCOUNT, UNKNOWN, Hold, Holds, name_subject
 from lb.control.acme.order import run_order
 from lb.control.acme.order_process import RateLimitedError, RecordHandler
-from lb.control.acme.progress import RecordInUse
 from lb.control.acme.rate_limits import limit_scope, retry_after_s
 from lb.control.acme.renewal import most_urgent_hostname
 
@@ -81,10 +80,11 @@ def test_limit_at_any_step_ends_the_order_without_another_request(faulty_ca: Fau
         require_a_challenge(faulty_ca)
         faulty_ca.overrides[path] = lambda: limited(status)
 
-        result = run_order(question_for(faulty_ca))
+        result = run_order(order_request(faulty_ca))
 
         scope = ACCOUNT if status == 503 or path in STEPS[:3] else UNKNOWN
-        assert (result["wait_s"], result["scope"]) == (7200, scope), path
+        assert isinstance(result, msg.RateLimited)
+        assert (result.wait_s, result.scope) == (7200, scope), path
         assert faulty_ca.asked.index(path) == len(faulty_ca.asked) - 1
 
 
@@ -110,8 +110,9 @@ def test_limit_at_any_step_ends_the_order_without_another_request(faulty_ca: Fau
 )
 def test_forms_of_a_limit(faulty_ca: FaultyCa, response: Said, wait_s: float | None, scope: str) -> None:
     faulty_ca.overrides["/order"] = lambda: response
-    result = run_order(question_for(faulty_ca))
-    assert (result["wait_s"], result["scope"], faulty_ca.asked.count("/order")) == (wait_s, scope, 1)
+    result = run_order(order_request(faulty_ca))
+    assert isinstance(result, msg.RateLimited)
+    assert (result.wait_s, result.scope, faulty_ca.asked.count("/order")) == (wait_s, scope, 1)
 
 
 def test_limit_in_the_error_of_an_order(faulty_ca: FaultyCa) -> None:
@@ -122,7 +123,9 @@ def test_limit_in_the_error_of_an_order(faulty_ca: FaultyCa) -> None:
     faulty_ca.overrides["/order"] = lambda: answer(
         failed, 201, Location=f"{faulty_ca.url}/order", **TWO_HOURS
     )
-    assert run_order(question_for(faulty_ca))["wait_s"] == 7200
+    result = run_order(order_request(faulty_ca))
+    assert isinstance(result, msg.RateLimited)
+    assert result.wait_s == 7200
 
 
 async def test_limit_survives_a_reload_and_a_restart(
@@ -209,14 +212,14 @@ async def test_challenge_record_is_held_for_its_ttl_even_after_a_crash(
     member, after_crash = Member(**USES_DNS), Holds()
     directory = member.config.acme.directory
 
-    async def validate(_: object, on_record: RecordHandler) -> dict[str, Any]:
-        await on_record(RecordInUse("record.", 300))
+    async def validate(_: object, on_record: RecordHandler) -> msg.Success:
+        await on_record(msg.RecordInUse("record.", 300))
         await after_crash.load(str(tmp_path), NOW)
-        return {}
+        return msg.Issued("")
 
     monkeypatch.setattr(renewal, "run_order_process", validate)
     await member.manager._holds.load(str(tmp_path), NOW)
-    await member.manager._run_order({"directory": directory})
+    await member.manager._run_order(msg.OrderRequest(NAME, "", directory))
 
     for known in (member.manager._holds, after_crash):
         assert [known.cached_records(directory, NOW + later) for later in (300, 400)] == [["record."], []]

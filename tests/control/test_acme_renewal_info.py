@@ -20,10 +20,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from josepy.b64 import b64decode
 
 from control.test_acme import DAY, NOW, SECRET, lasts
-from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, question_for
+from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from control.test_acme_retries import problem
 from lb.cluster.member import ClusterMember
 from lb.config.schema import Config
+from lb.control.acme import order_messages as msg
 from lb.control.acme import renewal
 from lb.control.acme.order import RetryingAcmeHttpClient, ari_identifier, run_order
 from lb.control.acme.order_process import check_result
@@ -92,11 +93,17 @@ def test_identifier_matches_the_example_of_the_rfc() -> None:
     assert ari_identifier(trustme.CA().cert_pem.bytes().decode()) == ""
 
 
+def fetch_advice(ca: ModernCa, certificates: dict[str, str]) -> dict[str, msg.Advice]:
+    result = run_order(msg.RenewalInfoRequest(f"{ca.server.url}/dir", str(ca.server.ca), certificates))
+    assert isinstance(result, msg.RenewalAdvice)
+    return result.by_name
+
+
 def test_any_refusal_of_replaces_leads_to_an_order_without_it(ca: ModernCa) -> None:
-    request = question_for(ca.server) | {"replaces": make_certificate().decode(), "profile": "short"}
+    request = replace(order_request(ca.server), replaces=make_certificate().decode(), profile="short")
     for status, code in ((409, "alreadyReplaced"), (403, "unauthorized"), (500, "serverInternal")):
         ca.refusal_of_replaces, ca.orders = answer(problem(code), status), []
-        assert "pem" in run_order(request)
+        assert isinstance(run_order(request), msg.Issued)
         assert [(each.get("replaces"), each["profile"]) for each in ca.orders] == [
             (IDENTIFIER, "short"),
             (None, "short"),
@@ -104,22 +111,24 @@ def test_any_refusal_of_replaces_leads_to_an_order_without_it(ca: ModernCa) -> N
 
 
 def test_ca_without_ari_or_profiles_is_not_sent_either(ca: ModernCa) -> None:
-    request, pem = question_for(ca.server), make_certificate().decode()
-    assert run_order(request | {"profile": "other"}) == {
-        "error": 'the CA does not offer the profile "other"; choose one of long, short'
-    }
+    request, pem = order_request(ca.server), make_certificate().decode()
+    assert run_order(replace(request, profile="other")) == msg.OrderFailed(
+        "error", 'the CA does not offer the profile "other"; choose one of long, short'
+    )
     del ca.server.overrides["/dir"]
-    assert run_order(request | {"profile": "short"})["error"].endswith("remove acme.profile")
-    assert run_order(request | {"certificates": {NAME: pem}}) == {"renewal_info": {NAME: {}}}
-    assert "pem" in run_order(request | {"replaces": pem})
+    assert run_order(replace(request, profile="short")) == msg.OrderFailed(
+        "error", 'the CA does not offer the profile "short"; remove acme.profile'
+    )
+    assert fetch_advice(ca, {NAME: pem}) == {NAME: msg.Advice()}
+    assert isinstance(run_order(replace(request, replaces=pem)), msg.Issued)
     assert [list(each) for each in ca.orders] == [["identifiers"]]
 
 
 def test_window_and_retry_after_are_read_and_invalid_advice_is_an_error(ca: ModernCa) -> None:
-    request = question_for(ca.server) | {"certificates": {NAME: make_certificate().decode()}}
-    found = run_order(request)["renewal_info"][NAME]
-    assert found["window"] == pytest.approx((1_735_790_400, 1_735_876_800), abs=1)
-    assert found["interval_s"] == pytest.approx(7200, abs=30)
+    certificates = {NAME: make_certificate().decode()}
+    found = fetch_advice(ca, certificates)[NAME]
+    assert found.window == pytest.approx((1_735_790_400, 1_735_876_800), abs=1)
+    assert found.interval_s == pytest.approx(7200, abs=30)
     assert ca.server.asked[-1] == f"/ari/{IDENTIFIER}"
 
     empty = {"suggestedWindow": dict.fromkeys(("start", "end"), "2025-01-02T04:00:00Z")}
@@ -128,7 +137,7 @@ def test_window_and_retry_after_are_read_and_invalid_advice_is_an_error(ca: Mode
         answer(problem("malformed"), 404),
         (200, {}, b"not JSON"),
     ):
-        assert list(run_order(request)["renewal_info"][NAME]) == ["error"]
+        assert fetch_advice(ca, certificates)[NAME].error
 
 
 def test_timeout_keeps_the_advice_that_has_arrived(ca: ModernCa, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,12 +150,12 @@ def test_timeout_keeps_the_advice_that_has_arrived(ca: ModernCa, monkeypatch: py
 
     monkeypatch.setattr(RetryingAcmeHttpClient, "get", time_out_for_others)
     good, stuck = make_certificate().decode(), make_certificate(serial=1).decode()
-    request = question_for(ca.server) | {"certificates": {"first": good, "stuck": stuck, "last": good}}
+    certificates = {"first": good, "stuck": stuck, "last": good}
 
-    found = run_order(request)["renewal_info"]
+    found = fetch_advice(ca, certificates)
 
-    assert "window" in found["first"]
-    assert list(found["stuck"]) == ["error"]
+    assert found["first"].window
+    assert found["stuck"] == msg.Advice(error="the CA did not respond in time")
     assert "last" not in found, "it stays due, so the next batch starts with it"
 
 
@@ -199,9 +208,10 @@ class Standalone:
             member, self.store, lambda: self.config, lambda: True, lambda: wall_time() + self.clock_offset_s
         )
 
-        async def run_in_thread(request: dict[str, Any], _on_record: object = None) -> dict[str, Any]:
-            assert "PRIVATE" not in str(request.get("certificates")) + str(request.get("replaces"))
-            return check_result(request, await asyncio.to_thread(run_order, request))
+        async def run_in_thread(request: msg.Request, _on_record: object = None) -> msg.Success:
+            chains = request.replaces if isinstance(request, msg.OrderRequest) else request.certificates
+            assert "PRIVATE" not in str(chains)
+            return check_result(await asyncio.to_thread(run_order, request))
 
         monkeypatch.setattr(renewal, "run_order_process", run_in_thread)
         monkeypatch.setattr(renewal, "POLL_S", 0.01)

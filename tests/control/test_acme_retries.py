@@ -6,11 +6,13 @@ import json
 import threading
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import pytest
 
-from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, question_for
+from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from lb.control.acme import order
+from lb.control.acme import order_messages as msg
 from lb.control.acme.order import RetryingAcmeHttpClient, run_order
 
 __all__ = ["faulty_ca"]
@@ -77,7 +79,7 @@ def test_a_fault_at_every_step_costs_no_order(faulty_ca: FaultyCa, fault: str) -
     for path in STEPS:
         fail_first(faulty_ca, path, FAULTS[fault])
 
-    assert "pem" in run_order(question_for(faulty_ca))
+    assert isinstance(run_order(order_request(faulty_ca)), msg.Issued)
 
 
 def test_order_survives_many_bad_nonces_in_a_row(faulty_ca: FaultyCa) -> None:
@@ -85,7 +87,7 @@ def test_order_survives_many_bad_nonces_in_a_row(faulty_ca: FaultyCa) -> None:
     for path in STEPS[2:]:
         fail_first(faulty_ca, path, *[partial(answer, problem("badNonce"), 400)] * 5)
 
-    assert "pem" in run_order(question_for(faulty_ca))
+    assert isinstance(run_order(order_request(faulty_ca)), msg.Issued)
 
 
 def test_a_request_without_a_response_is_repeated(
@@ -100,7 +102,7 @@ def test_a_request_without_a_response_is_repeated(
 
     fail_first(faulty_ca, "/order", silent)
     try:
-        assert "pem" in run_order(question_for(faulty_ca))
+        assert isinstance(run_order(order_request(faulty_ca)), msg.Issued)
     finally:
         over.set()
 
@@ -109,7 +111,7 @@ def test_a_step_whose_response_was_lost_has_been_done(faulty_ca: FaultyCa) -> No
     require_a_challenge(faulty_ca)
     fail_first(faulty_ca, "/challenge", dropped, lambda: answer(problem("malformed"), 400))
 
-    assert "pem" in run_order(question_for(faulty_ca))
+    assert isinstance(run_order(order_request(faulty_ca)), msg.Issued)
 
 
 @pytest.mark.parametrize("wait", ["31536000", "9" * 30, "Fri, 31 Dec 9999 23:59:59 GMT"])
@@ -122,11 +124,11 @@ def test_a_huge_retry_after_does_not_stop_the_polling(
     headers = {"Location": f"{faulty_ca.url}/order", "Retry-After": wait}
     fail_first(faulty_ca, "/order", *[lambda: answer(processing, 201, **headers)] * 2)
 
-    assert "pem" in run_order(question_for(faulty_ca))
+    assert isinstance(run_order(order_request(faulty_ca)), msg.Issued)
 
 
 @pytest.mark.parametrize(
-    ("status", "code", "kind", "requests"),
+    ("status", "code", "cause", "requests"),
     [
         (503, "serverInternal", "transient", 4),
         (404, "malformed", "transient", 4),
@@ -134,16 +136,16 @@ def test_a_huge_retry_after_does_not_stop_the_polling(
     ],
 )
 def test_persistent_error_is_classified_and_retries_are_limited(
-    faulty_ca: FaultyCa, status: int, code: str, kind: str, requests: int
+    faulty_ca: FaultyCa, status: int, code: str, cause: Any, requests: int
 ) -> None:
     faulty_ca.overrides["/order"] = lambda: answer(problem(code), status)
 
-    assert run_order(question_for(faulty_ca)) == {kind: f"because ({code})"}
+    assert run_order(order_request(faulty_ca)) == msg.OrderFailed(cause, f"because ({code})")
     assert faulty_ca.asked.count("/order") == requests
 
 
-@pytest.mark.parametrize(("code", "kind"), [("connection", "refused"), ("serverInternal", "transient")])
-def test_failed_validation_is_classified(faulty_ca: FaultyCa, code: str, kind: str) -> None:
+@pytest.mark.parametrize(("code", "cause"), [("connection", "refused"), ("serverInternal", "transient")])
+def test_failed_validation_is_classified(faulty_ca: FaultyCa, code: str, cause: Any) -> None:
     require_a_challenge(faulty_ca, code)
 
-    assert run_order(question_for(faulty_ca)) == {kind: f"because ({code})"}
+    assert run_order(order_request(faulty_ca)) == msg.OrderFailed(cause, f"because ({code})")

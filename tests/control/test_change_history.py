@@ -179,7 +179,6 @@ def test_history_survives_a_restart_and_drops_month_old_changes(
 def test_line_truncated_by_a_full_disk_does_not_affect_others(
     group: RegistryWithHistory, tmp_path: Path, torn: str
 ) -> None:
-    """Earlier versions appended the next record to the same line."""
     (tmp_path / CHANGES_FILE).write_text(f'{torn}{{"at":{AT},"text":"next","undo":null}}\n{torn}')
     after = ChangeHistory(tmp_path, group.registry, lambda: AT)
     after.load()

@@ -129,7 +129,9 @@ async def test_changed_file_is_reported_once(
 async def test_undone_config_shows_as_changed_but_is_not_reapplied(watched_file: WatchedFile) -> None:
     watched_file.path.write_text("a mistake")
     read = await watched_file.watcher.read_config()
-    watched_file.watcher.set_active_config(loaded_of(watched_file.path, "one"), undone=read.digest)
+    watched_file.watcher.set_active_config(
+        loaded_of(watched_file.path, "one"), rolled_back_digest=read.digest
+    )
     assert await watched_file.rest() == "changed"
     assert watched_file.told == []
     watched_file.path.write_text("the cure")

@@ -231,7 +231,7 @@ async def test_a_reload_can_be_undone_regardless_of_the_file(tmp_path: Path) -> 
 
         assert reply["generation"] == 4
         kept = ActiveConfig.from_snapshot_part(rig.active.part)
-        assert kept.undone == (await rig.parse()).digest
+        assert kept.rolled_back_digest == (await rig.parse()).digest
         assert rig.worker.addresses == ["127.0.0.1:8080"]
         assert rig.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
         with pytest.raises(RefusedError, match="has already been undone"):

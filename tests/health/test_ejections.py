@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import random
 from dataclasses import replace
 
+import orjson
 import pytest
 
+from lb.balance.outlier import SavedEjections
 from lb.config.schema import Config
 from lb.health import ejections
 from lb.health.ejections import OutlierEjector, ejection_pool
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.model import Health
 from lb.registry import Registry
+from lb.support.typed_json import from_json
 
 
 def config_of(*backends: str, **outlier: int | str) -> Config:
@@ -128,7 +130,9 @@ def test_all_unhealthy_backends_are_listed_only_once(
 def test_ejections_survive_a_controller_restart(instance: Instance) -> None:
     instance.outliers.on_outlier(1, "app", ONE, "status")
     after = Instance()
-    after.outliers.restore(json.loads(json.dumps(instance.outliers.to_dict())))
+    after.outliers.restore(
+        from_json(dict[str, SavedEjections], orjson.loads(orjson.dumps(instance.outliers.save())))
+    )
     assert after.outliers.ejections == instance.outliers.ejections
     after.check(ONE, Health.HEALTHY)
     assert after.out == [ONE], "it has not turned, as far as we saw"

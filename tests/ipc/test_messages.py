@@ -6,12 +6,13 @@ import json
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass
 from types import UnionType
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import pytest
 from typing_extensions import is_typeddict
 
-from lb.admin.plugin_dry_run import DryRunJob
+from lb.admin.plugin_dry_run import DryRunJob, DryRunResult
+from lb.control.acme import order_messages as order
 from lb.control.parser_process import ParseRequest, ParseResult
 from lb.ipc import supervisor_messages as msg
 from lb.ipc import worker_messages as link
@@ -29,7 +30,12 @@ UNIONS = {
     "old to new supervisor": handover.FromOld,
     "new to old supervisor": handover.FromNew,
     "parser to controller": ParseResult,
-    "to helper processes": ParseRequest | ForkRequest | DryRunJob,
+    "to helper processes": ParseRequest | ForkRequest | DryRunJob | order.Request,
+    "from helper processes": DryRunResult
+    | handover.PreflightReport
+    | order.Progress
+    | order.Success
+    | order.Failure,
 }
 each_channel = pytest.mark.parametrize("union", UNIONS.values(), ids=UNIONS)
 
@@ -80,11 +86,15 @@ def example(kind: Any) -> Any:
     if is_dataclass(kind) or is_typeddict(kind):
         return kind(**{name: example(each) for name, each in field_types(kind).items()})
     origin, args = get_origin(kind), get_args(kind)
+    if origin is Literal:
+        return args[0]
     if origin is UnionType:
         return example(args[0])
     if origin in (list, tuple):
         return origin(example(each) for each in args if each is not ...)
-    return {} if origin is dict else {str: "a", int: 1, float: 1.5, bool: True, object: None}[kind]
+    if origin is dict:
+        return {"a": example(args[1])} if is_dataclass(args[1]) else {}
+    return {str: "a", int: 1, float: 1.5, bool: True, object: None}[kind]
 
 
 def required_fields(kind: Any) -> Iterator[str]:

@@ -184,14 +184,3 @@ def test_cookie_and_session_name_the_endpoint(pod: str) -> None:
     sent = call(other, f"GET /\nMcp-Session-Id: {session}", backends=PODS).sent
     assert sent is not None
     assert sent.preferred == pod
-
-
-def test_a_cookie_for_a_whole_backend_keeps_its_endpoint_and_is_replaced() -> None:
-    """Earlier versions issued these, and sent them to the first endpoint."""
-    made = make(PLUGIN, {"secret": SECRET})
-    old = cookie_of(made, "kubernetes://shop/web").partition(";")[0]
-
-    got = call(made, f"GET /\nCookie: {old}", backends=PODS).received
-
-    assert sent_with(made, old, PODS).preferred == PODS[0]
-    assert got.headers.all("set-cookie") == [cookie_of(made, PODS[0])]

@@ -346,6 +346,17 @@ class RolloutRef(TypedDict):
     state: RolloutState
 
 
+StreamCreated = TypedDict("StreamCreated", {"revision": int, "from": int})  # The data of a `created` event.
+
+
+class StreamClosed(Revision):
+    """The data of a `closed` event. `resume` is the revision at which to continue."""
+
+    reason: str
+    detail: str
+    resume: int
+
+
 class Event(Revision, total=False):
     """One revision in the event stream. `kind` determines which optional fields are present."""
 

@@ -29,9 +29,9 @@ from lb.control.acme.dns_lookup import (
     query_servers,
     records_in,
 )
-from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, DnsSettings, TxtRecord
+from lb.control.acme.dns_providers import PROVIDERS, DnsChallengeError, TxtRecord
 from lb.control.acme.holds import CACHE_MARGIN_S, CACHE_WAIT_MAX_S
-from lb.control.acme.progress import CacheWait, Progress, RecordInUse
+from lb.control.acme.order_messages import CacheWait, DnsSettings, Progress, RecordInUse
 
 POLL_S: Final = 1.0
 ASSUMED_TTL_S: Final = 60  # If no server has shown the record's TTL.

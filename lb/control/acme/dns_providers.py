@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple
 
 import dns.exception
@@ -21,6 +21,7 @@ import dns.update
 import requests
 from dns.name import Name
 
+from lb.control.acme.order_messages import DnsSettings
 from lb.errors import error_reason
 from lb.support.host_port import split_host_port
 
@@ -45,7 +46,6 @@ _TSIG_ERRORS: Final[dict[type[Exception], str]] = {
 }
 
 Action = Literal["present", "cleanup"]
-DnsSettings = Mapping[str, Any]  # The keys of one provider in `[acme_dns]`.
 
 
 class DnsChallengeError(Exception):

@@ -2,8 +2,8 @@
 A subprocess that orders one certificate from an ACME CA (RFC 8555), or fetches renewal information.
 
 The `acme` library blocks on I/O and is needed only here, so it runs in a short-lived process whose
-memory is freed on exit. The request arrives as JSON on stdin, and the certificate or the error is
-written as a line of JSON to stdout, after any events (see `lb.control.acme.progress`).
+memory is freed on exit. The request arrives on stdin, and each event and the result are written as a
+line to stdout (see `lb.control.acme.order_messages`).
 This process publishes DNS-01 challenges, but does not serve HTTP-01 challenges: every worker in the
 cluster can (see `lb.control.acme.account`).
 """
@@ -43,13 +43,14 @@ from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
 from lb import __version__
+from lb.control.acme import order_messages as msg
 from lb.control.acme.dns_challenge import DnsChallenge
 from lb.control.acme.dns_providers import DnsChallengeError, root_cause
 from lb.control.acme.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
-from lb.control.acme.progress import CacheWait, Progress, encode_progress
 from lb.control.acme.rate_limits import limit_scope, retry_after_s
 from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
+from lb.ipc.message import Message, decode_message, encode_message
 from lb.support.linux import set_parent_death_signal
 
 ORDER_TIMEOUT_S: Final = 150
@@ -265,40 +266,34 @@ _TRANSIENT: Final = (
 )
 
 
-def _connect(
-    request: dict[str, Any], signer: JWKEC | None = None
-) -> tuple[AcmeClient, RetryingAcmeHttpClient]:
+def _connect(request: msg.Request, signer: JWKEC | None = None) -> tuple[AcmeClient, RetryingAcmeHttpClient]:
     """Fetch the CA's directory. Without `signer`, only unauthenticated requests are possible."""
     net = RetryingAcmeHttpClient(
         signer,
         alg=ES256,
-        verify_ssl=request["ca"] or True,
+        verify_ssl=request.ca or True,  # type: ignore[arg-type]  # requests also accepts a path.
         user_agent=f"accord-lb/{__version__}",
         timeout=REQUEST_TIMEOUT_S,
     )
     # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
     del net.session.adapters["http://"]
     net.session.mount("https://", SizeLimitedAdapter())
-    return AcmeClient(AcmeClient.get_directory(request["directory"], net), net), net
+    return AcmeClient(AcmeClient.get_directory(request.directory, net), net), net
 
 
 def order_certificate(
-    request: dict[str, Any], warn: Callable[[str], None], report: Callable[[Progress], None] = lambda _: None
-) -> dict[str, str]:
-    """
-    Place the order, and return the certificate, its chain and its key under `pem`.
-
-    If the challenge record is one of the request's `cached_records`, place no order, and return the
-    record's name under `deferred`. `warn` receives problems that do not prevent the order, and
-    `report` receives events.
-    """
-    dns = DnsChallenge(request["dns"], request["name"], warn, report) if request.get("dns") else None
-    if dns and dns.record_name in request["cached_records"]:
-        return {"deferred": dns.record_name}
-    signer = JWKEC(key=load_pem_private_key(request["account"].encode(), None))
+    request: msg.OrderRequest, report: Callable[[msg.Progress], None]
+) -> msg.Issued | msg.Deferred:
+    """Place the order, unless the CA may have cached its challenge record. `report` receives events."""
+    dns = None
+    if request.dns:
+        dns = DnsChallenge(request.dns, request.name, lambda text: report(msg.OrderWarning(text)), report)
+        if dns.record_name in request.cached_records:
+            return msg.Deferred(dns.record_name)
+    signer = JWKEC(key=load_pem_private_key(request.account_key.encode(), None))
     try:
         ca, net = _connect(request, signer)
-        profile, offered = request.get("profile"), ca.directory.meta.profiles or {}
+        profile, offered = request.profile, ca.directory.meta.profiles or {}
         if profile and profile not in offered:
             choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
             raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
@@ -306,12 +301,12 @@ def order_certificate(
     except CaLimitError as error:
         error.scope = ACCOUNT  # The CA has not seen the hostname yet.
         raise
-    if request.get("replaces") and hasattr(ca.directory, "renewalInfo"):
-        ca.replaces = ari_identifier(request["replaces"])
+    if request.replaces and hasattr(ca.directory, "renewalInfo"):
+        ca.replaces = ari_identifier(request.replaces)
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
     )
-    placed = ca.new_order(make_csr(key, [request["name"]]), profile)
+    placed = ca.new_order(make_csr(key, [request.name]), profile)
     net.patience_s = ORDER_LIMIT_WAIT_MAX_S
     try:
         with ExitStack() as records:
@@ -331,7 +326,7 @@ def order_certificate(
         if _is_rate_limit(error):
             raise CaLimitError(error, net.last_wait_s) from None
         raise
-    return {"pem": f"{_validate_chain(done.fullchain_pem, key, request['name'])}{key.decode()}"}
+    return msg.Issued(_validate_chain(done.fullchain_pem, key, request.name) + key.decode())
 
 
 def _pending_challenges(
@@ -346,12 +341,12 @@ def _pending_challenges(
             yield challenge
 
 
-def _is_private_ca(request: dict[str, Any]) -> bool:
+def _is_private_ca(request: msg.OrderRequest) -> bool:
     """Return whether the CA may be in this instance's network, and so may use the same resolver."""
-    if request["ca"]:
+    if request.ca:
         return True
     try:
-        found = socket.getaddrinfo(urlsplit(request["directory"]).hostname, None)
+        found = socket.getaddrinfo(urlsplit(request.directory).hostname, None)
     except OSError:  # The CA is reached through a proxy.
         return False
     return not all(ip_address(each[4][0]).is_global for each in found)
@@ -368,20 +363,18 @@ def ari_identifier(pem: str) -> str:
     return f"{b64encode(issuer).decode()}.{b64encode(serial).decode()}" if issuer else ""
 
 
-def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
+def fetch_renewal_info(request: msg.RenewalInfoRequest) -> msg.RenewalAdvice:
     """
-    Query the CA about the PEM `certificates` of the request, which are keyed by hostname.
+    Query the CA about each certificate of the request.
 
-    Under `renewal_info`, return for each hostname the `window` (two Unix times) and the seconds
-    until the next query as `interval_s`, or an `error`. All are omitted if the CA has no advice.
     If the process runs out of time or the CA asks for a pause, the hostnames that it has not queried
-    are left out. The seconds of such a pause are under `wait_s`.
+    are left out.
     """
     ca, net = _connect(request)
-    found: dict[str, dict[str, Any]] = {}
+    found: dict[str, msg.Advice] = {}
     base_url = getattr(ca.directory, "renewalInfo", None)
-    for name, pem in request["certificates"].items():
-        found[name] = {}
+    for name, pem in request.certificates.items():
+        found[name] = msg.Advice()
         if not base_url or not (identifier := ari_identifier(pem)):
             continue
         try:
@@ -390,21 +383,22 @@ def fetch_renewal_info(request: dict[str, Any]) -> dict[str, Any]:
             start, end = (datetime.fromisoformat(window[key].upper()).timestamp() for key in ("start", "end"))
             if end <= start:
                 raise errors.Error("the renewal window does not end after its start")
-            found[name] = {"window": (start, end)}
+            interval_s = None
             if "Retry-After" in response.headers:
                 next_query = client.ClientV2.retry_after(response, ARI_INVALID_RETRY_AFTER_S)
-                found[name]["interval_s"] = (next_query - datetime.now()).total_seconds()
+                interval_s = (next_query - datetime.now()).total_seconds()
+            found[name] = msg.Advice((start, end), interval_s)
         except errors.TimeoutError:
-            found[name] = {"error": "the CA did not respond in time"}
+            found[name] = msg.Advice(error="the CA did not respond in time")
             break
         except CaLimitError as error:
-            found[name] = {"error": format_error(error)}
-            return {"renewal_info": found, "wait_s": error.wait_s or ARI_ERROR_INTERVAL_S}
+            found[name] = msg.Advice(error=format_error(error))
+            return msg.RenewalAdvice(found, error.wait_s or ARI_ERROR_INTERVAL_S)
         except (errors.Error, RequestException) as error:
-            found[name]["error"] = format_error(error)
+            found[name] = msg.Advice(error=format_error(error))
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError):
-            found[name]["error"] = "the response is not valid renewal information"
-    return {"renewal_info": found}
+            found[name] = msg.Advice(error="the response is not valid renewal information")
+    return msg.RenewalAdvice(found)
 
 
 @contextmanager
@@ -432,15 +426,15 @@ def _validate_chain(chain: str, key: bytes, name: str) -> str:
     return "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
 
 
-def _register_account(ca: client.ClientV2, signer: JWKEC, request: dict[str, Any]) -> None:
+def _register_account(ca: client.ClientV2, signer: JWKEC, request: msg.OrderRequest) -> None:
     """Register the account, or use the existing one: any member may have registered it."""
     binding = None
-    if request["eab_id"]:
+    if request.eab_id:
         binding = messages.ExternalAccountBinding.from_data(
-            signer.public_key(), request["eab_id"], request["eab_key"], ca.directory
+            signer.public_key(), request.eab_id, request.eab_key, ca.directory
         )
     registration = messages.NewRegistration.from_data(
-        email=request["email"], external_account_binding=binding, terms_of_service_agreed=True
+        email=request.email, external_account_binding=binding, terms_of_service_agreed=True
     )
     try:
         ca.new_account(registration)
@@ -475,26 +469,21 @@ def _challenge_errors(error: errors.ValidationError) -> list[messages.Error]:
     return [one.error for body in bodies for one in body.challenges if one.error]
 
 
-def run_order(request: dict[str, Any], report: Callable[[Progress], None] = lambda _: None) -> dict[str, Any]:
-    """
-    Place an order, or fetch renewal information if the request lists `certificates`.
-
-    Return the result, or the reason for the failure as `transient`, `refused`, `error` or `limited`.
-    A limit also has its `wait_s` and `scope`. In all cases, there may be a list of `warnings`.
-    """
-    warnings: list[str] = []
-    outcome: dict[str, Any]
+def run_order(
+    request: msg.Request, report: Callable[[msg.Progress], None] = lambda _: None
+) -> msg.Success | msg.Failure:
+    """Place an order or fetch renewal information. Return the result, or the reason for the failure."""
     try:
-        if "certificates" in request:
+        if isinstance(request, msg.RenewalInfoRequest):
             return fetch_renewal_info(request)
-        outcome = order_certificate(request, warnings.append, report)
+        return order_certificate(request, report)
     except CaLimitError as error:
-        scope = error.scope or limit_scope(str(error), request.get("name", ""))
-        outcome = {"limited": str(error), "wait_s": error.wait_s, "scope": scope}
+        name = request.name if isinstance(request, msg.OrderRequest) else ""
+        return msg.RateLimited(str(error), error.wait_s, error.scope or limit_scope(str(error), name))
     except (errors.Error, DnsChallengeError, DeserializationError, ValueError, OSError) as error:
-        kind = "refused" if isinstance(error, errors.Error) else "error"
-        outcome = {"transient" if is_transient(error) else kind: format_error(error)}
-    return {**outcome, "warnings": warnings} if warnings else outcome
+        if is_transient(error):
+            return msg.OrderFailed("transient", format_error(error))
+        return msg.OrderFailed("refused" if isinstance(error, errors.Error) else "error", format_error(error))
 
 
 def _raise_timeout(*_: object) -> None:
@@ -506,10 +495,10 @@ def _exit_after_cleanup(*_: object) -> None:
     sys.exit("terminated")
 
 
-def _report_progress(event: Progress) -> None:
-    if isinstance(event, CacheWait):
-        signal.alarm(signal.alarm(0) + int(event.wait_s) + 1)
-    print(encode_progress(event), flush=True)  # noqa: T201  # The controller reads stdout.
+def _send(message: Message) -> None:
+    if isinstance(message, msg.CacheWait):
+        signal.alarm(signal.alarm(0) + int(message.wait_s) + 1)
+    print(encode_message(message).decode(), flush=True)  # noqa: T201  # The controller reads stdout.
 
 
 def main() -> int:
@@ -518,9 +507,10 @@ def main() -> int:
     # If the controller stops or crashes, the certificate would be lost, so remove the challenge record.
     signal.signal(signal.SIGTERM, _exit_after_cleanup)
     set_parent_death_signal(signal.SIGTERM)
-    request = json.load(sys.stdin)
-    signal.alarm(ORDER_TIMEOUT_S + 10 + int(request.get("dns_time_s", 0)))  # Some CAs stall for hours.
-    print(json.dumps(run_order(request, _report_progress)))  # noqa: T201  # The controller reads stdout.
+    request: msg.Request = decode_message(json.load(sys.stdin), msg.Request)
+    dns_time_s = request.dns_time_s if isinstance(request, msg.OrderRequest) else 0
+    signal.alarm(ORDER_TIMEOUT_S + 10 + int(dns_time_s))  # Some CAs stall for hours.
+    _send(run_order(request, _send))
     return 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import sys
 from asyncio.subprocess import PIPE
@@ -10,11 +11,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-import orjson
-
-from lb.control.acme.progress import CacheWait, RecordInUse, decode_progress
+from lb.control.acme import order_messages as msg
 from lb.errors import OperatorError, error_reason
-from lb.support.json_types import JsonDict
+from lb.ipc.message import decode_message, encode_message
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +21,8 @@ ORDER_TIMEOUT_S: Final = 180.0
 CLEANUP_S: Final = 2.0  # How long a cancelled order may take to remove its DNS-01 record.
 LINE_BYTES_MAX: Final = 16 << 20  # Of the output. A result may quote a response of the CA.
 
-RecordHandler = Callable[[RecordInUse], Awaitable[None]]
+RecordHandler = Callable[[msg.RecordInUse], Awaitable[None]]
+_Output = msg.Progress | msg.Success | msg.Failure
 
 
 class CaRefusedError(OperatorError):
@@ -42,13 +42,13 @@ class RateLimitedError(CaRefusedError):
         self.scope = scope
 
 
-async def run_order_process(request: JsonDict, on_record: RecordHandler | None = None) -> JsonDict:
+async def run_order_process(request: msg.Request, on_record: RecordHandler | None = None) -> msg.Success:
     """
     Run a request in a subprocess, and return its result; see `order.run_order` and `check_result`.
 
     `on_record` is called when the CA is about to look up a challenge record.
     """
-    timeout_s = ORDER_TIMEOUT_S + request.get("dns_time_s", 0.0)
+    timeout_s = ORDER_TIMEOUT_S + (request.dns_time_s if isinstance(request, msg.OrderRequest) else 0.0)
     argv = sys.executable, "-m", "lb.control.acme.order"
     try:
         process = await asyncio.create_subprocess_exec(
@@ -71,49 +71,48 @@ async def run_order_process(request: JsonDict, on_record: RecordHandler | None =
             await _stop_process(process)
     if result is None:
         raise OperatorError(f"the ACME client process died: {last_error or process.returncode}")
-    return check_result(request, result)
+    return check_result(result)
 
 
 async def _exchange(
     process: asyncio.subprocess.Process,
-    request: JsonDict,
+    request: msg.Request,
     time_limit: asyncio.Timeout,
     on_record: RecordHandler | None,
-) -> JsonDict | None:
+) -> msg.Success | msg.Failure | None:
     """Send the request and handle the events. Return the result, or None if the process sent none."""
     assert process.stdin is not None
     assert process.stdout is not None
     with suppress(OSError, RuntimeError):  # If the process has died already, the caller reports why.
-        process.stdin.write(orjson.dumps(request))
+        process.stdin.write(encode_message(request))
     process.stdin.close()
+    name = request.name if isinstance(request, msg.OrderRequest) else request.directory
     while (line := await process.stdout.readline()).endswith(b"\n"):
-        message: JsonDict = orjson.loads(line)
-        event = decode_progress(message)
-        if event is None:
-            return message
-        if isinstance(event, CacheWait):
-            log.info(
-                "%s: waiting up to %.0f s until a resolver drops its cached answer for %s",
-                *(request["name"], event.wait_s, event.record),
-            )
-            time_limit.reschedule((time_limit.when() or 0.0) + event.wait_s)
-        elif on_record is not None:
-            await on_record(event)
+        message: _Output = decode_message(json.loads(line), _Output)
+        match message:
+            case msg.OrderWarning():
+                log.warning("%s: %s", name, message.text)
+            case msg.CacheWait():
+                log.info(
+                    "%s: waiting up to %.0f s until a resolver drops its cached answer for %s",
+                    *(name, message.wait_s, message.record),
+                )
+                time_limit.reschedule((time_limit.when() or 0.0) + message.wait_s)
+            case msg.RecordInUse():
+                if on_record is not None:
+                    await on_record(message)
+            case _:
+                return message
     return None
 
 
-def check_result(request: JsonDict, result: JsonDict) -> JsonDict:
-    """Log the warnings in a result of `order.run_order`, and return it, or raise its error."""
-    for warning in result.get("warnings", ()):
-        log.warning("%s: %s", request["name"], warning)
-    if "limited" in result:
-        raise RateLimitedError(result["limited"], result["wait_s"], result["scope"])
-    if "refused" in result:
-        raise CaRefusedError(result["refused"])
-    if "transient" in result:
-        raise TransientError(result["transient"])
-    if "error" in result:
-        raise OperatorError(result["error"])
+def check_result(result: msg.Success | msg.Failure) -> msg.Success:
+    """Return a result of `order.run_order`, or raise its error."""
+    if isinstance(result, msg.RateLimited):
+        raise RateLimitedError(result.reason, result.wait_s, result.scope)
+    if isinstance(result, msg.OrderFailed):
+        errors = {"refused": CaRefusedError, "transient": TransientError, "error": OperatorError}
+        raise errors[result.cause](result.reason)
     return result
 
 

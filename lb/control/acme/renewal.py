@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 from uuid import uuid4
 
 import orjson
@@ -30,9 +30,10 @@ from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.cluster.transport.rpc import Call
-from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns, DnsProvider
+from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
 from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
+from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
 from lb.control.acme.holds import (
     ACCOUNT,
@@ -51,7 +52,6 @@ from lb.control.acme.order_process import (
     TransientError,
     run_order_process,
 )
-from lb.control.acme.progress import RecordInUse
 from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo, needs_renewal
 from lb.control.certificates import CertificateStore
 from lb.errors import OperatorError, error_reason
@@ -61,7 +61,7 @@ from lb.registry.locks import acme_lock_name
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.aligned_timers import sleep_aligned
-from lb.support.json_types import JsonDict
+from lb.support.typed_json import from_json
 
 log = logging.getLogger(__name__)
 
@@ -137,10 +137,6 @@ class OrderFailure:
     def in_backoff(self, now: float, pair: CertKeyPair | None) -> bool:
         """Return whether the backoff still applies, allowing for clock steps and skew."""
         return abs(now - self.at) < self.backoff_s(pair)
-
-    def to_tuple(self) -> tuple[str, int, float, str, bool]:
-        """Serialise a non-transient failure for the next controller."""
-        return self.ca, self.count, self.at, self.reason, self.refused
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,12 +253,12 @@ class AcmeManager:
     def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""
         failures = self._failures.items()
-        return orjson.dumps({name: one.to_tuple() for name, one in failures if not one.transient})
+        return orjson.dumps({name: one for name, one in failures if not one.transient})
 
     def restore(self, part: bytes) -> None:
         """Restore the failures saved by `serialize`."""
-        for name, each in orjson.loads(part).items():
-            self._record_outcome(name, OrderFailure(*each))
+        for name, failure in from_json(dict[str, OrderFailure], orjson.loads(part)).items():
+            self._record_outcome(name, failure)
 
     def shorten_backoffs(self) -> None:
         """Shorten long backoffs, because a reload may have fixed the cause."""
@@ -380,28 +376,31 @@ class AcmeManager:
         chains = {name: _chain_text(pairs[name]) for name in names[:ARI_BATCH_MAX]}
         acme = self._config().acme
         try:
-            request = {"directory": acme.directory, "ca": acme.ca, "certificates": chains}
-            outcome = await run_order_process(request)
-            results, wait_s = outcome["renewal_info"], outcome.get("wait_s")
+            outcome = await run_order_process(msg.RenewalInfoRequest(acme.directory, acme.ca, chains))
+            assert isinstance(outcome, msg.RenewalAdvice)
+            results, wait_s = outcome.by_name, outcome.wait_s
         except OperatorError as error:
-            results = {name: {"error": error.message} for name in chains}
+            results = {name: msg.Advice(error=error.message) for name in chains}
             wait_s = error.wait_s if isinstance(error, RateLimitedError) else None
         if wait_s:
             now = self._wall_clock()
             self._holds.add([Hold(acme.directory, RENEWAL_INFO, now, wait_s)], now)
             await self._holds.save()
         for name, result in results.items():
-            window, interval_s = result.get("window"), result.get("interval_s", ARI_INTERVAL_S)
-            if "error" in result:
+            window, interval_s = (
+                result.window,
+                ARI_INTERVAL_S if result.interval_s is None else result.interval_s,
+            )
+            if result.error:
                 window, interval_s = known[name].window if name in known else None, ARI_ERROR_INTERVAL_S
-            known[name] = RenewalInfo(pairs[name].digest, window and (window[0], window[1]), now, interval_s)
-        if failed := [name for name, result in results.items() if "error" in result]:
+            known[name] = RenewalInfo(pairs[name].digest, window, now, interval_s)
+        if failed := [name for name, result in results.items() if result.error]:
             log.warning(
                 "%s: cannot fetch renewal information from %s, so a revocation would go unnoticed: %s;"
                 " next attempt at %s",
                 failed[0] + (f" and {len(failed) - 1} more" if failed[1:] else ""),
                 acme.directory,
-                results[failed[0]]["error"],
+                results[failed[0]].error,
                 format_utc_minute(now + max(wait_s or 0.0, ARI_ERROR_INTERVAL_S)),
             )
         return True
@@ -574,14 +573,14 @@ class AcmeManager:
         """Return the challenge type that the active config selects for the hostname."""
         return challenge_type(name, self._config().acme_dns, self._cert_paths())
 
-    def _dns_settings(self, name: str) -> JsonDict | None:
+    def _dns_settings(self, name: str) -> msg.DnsSettings | None:
         """Return the settings of the hostname's DNS provider, with the token, if it uses DNS-01."""
         config = self._config()
         dns = config.acme_dns.provider_for(name, self._cert_paths()) if config.acme_dns else None
         if dns is None:
             return None
-        settings = {key: getattr(dns, key) for key in DnsProvider.model_fields}
-        return settings | {"resolver": dns.resolver or config.node.resolver}
+        settings = {key: getattr(dns, key) for key in msg.DnsSettings.__annotations__}
+        return cast("msg.DnsSettings", settings | {"resolver": dns.resolver or config.node.resolver})
 
     async def _place_order(self, name: str, account: AcmeAccount) -> None:
         acme, files = self._config().acme, self._cert_paths().get(name)
@@ -589,36 +588,37 @@ class AcmeManager:
             return  # A reload has removed the hostname in the meantime.
         log.info("%s: requesting a certificate from %s", name, acme.directory)
         dns, current = self._dns_settings(name), self._served_cert(name)
-        request = {
-            "name": name,
-            "account": account.pem,
-            "directory": acme.directory,
-            "ca": acme.ca,
-            "email": acme.email,
-            "eab_id": acme.eab_id,
-            "eab_key": acme.eab_key,
-            "profile": acme.profile,
-            "replaces": _chain_text(current) if current else None,
-            "dns": dns,
-            "dns_time_s": _dns_time_s(dns) if dns else 0.0,
-            "cached_records": self._holds.cached_records(acme.directory, self._wall_clock()),
-        }
+        request = msg.OrderRequest(
+            name=name,
+            account_key=account.pem,
+            directory=acme.directory,
+            ca=acme.ca,
+            email=acme.email,
+            eab_id=acme.eab_id,
+            eab_key=acme.eab_key,
+            profile=acme.profile,
+            replaces=_chain_text(current) if current else None,
+            dns=dns,
+            dns_time_s=_dns_time_s(dns) if dns else 0.0,
+            cached_records=tuple(self._holds.cached_records(acme.directory, self._wall_clock())),
+        )
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
             result = await self._run_order(request)
-            if "deferred" in result:
-                self._deferred[name] = result["deferred"]
+            if isinstance(result, msg.Deferred):
+                self._deferred[name] = result.record
                 self._next_check.pop(name, None)
                 log.info(
                     "%s: delaying the certificate request until the CA's resolver has dropped the"
                     " previous value of %s",
-                    *(name, result["deferred"]),
+                    *(name, result.record),
                 )
                 return
+            assert isinstance(result, msg.Issued)
             pem = _ca_url_comment_line(acme.directory)
             if acme.profile:
                 pem += PROFILE_COMMENT + f"{acme.profile}\n".encode()
-            pem += result["pem"].encode()
+            pem += result.pem.encode()
             if await self._install_certificate(name, pem):
                 log.info("%s: obtained a certificate from %s", name, acme.directory)
             elif self._is_configured(name, acme.directory):
@@ -628,17 +628,17 @@ class AcmeManager:
         except (OperatorError, *WRITE_ERRORS) as error:
             self._record_failure(name, acme.directory, error)
 
-    async def _run_order(self, request: JsonDict) -> JsonDict:
+    async def _run_order(self, request: msg.OrderRequest) -> msg.Success:
         """Run the order process, and hold the challenge record for as long as the CA may cache it."""
-        used: list[RecordInUse] = []
+        used: list[msg.RecordInUse] = []
 
         def hold_records(margin_s: float) -> None:
-            now, ca = self._wall_clock(), request["directory"]
+            now, ca = self._wall_clock(), request.directory
             for each in used:
                 wait_s = min(each.ttl_s, CACHE_WAIT_MAX_S) + margin_s
                 self._holds.add([Hold(ca, record_subject(each.record), now, wait_s)], now)
 
-        async def on_record(event: RecordInUse) -> None:
+        async def on_record(event: msg.RecordInUse) -> None:
             used.append(event)
             hold_records(VALIDATION_S)  # In case this process does not live to see the end.
             await self._holds.save()
@@ -748,11 +748,11 @@ def _chain_text(pair: CertKeyPair) -> str:
     return pair.pem.partition(KEY_MARKER)[0].decode(errors="replace")
 
 
-def _dns_time_s(dns: JsonDict) -> float:
+def _dns_time_s(dns: msg.DnsSettings) -> float:
     """Return the time limit for the DNS steps of an order, without any wait for caches."""
     # Listed servers may be resolvers, which are checked after the authoritative servers.
     checks = 2 if dns["propagation_servers"] else 1
-    return float(dns["propagation_delay"] + checks * dns["propagation_timeout"] + DNS_UPDATES_S)
+    return dns["propagation_delay"] + checks * dns["propagation_timeout"] + DNS_UPDATES_S
 
 
 def _reserve_disk_space(*files: str) -> None:
