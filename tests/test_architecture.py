@@ -54,6 +54,7 @@ COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by thi
 AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
     "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
+    "lb/control/parser_process.py validate_with_cache": "the fork repeats the work and reports the error",
     "lb/balance/plugin_balancer.py PluginBalancer.set_policy": "falls back to the default",
     "lb/balance/plugin_balancer.py PluginBalancer.pick": "likewise",
     "lb/balance/plugin_balancer.py PluginBalancer._call_delegate": "likewise",

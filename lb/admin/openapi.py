@@ -124,6 +124,10 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "token": (Count, "The fencing token that was returned when the lock was acquired."),
         "consistent": (bool, "Confirm with the leader that the data is current; 503 without a quorum."),
         "view": (Literal["cluster"], "Return `members`, with each member's view or its error."),
+        "degraded": (
+            bool,
+            "Return only configured upstreams with a backend that is unusable or still being checked.",
+        ),
         "upstream": (NonEmpty, "Return only this upstream."),
         "find": (str, "Return only backends whose name or address contains this string."),
         "limit": (Limit, "Maximum number of backends or changes. Backends with problems come first."),

@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+import orjson
+
 from lb.admin import api_types as api
 from lb.admin.backend_status import BackendStatus, backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
@@ -20,6 +22,9 @@ from lb.admin.read_endpoints import BackendViews, upstream_entry, upstream_names
 from lb.cluster.calls import GetStatus
 from lb.cluster.transport.rpc import Call, Done, R, Replies, RpcHandler
 from lb.config.schema import Config
+from lb.config.secrets import may_contain_password, redact_passwords
+from lb.config.section import Section, cached_per_section
+from lb.config.table_cache import LARGE_SECTIONS
 from lb.telemetry.metrics import MetricsSnapshot
 
 VIEW_TIMEOUT_S: Final = 2.0
@@ -101,10 +106,27 @@ def config_hash(config: Config, directory: str = "") -> str:
     Per-instance settings are excluded. Paths under `directory`, the config file's directory, are
     made relative, because that directory may differ between members.
     """
-    text = config.model_dump_json(exclude=dict(PER_INSTANCE), exclude_defaults=True)
-    if directory:
-        text = text.replace(f'"{directory}/', '"')
-    return hashlib.sha256(text.encode()).hexdigest()[:HASH_LENGTH]
+    exclude = {**PER_INSTANCE, **dict.fromkeys(LARGE_SECTIONS, True)}
+    parts = [_relative_to(directory, config.model_dump_json(exclude=exclude, exclude_defaults=True))]
+    for kind in LARGE_SECTIONS:
+        parts += (
+            kind,
+            *(_table_text(table, name, directory) for name, table in getattr(config, kind).items()),
+        )
+    return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:HASH_LENGTH]
+
+
+@cached_per_section
+def _table_text(table: Section, name: str, directory: str) -> str:
+    """Return a route or upstream in the form that is hashed, which has no secrets."""
+    text = table.model_dump_json(exclude_defaults=True)
+    if may_contain_password(text):
+        text = orjson.dumps(redact_passwords(orjson.loads(text))).decode()
+    return f"{name}={_relative_to(directory, text)}"
+
+
+def _relative_to(directory: str, text: str) -> str:
+    return text.replace(f'"{directory}/', '"') if directory else text
 
 
 def _upstream_backend_statuses(

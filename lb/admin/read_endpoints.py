@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 import orjson
@@ -24,6 +25,7 @@ from lb.cluster.transport.rpc import Replies
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.plugin_sections import iter_plugin_entries
 from lb.ipc.build_id import BUILD_ID, is_compiled
+from lb.model import Health
 from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
@@ -88,13 +90,19 @@ class ReadHandlers:
             X_Revision=str(instance.routed_revision()),
         )
 
-    @Operation("GET", "/v1/upstreams", Permission.READ, params=READ_PARAMS)
+    @Operation("GET", "/v1/upstreams", Permission.READ, params=f"{READ_PARAMS} degraded")
     async def upstreams(self, request: web.Request) -> JsonResponse[api.Upstreams]:
         """List all upstreams."""
         instance = self._instance
         views = await self._apply_consistent_and_view_params(request, "")
         revision = instance.store.registry.revision
         entries = {name: upstream_entry(instance, name) for name in upstream_names(instance)}
+        if query_flag(request, "degraded"):
+            entries = await run_in_thread(partial(_degraded_upstreams, instance, entries))
+            if not entries:  # Reading the counters of thousands of backends is slow.
+                return respond(
+                    {"revision": revision, "upstreams": []}, 200, **self._revision_headers(revision)
+                )
 
         def render(reading: MetricsSnapshot) -> str:
             chunks = []
@@ -232,6 +240,23 @@ async def linearize_read(instance: ControllerApi) -> None:
 
 
 # Lookups
+
+
+def _degraded_upstreams(
+    instance: ControllerApi, entries: dict[str, UpstreamEntry]
+) -> dict[str, UpstreamEntry]:
+    """Return the configured upstreams with a backend that is unusable or awaits its first health check."""
+
+    def is_degraded(name: str, backend: BackendEntry) -> bool:
+        status = backend_status(instance, name, backend)
+        return not status.usable or status.health == Health.CHECKING
+
+    return {
+        name: entry
+        for name, entry in entries.items()
+        if name in instance.config.upstream
+        and any(is_degraded(name, each) for each in entry.backends.values())
+    }
 
 
 def upstream_names(instance: ControllerApi) -> list[str]:

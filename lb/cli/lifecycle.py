@@ -226,13 +226,13 @@ def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
     upstreams: list[api.Upstream] = []
 
     def all_checked() -> bool:
-        upstreams[:] = instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]
+        upstreams[:] = instance.get(api.Upstreams, "/v1/upstreams", degraded="true")["upstreams"]
         return all(b["health"] != "checking" for each in upstreams for b in each["backends"])
 
     with suppress(OperatorError):  # The reload succeeded, but may have revoked our access.
         poll_until(all_checked, FIRST_CHECK_WAIT_S)
     for each in upstreams:
-        if each["configured"] and each["backends"] and not any(b["usable"] for b in each["backends"]):
+        if not any(b["usable"] for b in each["backends"]):
             echo_err(f"warning: {each['name']} has no usable backend now (see `lb status`){undo_hint}")
 
 

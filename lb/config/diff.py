@@ -8,10 +8,11 @@ from typing import Any, get_origin
 
 from lb.config import toml_writer
 from lb.config.schema import Config
-from lb.config.secrets import DUMP_DIGESTS, strip_secret_fingerprints
-from lb.config.section import needs_restart
+from lb.config.secrets import DUMP_DIGESTS, redact_passwords, strip_secret_fingerprints
+from lb.config.section import Section, needs_restart
 from lb.config.validate import section_class_at_path
 
+NAMED_SECTIONS = [key for key, each in Config.model_fields.items() if get_origin(each.annotation) is dict]
 TOKENS_KEY = "admin.tokens"
 CODE_KEY = "plugins.code"
 VALUE_CHARS_MAX = 200  # characters of a value that are quoted in a change
@@ -41,13 +42,15 @@ class ConfigDiff:
 def diff(old: Config, new: Config) -> ConfigDiff:
     """Compare two configurations, key by key, in the order of the schema."""
     changes = ConfigDiff()
-    before, after = (each.model_dump(mode="json", context=DUMP_DIGESTS) for each in (old, new))
+    before, after = (
+        each.model_dump(mode="json", context=DUMP_DIGESTS, exclude=set(NAMED_SECTIONS)) for each in (old, new)
+    )
     auth_keys = cluster_auth_keys_needing_restart(old, new)
-    for key, field_info in Config.model_fields.items():
+    for key in Config.model_fields:
         if key == "upstream_defaults":
             continue  # Its effects appear in the individual upstreams.
-        if get_origin(field_info.annotation) is dict:
-            for line, backend in _diff_named_tables(key, before[key], after[key]):
+        if key in NAMED_SECTIONS:
+            for line, backend in _diff_named_tables(key, getattr(old, key), getattr(new, key)):
                 changes.changed.append(line)
                 if backend is not None:
                     changes.backend_by_line[line] = backend
@@ -61,20 +64,28 @@ def diff(old: Config, new: Config) -> ConfigDiff:
 
 
 def _diff_named_tables(
-    section: str, old: Mapping[str, Any], new: Mapping[str, Any]
+    section: str, old: Mapping[str, Section], new: Mapping[str, Section]
 ) -> Iterator[tuple[str, tuple[str, str] | None]]:
-    for name in sorted(old.keys() | new.keys()):
+    for name in sorted(each for each in old.keys() | new.keys() if old.get(each) is not new.get(each)):
         if name not in old:
             yield f"{section}.{name} added", None
         elif name not in new:
             yield f"{section}.{name} removed", None
         else:
-            before, after = dict(old[name]), dict(new[name])
+            before, after = _dump_differing_keys(old[name], new[name])
             backends = before.pop("backends", None), after.pop("backends", None)
             for _, line in _diff_values(f"{section}.{name}", before, after):
                 yield line, None
             for line, key in _diff_backends(f"{section}.{name}.backends", *backends):
                 yield line, None if key is None else (name, key)
+
+
+def _dump_differing_keys(old: Section, new: Section) -> list[dict[str, Any]]:
+    """Dump two versions of a table without the keys that are equal, because dumping is slow."""
+    before, after = vars(old), vars(new)
+    keys = {key for key, value in before.items() if value is not after[key] and value != after[key]}
+    dumps = (each.model_dump(mode="json", context=DUMP_DIGESTS, include=keys) for each in (old, new))
+    return [redact_passwords(each, marked=True) for each in dumps]
 
 
 def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from lb.config.addresses import parse_backend_address
 from lb.config.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
-from lb.config.section import Section
+from lb.config.section import Section, cached_per_section
 from lb.config.store import parse_store_url
 from lb.config.toml_positions import Path
 from lb.config.value_types import Size, quote_value
@@ -42,6 +42,7 @@ _OIDC_CALLBACK: Final = "/-/login"  # The oidc plugin's default.
 _LITERAL_START: Final = re.compile(r"~\^([A-Za-z0-9_/-]*)(?![?*{])[^|]*")
 _REMOVE: Final = "remove it"
 _BUILTIN_DEFAULTS: Final = Upstream(health=Health())
+_NO_DEFAULTS: Final = Upstream()
 
 
 class IneffectiveSetting(NamedTuple):
@@ -69,10 +70,10 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
             )
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         yield from _prepend_key_path(path, _check_trace_plugin_endpoint(entry))
-    defaults = config.upstream_defaults or Upstream()
+    defaults = config.upstream_defaults or _NO_DEFAULTS
     for name, upstream in config.upstream.items():
-        yield from _prepend_key_path(("upstream", name), _check_upstream(upstream, defaults))
-        yield from _prepend_key_path(("upstream", name), _check_upstream_tls(upstream, defaults))
+        if found := _upstream_findings(upstream, defaults):
+            yield from _prepend_key_path(("upstream", name), iter(found))
 
 
 def unused_section_warnings(config: Config) -> Iterator[str]:
@@ -102,8 +103,10 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
 
 
 def _matches_everything(route: Route) -> bool:
+    if route.host or (route.path and "/" not in route.path):
+        return False
     conditions = (value for key, value in route.conditions().items() if key != "listeners")
-    return not any(conditions) and (not route.path or "/" in route.path)
+    return not any(conditions)
 
 
 def _prepend_key_path(prefix: Path, found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
@@ -305,6 +308,11 @@ def _has_oidc_route(config: Config, callback: str) -> bool:
         if any(entry.use == "oidc" for entry in route.plugins)
         for pattern in route.paths()
     )
+
+
+@cached_per_section
+def _upstream_findings(upstream: Upstream, defaults: Upstream) -> tuple[IneffectiveSetting, ...]:
+    return (*_check_upstream(upstream, defaults), *_check_upstream_tls(upstream, defaults))
 
 
 def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:

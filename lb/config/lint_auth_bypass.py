@@ -9,6 +9,7 @@ from typing import Final
 from lb import model
 from lb.config.plugin_sections import PluginEntry
 from lb.config.schema import Config, Route
+from lb.config.section import cached_per_section
 from lb.http.header_policy import is_identity_header, is_url_override_header, punctuation_to_dashes
 from lb.http.routing import Match, Router, header_cookie_query_patterns, normalise_path_pattern
 
@@ -25,6 +26,11 @@ _PROBE_SUFFIX: Final = ".php"  # the most common suffix that follows without a s
 
 def build_routes_for_lint(config: Config) -> list[model.Route]:
     """Return the routes in the router's model, one per path and without plugins."""
+    return [each for name, route in config.route.items() for each in _routes_for_lint(route, name)]
+
+
+@cached_per_section
+def _routes_for_lint(route: Route, name: str) -> list[model.Route]:
     return [
         model.Route(
             name=name,
@@ -33,7 +39,6 @@ def build_routes_for_lint(config: Config) -> list[model.Route]:
             passthrough=route.passthrough,
             respond=None if route.respond is None else model.Respond(route.respond.status),
         )
-        for name, route in config.route.items()
         for path in route.paths()
     ]
 

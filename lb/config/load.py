@@ -24,8 +24,9 @@ from lb.config.rollout_policy import (
 )
 from lb.config.schema import Config, Node
 from lb.config.secret_files import SecretsResult, read_secrets
-from lb.config.sources import CandidateFile, ConfigFiles
+from lb.config.sources import CandidateFile, ConfigFiles, ParsedFiles
 from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_never_served_paths
+from lb.config.table_cache import TableCache
 from lb.config.validate import (
     build_config_errors,
     find_referenced_files,
@@ -56,6 +57,30 @@ class LoadedConfig:
     include_patterns: tuple[str, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class LoadCache:
+    """What `read_and_validate` keeps for its next call, so that it skips unchanged files and tables."""
+
+    files: ParsedFiles = field(default_factory=dict)
+    tables: TableCache = field(default_factory=TableCache)
+
+
+@dataclass(frozen=True, slots=True)
+class ValidatedFiles:
+    """
+    Config files that are valid as far as their own content shows.
+
+    `replaced` lists the files that are named by the sections that a rollout replaces.
+    """
+
+    files: ConfigFiles
+    config: Config
+    directory: str
+    rollout: AppliedRollout | None
+    replaced: tuple[str, ...]
+    warnings: tuple[str, ...]
+
+
 def load(
     path: str,
     environ: Mapping[str, str],
@@ -80,7 +105,25 @@ def load(
     Raises:
         ConfigErrors: The config is invalid. The exception lists the errors.
     """
-    files = ConfigFiles(environ, draft)
+    validated = read_and_validate(path, environ, rolled_out, draft=draft)
+    return complete_config(validated, environ, retry_s, at_start=at_start)
+
+
+def read_and_validate(
+    path: str,
+    environ: Mapping[str, str],
+    rolled_out: Callable[[str], StoredRollout | None] = lambda _: None,
+    *,
+    draft: CandidateFile | None = None,
+    cache: LoadCache | None = None,
+    run_plugins: bool = True,
+) -> ValidatedFiles:
+    """
+    Do the first half of `load`, which reads only the config files and the rollout.
+
+    Plugin code runs only to add its errors to those of an invalid config, and only with `run_plugins`.
+    """
+    files = ConfigFiles(environ, draft, cache.files if cache else None)
     files.read(path)
     if not files.tree and files.problems:
         raise ConfigErrors(files.problems)
@@ -90,8 +133,18 @@ def load(
     replaced = tuple(find_referenced_files(files.tree, directory)) if stored else ()
     rollout = _apply_rollout(files, stored)
     # The plugins of a rollout run only once its policy has been checked, which needs a valid config.
-    find_more = list if rollout else partial(_find_plugin_errors, files, directory)
-    config = _with_data_dir(validate_config(files, directory, find_more), data_dir)
+    find_more = list if rollout or not run_plugins else partial(_find_plugin_errors, files, directory)
+    config = validate_config(files, directory, find_more, cache.tables if cache else None)
+    config = _with_data_dir(config, data_dir)
+    return ValidatedFiles(files, config, directory, rollout, replaced, collect_warnings(config))
+
+
+def complete_config(
+    validated: ValidatedFiles, environ: Mapping[str, str], retry_s: float = 0.0, *, at_start: bool = False
+) -> LoadedConfig:
+    """Do the second half of `load`, which checks secrets, certificates, error pages and plugins."""
+    files, config = validated.files, validated.config
+    directory, rollout = validated.directory, validated.rollout
     secrets = _check_rollout_and_read_secrets(config, files) if rollout else read_secrets(config, files.tree)
     checked: CheckedPairs = {}
     findings, cert_warnings = check_certificates(
@@ -109,7 +162,7 @@ def load(
     )
     all_warnings = (
         *files.warnings,
-        *collect_warnings(config),
+        *validated.warnings,
         *secrets.warnings,
         *cert_warnings,
         *plugins.warnings,
@@ -127,7 +180,7 @@ def load(
         find_referenced_files(files.tree, directory),
     )
     served = with_never_served_paths(
-        plugins.config, chain(referenced, replaced, keys), rolled_out=bool(rollout)
+        plugins.config, chain(referenced, validated.replaced, keys), rolled_out=bool(rollout)
     )
     names = (*files.names, *pages.files, *plugins.files)
     return LoadedConfig(served, names, digest, all_warnings, rollout, checked, tuple(files.patterns))

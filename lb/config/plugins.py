@@ -281,6 +281,8 @@ def _embed_plugin_code_and_settings(
             },
             "route": {
                 name: each.model_copy(update={"plugins": uses(("route", name, "plugins"), each.plugins)})
+                if each.plugins
+                else each
                 for name, each in config.route.items()
             },
         }

@@ -211,10 +211,15 @@ def redact_text(message: str, secret: str) -> str:
     return message
 
 
+def may_contain_password(text: str) -> bool:
+    """Whether `redact_passwords` could change this text, or any string in it if it is JSON."""
+    return "://" in text or "?" in text
+
+
 def redact_passwords(value: Any, *, marked: bool = False) -> Any:
     """Redact URL passwords recursively. With `marked`, different ones stay distinguishable."""
     match value:
-        case str() if "://" in value or "?" in value:
+        case str() if may_contain_password(value):
             return redact_password(value, Secret.fingerprint if marked else None)
         case dict():
             return {key: redact_passwords(each, marked=marked) for key, each in value.items()}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, TypeVar, get_args
+from collections.abc import Callable
+from functools import wraps
+from typing import Annotated, Any, ClassVar, TypeVar, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
@@ -20,6 +22,7 @@ from lb.config.value_types import (
 )
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 # Common value types.
 String = Annotated[str, Text()]
@@ -36,9 +39,37 @@ OneOrMany = Annotated[list[T], AcceptScalarAsList()]  # also accepts a single va
 class Section(BaseModel):
     """A table of the file. Unknown keys are errors; values do not change after loading."""
 
+    __slots__ = ("__results__",)  # See `cached_per_section`. Copies and comparisons ignore a slot.
+
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
     noun: ClassVar[str]
     planned_keys: ClassVar[frozenset[str]] = frozenset()
+
+
+_RESULTS_SLOT: Any = vars(Section)["__results__"]
+
+
+def cached_per_section(function: F) -> F:
+    """
+    Store a function's last result in the section that is its first argument.
+
+    An unchanged route or upstream is the same object after a reload (see `TableCache`), so the
+    function then runs only for those that changed. It must depend on nothing but its arguments, which
+    are positional and are compared with `==`. Callers must not modify the result.
+    """
+
+    @wraps(function)
+    def cached(section: Section, *args: object) -> object:
+        try:
+            results = _RESULTS_SLOT.__get__(section)
+        except AttributeError:
+            _RESULTS_SLOT.__set__(section, results := {})
+        last = results.get(function)
+        if last is None or last[0] != args:
+            last = results[function] = args, function(section, *args)
+        return last[1]
+
+    return cast("F", cached)
 
 
 def require_cert_and_key(cert: str, key: str) -> None:

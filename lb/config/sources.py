@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import glob
 import os
+import pickle
 import re
 import tomllib
 from bisect import bisect_right
@@ -138,10 +139,20 @@ class CandidateFile(NamedTuple):
     file: str
 
 
+# By file name: the text, and its parsed tree as a pickle, so that each use gets its own copy.
+ParsedFiles = dict[str, tuple[str, bytes]]
+
+
 class ConfigFiles:
     """The merged files of one config. `tree` is reliable only if `problems` is empty."""
 
-    def __init__(self, environ: Mapping[str, str], draft: CandidateFile | None = None) -> None:
+    def __init__(
+        self,
+        environ: Mapping[str, str],
+        draft: CandidateFile | None = None,
+        parsed: ParsedFiles | None = None,
+    ) -> None:
+        """`parsed` spares parsing the files that an earlier object has read, and is updated."""
         self.tree: dict[str, Any] = {}
         self.names: list[str] = []  # Absolute, in the order of reading.
         self.patterns: list[str] = []  # Absolute glob patterns of `include`.
@@ -153,6 +164,7 @@ class ConfigFiles:
         self.plugin_sections: Mapping[str, type[Section]] = {}  # See `SourceFile`.
         self._environ = environ
         self._candidate = draft
+        self._parsed = {} if parsed is None else parsed
         self._digest = sha256()
         self._bytes_left = BYTES_MAX
         self._sources: list[SourceFile] = []
@@ -169,6 +181,9 @@ class ConfigFiles:
         """Read a file and what it includes into `tree`."""
         hint = 'create one with "lb init", or specify another file with -c'
         self._add_file(name, (), lambda message: Problem(name, 0, 0, message, hint=hint))
+        if self.tree:  # Otherwise the main file is broken, and its includes are unknown.
+            for unused in self._parsed.keys() - self._ranks.keys():
+                del self._parsed[unused]
         if self._candidate and os.path.realpath(self._candidate.install_path) not in self._names_by_realpath:
             message = f'no "include" in {name} matches this file'
             self.problems.append(Problem(self._candidate.install_path, 0, 0, message))
@@ -264,13 +279,27 @@ class ConfigFiles:
             return
         self._sources.append(source)
         self._file_read_order(name)
-        if not _parse_source(source, self.problems):
+        pickled = self._parse_unless_known(source)
+        if pickled is None:
             return
-        self._expand_variables(source)
+        if b"${" in pickled:  # Unlike the text, the pickle has no escape sequences.
+            self._expand_variables(source)
         include = source.tree.pop("include", None)
         self._merge_source(source)
         for path, pattern in self._include_patterns(source, include):
             self._add_includes(source, path, pattern, (*ancestors, real))
+
+    def _parse_unless_known(self, source: SourceFile) -> bytes | None:
+        """Fill in `source.tree` and return it as a pickle, or record an error and return None."""
+        text, pickled = self._parsed.get(source.name, (None, b""))
+        if text == source.text:
+            source.tree = pickle.loads(pickled)
+        elif _parse_source(source, self.problems):
+            pickled = pickle.dumps(source.tree)
+            self._parsed[source.name] = source.text, pickled
+        else:
+            return None
+        return pickled
 
     def _read_source(self, name: str, on_error: ProblemFactory) -> SourceFile | None:
         draft = self._candidate

@@ -24,6 +24,7 @@ from lb.config.schema import Config, Section
 from lb.config.secrets import Secret
 from lb.config.section import config_keys, find_section_type
 from lb.config.sources import ConfigFiles, SortKey
+from lb.config.table_cache import TableCache
 from lb.config.toml_positions import Path
 from lb.config.value_types import FileName, ValueType, did_you_mean, quote_value
 
@@ -34,20 +35,25 @@ SERVED_PLUGIN_FILES = ("page",)
 
 
 def validate_config(
-    files: ConfigFiles, directory: str, find_more: Callable[[], list[ConfigErrorAtKey]] = list
+    files: ConfigFiles,
+    directory: str,
+    find_more: Callable[[], list[ConfigErrorAtKey]] = list,
+    tables: TableCache | None = None,
 ) -> Config:
     """
     Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
     Relative file names in the config are resolved against `directory`. If the config is invalid,
-    `find_more` adds the errors that the caller would otherwise find only in a later run.
+    `find_more` adds the errors that the caller would otherwise find only in a later run. `tables` spares
+    validating the tables that an earlier call has validated.
     """
     findings = list(find_undefined_names(files.tree))
     config: Config | None = None
     rest: Config | None = None
     omitted = 0
+    validate = Config.model_validate if tables is None else tables.validate
     try:
-        rest = config = Config.model_validate(files.tree, context={"folder": directory})
+        rest = config = validate(files.tree, context={"folder": directory})
     except ValidationError as error:
         details = error.errors(include_url=False, include_input=False)
         findings += _convert_errors(files.tree, details[:FINDINGS_MAX])

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import date, time
 from decimal import Decimal
 from difflib import get_close_matches
+from functools import lru_cache
 from typing import Any, ClassVar, Final
 
 from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
@@ -418,15 +419,20 @@ class Duration(ValueType):
 
     def serialize(self, value: float) -> str:
         """Format seconds in the largest unit that leaves no fraction."""
-        exact = Decimal(repr(value))
-        for unit, least in (("d", 2), ("h", 1), ("m", 2), ("s", 1), ("ms", 1)):
-            count = exact / UNIT_SECONDS[unit]
-            if count >= least and count == count.to_integral_value():
-                return f"{int(count)}{unit}"
-        return f"{exact:f}s" if value else "0s"
+        return _format_duration(value)
 
     def schema(self) -> dict[str, Any]:
         return {"type": "string", "pattern": r"^(0|(\d+(\.\d+)?(ms|s|m|h|d))+)$"}
+
+
+@lru_cache(maxsize=256)  # Thousands of upstreams share a few durations.
+def _format_duration(seconds: float) -> str:
+    exact = Decimal(repr(seconds))
+    for unit, least in (("d", 2), ("h", 1), ("m", 2), ("s", 1), ("ms", 1)):
+        count = exact / UNIT_SECONDS[unit]
+        if count >= least and count == count.to_integral_value():
+            return f"{int(count)}{unit}"
+    return f"{exact:f}s" if seconds else "0s"
 
 
 def _suggest_duration(text: str) -> str:

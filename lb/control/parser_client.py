@@ -3,7 +3,8 @@ Client for the config parser process, which keeps the controller free for leases
 
 The process (`lb.control.parser_process`) is reused between parses, because its imports cost a few
 hundred milliseconds of CPU that each reload would otherwise take from the workers. It is
-stopped when the reloads stop, because it holds a seventh of an idle instance's memory.
+stopped when the reloads stop, because it holds a seventh of an idle instance's memory. With a large
+config it keeps running, because it remembers the config and so makes the next reload much cheaper.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from contextlib import suppress
 
 from lb.config.load import ConfigErrors, LoadedConfig
 from lb.config.schema import Config
+from lb.config.table_cache import TableCache
 from lb.control.parser_process import (
     PARSE_TIMEOUT_S,
     STDERR_BYTES_MAX,
@@ -43,6 +45,7 @@ NICE_INCREMENT = 5
 # Seconds without a parse after which the process is stopped. This is longer than the interval at
 # which `FileWatcher` parses invalid files again.
 IDLE_S = 45.0
+LARGE_CONFIG_TABLES = 500  # With at least this many routes and upstreams, the process is never stopped.
 
 ParserProcess = subprocess.Popen[bytes] | ForkedParser
 
@@ -62,6 +65,7 @@ class ParserClient:
         self._pipe: asyncio.BaseTransport | None = None
         self._last_digest = ""  # The `config_digest` of the last parsed config.
         self._config: Config | None = None  # Cached, because the next parse usually matches it.
+        self._tables = TableCache()
         self._idle_timer: asyncio.TimerHandle | None = None
         self._unread = 0 if first is None else 1  # Responses that have not been read yet.
         if first is not None:
@@ -92,10 +96,10 @@ class ParserClient:
                     "try again when this machine is less busy, or simplify the config",
                 ) from None
             finally:
-                if complete:
-                    self._set_idle_timer(IDLE_S)
-                else:  # The process may be partway through an abandoned response.
+                if not complete:  # The process may be partway through an abandoned response.
                     self.close()
+                elif len(self._tables) < LARGE_CONFIG_TABLES:
+                    self._set_idle_timer(IDLE_S)
         return loaded
 
     def _set_idle_timer(self, seconds: float | None) -> None:
@@ -142,7 +146,7 @@ class ParserClient:
                 raise ConfigErrors(result.problems, result.count)
             case ConfigValid():
                 known = self._config if result.loaded["config"] is None else None
-                loaded = await asyncio.to_thread(_decode_loaded_config, result.loaded, known)
+                loaded = await asyncio.to_thread(_decode_loaded_config, result.loaded, known, self._tables)
                 self._last_digest, self._config = result.config_digest, loaded.config
                 return loaded
 
@@ -180,9 +184,9 @@ class ParserClient:
             pipe.close()  # This also closes stdout.
 
 
-def _decode_loaded_config(data: LoadedConfigJson, known: Config | None) -> LoadedConfig:
+def _decode_loaded_config(data: LoadedConfigJson, known: Config | None, tables: TableCache) -> LoadedConfig:
     with gc_paused():
-        return loaded_config_from_dict(data, known)
+        return loaded_config_from_dict(data, known, tables)
 
 
 def _spawn_parser() -> ParserProcess:

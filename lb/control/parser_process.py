@@ -2,10 +2,13 @@
 The config parser process.
 
 Each request is a `ParseRequest` on one line. Each response is a line with a byte count, followed by a
-`ParseResponse`. A megabyte of TOML is slow to parse and plugin code can do anything, so each file is
-parsed in a short-lived fork. Imports are most of the work, and are done once before forking. For
-the same reason, a controller's first parser is forked from the controller early in its startup (see
-`fork_parser`). Later parsers run as `python -m lb.control.parser_process`.
+`ParseResponse`. The process reads and validates the config files itself, and remembers them, so that
+the next request costs only what changed. Plugin code can do anything, so the rest of the work is
+done in a short-lived fork.
+
+Imports are most of the work for a small config. A controller's first parser is therefore forked from
+the controller early in its startup (see `fork_parser`). Later parsers run as
+`python -m lb.control.parser_process`.
 """
 
 from __future__ import annotations
@@ -13,13 +16,15 @@ from __future__ import annotations
 import ctypes
 import gc
 import hashlib
+import io
 import json
 import os
 import resource
 import signal
 import sys
 import traceback
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import redirect_stderr, suppress
 from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
@@ -28,12 +33,23 @@ from typing import IO, Any, NoReturn, TypedDict
 from lb.config import rollout
 from lb.config.certificates import CheckedPairs
 from lb.config.diagnostics import Problem
-from lb.config.load import ConfigErrors, LoadedConfig, load
+from lb.config.load import (
+    ConfigErrors,
+    LoadCache,
+    LoadedConfig,
+    ValidatedFiles,
+    complete_config,
+    load,
+    read_and_validate,
+)
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
+from lb.config.section import Section, cached_per_section
+from lb.config.table_cache import LARGE_SECTIONS, TableCache, fingerprint
 from lb.ipc.build_id import build_id_on_disk
 from lb.ipc.forked_process import ForkedProcess
 from lb.ipc.message import Message, encode_message
+from lb.support.gc_control import gc_paused
 from lb.support.linux import close_fds_except, create_memfd
 from lb.support.typed_json import from_json
 
@@ -162,19 +178,39 @@ def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     """Serve parse requests until end of file."""
     import_module("cryptography.x509")  # Otherwise every fork that checks a certificate would import it.
     gc.freeze()  # Forks share these pages only until a collection writes to them.
+    cache = LoadCache()
     while line := requests.readline():
-        response = parse_in_fork(from_json(ParseRequest, json.loads(line)))
+        request = from_json(ParseRequest, json.loads(line))
+        with gc_paused():
+            response = parse_in_fork(request, validate_with_cache(request, cache))
         responses.write(b"%d\n%s" % (len(response), response))
         responses.flush()
 
 
-def parse_in_fork(request: ParseRequest) -> bytes:
-    """Parse a file in a fork. Return its JSON response, or its last output if it died."""
+def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFiles | None:
+    """
+    Do the part of a request that runs no plugin code, and update `cache`.
+
+    Returns None after any failure. The fork then loads the config without the cache, and reports why.
+    """
+    try:
+        with redirect_stderr(io.StringIO()):  # Nothing reads the pipe, so warnings could fill it.
+            validated = read_and_validate(
+                request.path, os.environ, _rollout_source(request), cache=cache, run_plugins=False
+            )
+            config_to_dict(validated.config)  # What the fork caches would be lost with it.
+    except Exception:
+        return None
+    return validated
+
+
+def parse_in_fork(request: ParseRequest, validated: ValidatedFiles | None) -> bytes:
+    """Run `parse` in a fork. Return its JSON response, or its last output if it died."""
     with open(create_memfd("response"), "w+b") as response, open(create_memfd("output"), "w+b") as output:
         parser, child = os.getpid(), os.fork()
         if child == 0:
             _die_with_parent(parser)
-            _parse_and_exit(request, response.fileno(), output.fileno())
+            _parse_and_exit(request, validated, response.fileno(), output.fileno())
         _, status = os.waitpid(child, 0)
         if status == 0:
             response.seek(0)
@@ -190,28 +226,35 @@ def describe_exit(status: int) -> str:
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
 
-def parse(request: ParseRequest) -> ConfigValid | ConfigInvalid:
-    """Load the config in this process."""
+def parse(request: ParseRequest, validated: ValidatedFiles | None = None) -> ConfigValid | ConfigInvalid:
+    """Load the config in this process. `validated` is the result of `validate_with_cache`."""
     build = build_id_on_disk()
     try:
-        loaded = _load_config_with_rollout(request.path, request.proposed_rollout, at_start=request.at_start)
+        loaded = _load_config_with_rollout(request, validated)
     except ConfigErrors as errors:
         return ConfigInvalid(build, errors.problems, errors.count)
     data = loaded_config_to_dict(loaded)
     if request.at_start:
         data["checked_pairs"] = loaded.checked_pairs
-    digest = hashlib.sha256(json.dumps(data["config"]).encode()).hexdigest()
+    digest = hashlib.sha256(fingerprint(data["config"])).hexdigest()
     if digest == request.known_digest:
         data["config"] = None
     return ConfigValid(build, data, digest)
 
 
-def _load_config_with_rollout(path: str, proposed: str, *, at_start: bool) -> LoadedConfig:
-    if proposed:
-        rolled = rollout.read_rollout_file(Path(proposed))
-        return load(path, os.environ, CERT_GRACE_S, lambda _: rolled)
+def _rollout_source(request: ParseRequest) -> Callable[[str], rollout.StoredRollout | None]:
+    """Return the `rolled_out` argument of `load`."""
+    if request.proposed_rollout:
+        proposed = rollout.read_rollout_file(Path(request.proposed_rollout))
+        return lambda _: proposed
+    return rollout.read_stored_rollout
+
+
+def _load_config_with_rollout(request: ParseRequest, validated: ValidatedFiles | None) -> LoadedConfig:
+    path, at_start = request.path, request.at_start and not request.proposed_rollout
     try:
-        return load(path, os.environ, CERT_GRACE_S, rollout.read_stored_rollout, at_start=at_start)
+        validated = validated or read_and_validate(path, os.environ, _rollout_source(request))
+        return complete_config(validated, os.environ, CERT_GRACE_S, at_start=at_start)
     except ConfigErrors as errors:
         if not at_start:
             raise
@@ -229,7 +272,18 @@ def config_to_dict(config: Config) -> dict[str, Any]:
     Unset values are omitted: with thousands of upstreams nearly all values are defaults, and each
     one would be validated again on loading.
     """
-    return config.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
+    data = config.model_dump(
+        mode="json", context=DUMP_PLAINTEXT, exclude_unset=True, exclude=set(LARGE_SECTIONS)
+    )
+    for kind in LARGE_SECTIONS:
+        if kind in config.model_fields_set:
+            data[kind] = {name: _table_to_dict(table) for name, table in getattr(config, kind).items()}
+    return data
+
+
+@cached_per_section
+def _table_to_dict(table: Section) -> dict[str, Any]:
+    return table.model_dump(mode="json", context=DUMP_PLAINTEXT, exclude_unset=True)
 
 
 def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> LoadedConfigJson:
@@ -245,10 +299,17 @@ def loaded_config_to_dict(loaded: LoadedConfig, config_json: object = None) -> L
     }
 
 
-def loaded_config_from_dict(data: LoadedConfigJson, known: Config | None = None) -> LoadedConfig:
-    """Invert `loaded_config_to_dict`. `known` is the config, if the parser did not resend it."""
+def loaded_config_from_dict(
+    data: LoadedConfigJson, known: Config | None = None, tables: TableCache | None = None
+) -> LoadedConfig:
+    """
+    Invert `loaded_config_to_dict`.
+
+    `known` is the config, if the parser did not resend it. `tables` supplies the unchanged tables.
+    """
+    validate = Config.model_validate if tables is None else tables.validate
     return LoadedConfig(
-        config=known or Config.model_validate(data["config"]),
+        config=known or validate(data["config"]),
         files=tuple(data["files"]),
         digest=data["digest"],
         warnings=tuple(data["warnings"]),
@@ -265,7 +326,9 @@ def _die_with_parent(parser: int) -> None:
         os._exit(1)  # The parser exited before prctl, so no signal will arrive.
 
 
-def _parse_and_exit(request: ParseRequest, response: int, output: int) -> NoReturn:
+def _parse_and_exit(
+    request: ParseRequest, validated: ValidatedFiles | None, response: int, output: int
+) -> NoReturn:
     """Parse in the fork and exit. The response goes to fd `response`, other output to `output`."""
     status = 1
     try:
@@ -279,7 +342,7 @@ def _parse_and_exit(request: ParseRequest, response: int, output: int) -> NoRetu
         os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
         os.dup2(output, STDOUT)
         os.dup2(output, STDERR)
-        data = encode_message(parse(request))
+        data = encode_message(parse(request, validated))
         with open(response, "wb", closefd=False) as file:
             file.write(data)
         status = 0

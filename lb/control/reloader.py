@@ -451,7 +451,8 @@ def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:
         if about is None or about in done or about[0] in outcome.pending:
             lines.append(line)
     reported = set(changes.backend_by_line.values())
-    new = {upstream for upstream, _ in done if f"upstream.{upstream} added" in changes.changed}
+    all_lines = set(changes.changed)
+    new = {upstream for upstream, _ in done if f"upstream.{upstream} added" in all_lines}
     lines += [
         _format_backend_change(each)
         for key, each in done.items()

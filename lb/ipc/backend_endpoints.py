@@ -108,6 +108,8 @@ def explain_endpoint_denial(
     applied = entry.last_applied if entry is not None else None
     declared = applied.declared.get(backend.key) if applied else None
     row = make_backend_row(backend.key, backend, declared)
+    if row.from_file:
+        return NONE_DENIED
     endpoints = endpoints_of(row.address, resolved)
     allowed = allowed_endpoints(row, resolved, admins)
     if allowed == endpoints:

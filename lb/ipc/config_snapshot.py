@@ -4,7 +4,7 @@ Worker config snapshots: everything that a worker needs in order to serve.
 A snapshot is numbered and immutable, and a worker switches to it atomically. It is split into
 parts, so that only changes are sent and each part is quick to decode:
 
-- `config`: a `model.WorkerConfig`. Its long lists are decoded in batches; see `_batched_list`.
+- `config`: a `model.WorkerConfig`. Its long lists are decoded item by item; see `_separated_list`.
 - `upstream/<name>/<k>`: up to 500 backends each.
 - `health`: the results of active health checks.
 - `ejections`, `blocks` and `purges`: present only while they are not empty.
@@ -23,9 +23,9 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from hashlib import blake2b
+from hashlib import sha256
 from operator import is_not
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypedDict
@@ -47,9 +47,12 @@ from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.ipc.worker_config import (
     NO_CERTIFICATES,
     LoadedCertificates,
-    build_config_without_routes,
-    build_routes,
+    build_config_without_tables,
+    build_route,
+    build_upstream,
     plugins_and_pages_by_digest,
+    route_inputs,
+    upstream_inputs,
 )
 from lb.model import (
     HTTPS,
@@ -85,6 +88,7 @@ PLUGIN = "plugin/"  # Plugin source, by digest.
 
 PART_BACKENDS_MAX = 500
 BATCH_ITEMS_MAX = 25  # Routes, upstreams or certificates that a worker decodes in one step.
+ITEM_SEPARATOR = b",\t"  # See `_separated_list`.
 SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
 HealthStatuses = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
@@ -167,6 +171,26 @@ class _EncodedUpstream:
     discovered_tls: bool
 
 
+class _EncodedTables:
+    """The encoded routes or upstreams of the last config, so that only changed ones are encoded again."""
+
+    def __init__(self, encode_one: Callable[..., bytes]) -> None:
+        self._encode_one = encode_one
+        self._known: dict[str, tuple[tuple[Any, ...], bytes]] = {}
+
+    def encode(self, tables: Iterable[tuple[Any, ...]]) -> orjson.Fragment:
+        """Encode a list. Each of `tables` is a table, its name, and the other arguments of `encode_one`."""
+        current = {}
+        for inputs in tables:
+            known = self._known.get(inputs[1])
+            # Equal tables can differ in the order of their keys, which matters in a traffic split.
+            if known is None or known[0][0] is not inputs[0] or known[0] != inputs:
+                known = inputs, self._encode_one(*inputs)
+            current[inputs[1]] = known
+        self._known = current
+        return _separated_list(body for _, body in current.values())
+
+
 class SnapshotBuilder:
     """
     Builds snapshots, and caches the parts of the previous one.
@@ -179,7 +203,10 @@ class SnapshotBuilder:
         self._node = node
         self._via = via
         self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
-        self._routes: tuple[object, object, orjson.Fragment] = (None, None, _batched_list(()))
+        self._routes = _EncodedTables(
+            lambda *inputs: ITEM_SEPARATOR.join(map(orjson.dumps, build_route(*inputs)))
+        )
+        self._policies = _EncodedTables(lambda *inputs: orjson.dumps(build_upstream(*inputs)))
         self._health: tuple[object, bytes] = (None, b"")
         self._ejections: tuple[object, bytes] = (None, b"")
         self._blocks: tuple[object, bytes] = (None, b"")
@@ -228,13 +255,13 @@ class SnapshotBuilder:
         inputs = sources.certificates, count, registry.splits, sources.isolated, sources.control_addresses
         last, body = self._config
         if any(map(is_not, last, (config, *inputs))):
-            if self._routes[0] is not config or self._routes[1] is not registry.splits:
-                self._routes = config, registry.splits, _batched_list(build_routes(config, registry.splits))
-            rest = build_config_without_routes(
+            routes = self._routes.encode(route_inputs(config, registry.splits))
+            upstreams = self._policies.encode(upstream_inputs(config, sources.certificates))
+            rest = build_config_without_tables(
                 config, self._node, self._via, sources.certificates, count, isolated=sources.isolated
             )
             rest = replace(rest, control_addresses=sources.control_addresses)
-            body = _encode_config(rest, self._routes[2])
+            body = _encode_config(rest, routes, upstreams)
             self._config = (config, *inputs), body
         return body
 
@@ -291,27 +318,30 @@ class SnapshotBuilder:
         )
 
 
-def _batched_list(items: Sequence[object]) -> orjson.Fragment:
+def _separated_list(items: Iterable[bytes]) -> orjson.Fragment:
     """
-    Encode a JSON array with newlines around its content, and tabs between batches of its items.
+    Join encoded items into a JSON array with newlines around its content, and tabs between the items.
 
-    orjson writes no whitespace itself, so a worker can find the batches without parsing them.
+    orjson writes no whitespace itself, so a worker can find the items without parsing them.
     """
-    starts = range(0, len(items), BATCH_ITEMS_MAX)
-    batches = [orjson.dumps(items[start : start + BATCH_ITEMS_MAX])[1:-1] for start in starts]
-    return orjson.Fragment(b"[\n%b\n]" % b",\t".join(batches) if batches else b"[]")
+    content = ITEM_SEPARATOR.join(items)
+    return orjson.Fragment(b"[\n%b\n]" % content if content else b"[]")
 
 
-def _encode_config(config: WorkerConfig, routes: orjson.Fragment) -> bytes:
-    """Write the `config` part, with `routes` in place of the routes of `config`."""
+def _encode_config(config: WorkerConfig, routes: orjson.Fragment, upstreams: orjson.Fragment) -> bytes:
+    """Write the `config` part, with `routes` and `upstreams` in place of those of `config`."""
     with_encoded: Callable[..., Any] = replace  # The fields then no longer have their declared types.
     listeners = [
-        with_encoded(each, tls=with_encoded(each.tls, certificates=_batched_list(each.tls.certificates)))
+        with_encoded(
+            each,
+            tls=with_encoded(
+                each.tls, certificates=_separated_list(map(orjson.dumps, each.tls.certificates))
+            ),
+        )
         if each.tls is not None
         else each
         for each in config.listeners
     ]
-    upstreams = _batched_list(config.upstreams)
     return orjson.dumps(with_encoded(config, listeners=listeners, routes=routes, upstreams=upstreams))
 
 
@@ -419,7 +449,7 @@ def unpack(data: bytes) -> ConfigSnapshot:
 
 def digest(body: bytes) -> str:
     """Return a digest for comparing parts."""
-    return blake2b(body, digest_size=12).hexdigest()
+    return sha256(body).hexdigest()[:24]
 
 
 # Reading snapshots, in the worker
@@ -499,7 +529,8 @@ class SnapshotAssembler:
         self._parts: dict[str, Any] = {}
         self._changed: set[str] = set()
         self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
-        self._lists: dict[str, tuple[object, ...]] = {}  # The config's batched lists, by digest.
+        self._lists: dict[bytes, tuple[object, ...]] = {}  # The config's long lists, by their items' digests.
+        self._items: dict[bytes, object] = {}  # The items of those lists, by digest.
 
     @property
     def config(self) -> WorkerConfig:
@@ -530,10 +561,10 @@ class SnapshotAssembler:
         """
         Decode and store the `config` part, and yield after each small step.
 
-        A list that has not changed remains the same object. If the iterator is abandoned, nothing
-        is stored.
+        A list or list item that has not changed remains the same object. If the iterator is
+        abandoned, nothing is stored.
         """
-        pieces = body.split(b"\n")  # Every second piece is the content of a `_batched_list`.
+        pieces = body.split(b"\n")  # Every second piece is the content of a `_separated_list`.
         yield
         data = orjson.loads(b"".join(b"%d" % at if at % 2 else each for at, each in enumerate(pieces)))
         places: list[tuple[dict[str, Any], str, type]] = [
@@ -543,21 +574,31 @@ class SnapshotAssembler:
         places += [
             (each["tls"], "certificates", CertificateRef) for each in data["listeners"] if each.get("tls")
         ]
-        lists = {}
+        lists: dict[bytes, tuple[object, ...]] = {}
+        items: dict[bytes, object] = {}
         for parent, key, kind in places:
             if parent[key] and isinstance(parent[key][0], int):
-                content = pieces[parent[key][0]]
-                found = digest(content)
-                yield
-                items: list[object] = []
-                for batch in () if found in self._lists else content.split(b",\t"):
-                    items += [from_json(kind, each) for each in orjson.loads(b"[%b]" % batch)]
-                    yield
-                parent[key] = lists[found] = self._lists.get(found) or tuple(items)
+                keys = yield from self._decode_items(kind, pieces[parent[key][0]], items)
+                whole = sha256(b"".join(keys)).digest()
+                parent[key] = lists[whole] = self._lists.get(whole) or tuple(items[each] for each in keys)
         config, found = from_json(WorkerConfig, data), digest(body)
         yield
-        self._parts[CONFIG], self.digests[CONFIG], self._lists = config, found, lists
+        self._parts[CONFIG], self.digests[CONFIG] = config, found
+        self._lists, self._items = lists, items
         self._changed.add(CONFIG)
+
+    def _decode_items(
+        self, kind: type, content: bytes, items: dict[bytes, object]
+    ) -> Generator[None, None, list[bytes]]:
+        """Add the items of a list to `items`, decoding only new ones. Return their digests in order."""
+        keys = []
+        for count, text in enumerate(content.split(ITEM_SEPARATOR)):
+            key = sha256(text).digest()
+            keys.append(key)
+            items[key] = self._items.get(key) or from_json(kind, orjson.loads(text))
+            if count % BATCH_ITEMS_MAX == 0:
+                yield
+        return keys
 
     def remove_part(self, name: str) -> None:
         """Remove a part from the next snapshot."""
@@ -569,13 +610,20 @@ class SnapshotAssembler:
         """
         Commit the current parts as snapshot `number`. Raise InternalError if they are incomplete.
         """
-        changed, self._changed = self._changed, set()
+        delta = self.preview(number)
+        self.number, self._changed = number, set()
+        if delta.upstreams is not None:
+            self._upstreams = dict(delta.upstreams)
+        return delta
+
+    def preview(self, number: int) -> SnapshotDelta:
+        """Return what `commit` would, without committing."""
+        changed = self._changed
         if CONFIG not in self._parts or HEALTH not in self._parts:
             raise InternalError(
                 f"internal error: a worker process was told to apply config {number} before it "
                 "had received all of it"
             )
-        self.number = number
         return SnapshotDelta(
             number=number,
             config=self._parts[CONFIG] if CONFIG in changed else None,
@@ -623,5 +671,4 @@ class SnapshotAssembler:
                 continue
             parts.sort(key=lambda part: part.index)
             joined[upstream] = tuple(endpoint for part in parts for endpoint in part.endpoints)
-        self._upstreams = joined
-        return dict(joined)
+        return joined

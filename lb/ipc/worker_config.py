@@ -8,9 +8,9 @@ they come from the registry (see `lb.ipc.config_snapshot`).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, starmap
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 # Replaces the digest of a CA bundle that could not be read. No certificate is then trusted.
 UNREADABLE: Final = "unreadable"
+
+Shares = tuple[tuple[str, float], ...]  # The upstreams of a traffic split, with their fractions.
 
 _SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
 
@@ -69,11 +71,13 @@ def build_worker_config(
     isolated: bool = False,
 ) -> WorkerConfig:
     """Build the workers' config. `splits` holds the traffic splits that were set at runtime."""
-    rest = build_config_without_routes(config, node, via, certificates, instances, isolated=isolated)
-    return replace(rest, routes=build_routes(config, splits or {}))
+    rest = build_config_without_tables(config, node, via, certificates, instances, isolated=isolated)
+    routes = starmap(build_route, route_inputs(config, splits or {}))
+    upstreams = starmap(build_upstream, upstream_inputs(config, certificates))
+    return replace(rest, routes=tuple(chain.from_iterable(routes)), upstreams=tuple(upstreams))
 
 
-def build_config_without_routes(
+def build_config_without_tables(
     config: schema.Config,
     node: str,
     via: str,
@@ -82,13 +86,13 @@ def build_config_without_routes(
     *,
     isolated: bool,
 ) -> WorkerConfig:
-    """Build the workers' config without its routes, which are slow to build and change less often."""
+    """Build the workers' config without its routes and upstreams, of which there may be thousands."""
     return WorkerConfig(
         node=node,
         via=via,
         listeners=tuple(_build_listener(name, each, certificates) for name, each in config.listener.items()),
         routes=(),
-        upstreams=tuple(_build_upstream(name, each, certificates) for name, each in config.upstream.items()),
+        upstreams=(),
         access_log=_to_model(config.access_log),
         plugins=_build_plugin_entries("plugins", config.plugins.use),
         code=tuple(_build_plugin_code(name, each) for name, each in config.plugins.code.items()),
@@ -103,13 +107,22 @@ def build_config_without_routes(
     )
 
 
-def build_routes(config: schema.Config, splits: Mapping[str, Split]) -> tuple[model.Route, ...]:
-    """Build the workers' routes. A route with several paths becomes one per path, with the same name."""
-    return tuple(
-        _apply_split(_build_route(name, each, path, config), splits.get(name), config)
-        for name, each in config.route.items()
-        for path in each.paths()
-    )
+def route_inputs(
+    config: schema.Config, splits: Mapping[str, Split]
+) -> Iterator[tuple[schema.Route, str, model.Files | None, Shares]]:
+    """Yield the arguments of `build_route` for each route, with all that it needs from other tables."""
+    internal = [each.files for each in config.route.values() if each.internal and each.files is not None]
+    for name, route in config.route.items():
+        files = _build_static_files(route, config.node, internal)
+        yield route, name, files, runtime_split_shares(name, splits.get(name), config)
+
+
+def build_route(
+    route: schema.Route, name: str, files: model.Files | None, shares: Shares
+) -> list[model.Route]:
+    """Build the workers' routes for one route of the config: one per path, all with the same name."""
+    built = [_build_route(name, route, path, files) for path in route.paths()]
+    return [replace(each, upstream=None, split=shares) for each in built] if shares else built
 
 
 def acme_cert_paths(config: schema.Config) -> dict[str, tuple[str, str]]:
@@ -197,10 +210,9 @@ def _build_listener_tls(
     )
 
 
-def _build_static_files(route: schema.Route, config: schema.Config) -> model.Files | None:
+def _build_static_files(route: schema.Route, node: schema.Node, internal: list[str]) -> model.Files | None:
     if route.files is None:
         return None
-    node = config.node
     return model.Files(
         route.files,
         (non_hidden_file_name(route.fallback.encode(), "") or "") if route.fallback else "",
@@ -210,28 +222,26 @@ def _build_static_files(route: schema.Route, config: schema.Config) -> model.Fil
         node.public_files,
         node.served_directories.get(route.files, ""),
         tuple(route.allow_dotfiles),
-        () if route.internal else _internal_directories(route.files, config),
+        () if route.internal else _internal_directories(route.files, internal, node.served_directories),
     )
 
 
-def _internal_directories(public: str, config: schema.Config) -> tuple[str, ...]:
+def _internal_directories(public: str, internal: list[str], real: Mapping[str, str]) -> tuple[str, ...]:
     """
-    Return the directories of internal routes, which the route for `public` must not serve.
+    Return the paths of the `internal` directories, which the route for `public` must not serve.
 
     A route that is given a directory inside an internal one publishes that part deliberately.
     """
-    real = config.node.served_directories
     found: set[str] = set()
-    for route in config.route.values():
-        if route.internal and route.files is not None:
-            paths = [each.rstrip("/") + "/" for each in (route.files, real.get(route.files, route.files))]
-            if not f"{real.get(public, public)}/".startswith(paths[1]):
-                found.update(paths)
+    for directory in internal:
+        paths = [each.rstrip("/") + "/" for each in (directory, real.get(directory, directory))]
+        if not f"{real.get(public, public)}/".startswith(paths[1]):
+            found.update(paths)
     return tuple(sorted(found))
 
 
-def _build_route(name: str, route: schema.Route, path: str | None, config: schema.Config) -> model.Route:
-    target, files = route.upstream, _build_static_files(route, config)
+def _build_route(name: str, route: schema.Route, path: str | None, files: model.Files | None) -> model.Route:
+    target = route.upstream
     result: model.Route = _to_model(
         route,
         name=name,
@@ -245,11 +255,6 @@ def _build_route(name: str, route: schema.Route, path: str | None, config: schem
         internal_files=files if route.internal else None,
     )
     return replace(result, respond=model.Respond(404, body="404 Not Found\n")) if route.internal else result
-
-
-def _apply_split(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:
-    shares = runtime_split_shares(route.name, split, config)
-    return replace(route, upstream=None, split=shares) if shares else route
 
 
 def runtime_split_shares(
@@ -272,9 +277,19 @@ def outlier_settings(upstream: schema.Upstream) -> model.Outlier:
     return rule
 
 
-def _build_upstream(name: str, upstream: schema.Upstream, certificates: LoadedCertificates) -> model.Upstream:
+def upstream_inputs(
+    config: schema.Config, certificates: LoadedCertificates
+) -> Iterator[tuple[schema.Upstream, str, str, str]]:
+    """Yield the arguments of `build_upstream` for each upstream."""
+    for name, upstream in config.upstream.items():
+        tls = upstream.tls
+        pair = certificates.pairs.get((tls.cert, tls.key))
+        yield upstream, name, certificates.ca_digest(tls.ca), "" if pair is None else pair.digest
+
+
+def build_upstream(upstream: schema.Upstream, name: str, ca_digest: str, cert_digest: str) -> model.Upstream:
+    """Build the workers' settings of an upstream."""
     tls, buffer = upstream.tls, upstream.buffer
-    pair = certificates.pairs.get((tls.cert, tls.key))
     result: model.Upstream = _to_model(
         upstream,
         name=name,
@@ -284,8 +299,8 @@ def _build_upstream(name: str, upstream: schema.Upstream, certificates: LoadedCe
         tls=model.UpstreamTls(
             verify=tls.verify,
             server_name=tls.server_name,
-            ca=certificates.ca_digest(tls.ca),
-            cert="" if pair is None else pair.digest,
+            ca=ca_digest,
+            cert=cert_digest,
         ),
     )
     return result

@@ -1,8 +1,8 @@
 """
 A worker's active config: the listeners, routes and upstreams of the current snapshot.
 
-`prepare` does the slow work for a new config in small steps, and `install` applies the parts that
-changed. In-flight requests keep the route and plugins that they started with.
+`prepare` and `prepare_new_upstreams` do the slow work for a new config in small steps, and `install`
+applies the parts that changed. In-flight requests keep the route and plugins that they started with.
 """
 
 from __future__ import annotations
@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
 from lb.http.routing import MatchKind, Router
 from lb.http2.grpc import HEALTH_WATCH
+from lb.ipc.config_snapshot import SnapshotDelta
 from lb.model import TCP, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.net.cidr import Networks
 from lb.plugin import Table
@@ -109,6 +111,8 @@ class LiveConfig:
         self._config: WorkerConfig | None = None
         self._tables: PreparedConfig | None = None  # The lookup tables of `_config`.
         self._next_tables: PreparedConfig | None = None  # The result of `prepare`.
+        self._next_upstreams: dict[str, LiveUpstream] = {}  # Filled by `prepare_new_upstreams`.
+        self._next_upstreams_complete = False
         self._tls_revocations = table("tls")
         self._pem_data: dict[str, bytes] = {}
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
@@ -180,6 +184,38 @@ class LiveConfig:
         yield from tables.build(self._tables)
         self._next_tables = tables
 
+    def prepare_new_upstreams(self, change: SnapshotDelta) -> Iterator[None]:
+        """
+        Set up the upstreams that `change` adds, and yield after each. They get no requests yet.
+
+        If the iterator is exhausted, the next `install` must be for the same `change`.
+        """
+        self._next_upstreams, self._next_upstreams_complete = {}, False
+        endpoints = self._endpoints if change.upstreams is None else change.upstreams
+        health = self._health if change.health is None else change.health
+        pem_data = self._pem_data if change.tls_material is None else change.tls_material
+        for policy in change.config.upstreams if change.config is not None else ():
+            name = policy.name
+            # The balancers of plugins are not loaded until `install`.
+            if name not in self.upstreams and policy.balance in POLICIES:
+                upstream = self._next_upstreams[name] = self._create_upstream(name)
+                ejections = None if change.ejections is None else change.ejections.get(name, {})
+                upstream.install(policy, endpoints.get(name, ()), health.get(name, {}), pem_data, ejections)
+                yield None
+        self._next_upstreams_complete = True
+
+    def _take_new_upstreams(self) -> dict[str, LiveUpstream]:
+        """Return the result of `prepare_new_upstreams`, or nothing if it did not finish."""
+        prepared = self._next_upstreams if self._next_upstreams_complete else {}
+        self._next_upstreams, self._next_upstreams_complete = {}, False
+        return prepared
+
+    def _create_upstream(self, name: str) -> LiveUpstream:
+        worker = self._worker
+        return LiveUpstream(
+            name, worker.loop, worker.deadlines, worker.meters, worker.rng, self._workers, self.ejections
+        )
+
     def _take_tables(self, config: WorkerConfig) -> PreparedConfig:
         """Return the lookup tables for `config`, and build them now if it was not prepared."""
         if self._next_tables is None or self._next_tables.config is not config:
@@ -211,6 +247,7 @@ class LiveConfig:
         """
         self._worker.deadlines.wake()
         changed: set[str] = set()
+        prepared = self._take_new_upstreams()
         if pem_data is not None:
             self._pem_data = pem_data
         if health is not None:
@@ -226,13 +263,14 @@ class LiveConfig:
             self._endpoints = upstreams
         if config is not None:
             tables, balancers = self._take_tables(config), self.plugins.balancers
+            self.upstreams.update(prepared)
             self._install_config(tables, sources or {})
             same_balancers = balancers == self.plugins.balancers
             changed.update(tables.changed_upstreams if same_balancers else self.upstreams)
         if self._config is None:
             return
         for policy in self._config.upstreams:
-            if policy.name in changed:
+            if policy.name in changed and policy.name not in prepared:
                 upstream = self.upstreams[policy.name]
                 upstream.balancers = self.plugins.balancers
                 upstream.install(
@@ -266,9 +304,7 @@ class LiveConfig:
             self.removed_upstreams.append(removed)
         worker = self._worker
         for name in names - self.upstreams.keys():
-            self.upstreams[name] = LiveUpstream(
-                name, worker.loop, worker.deadlines, worker.meters, worker.rng, self._workers, self.ejections
-            )
+            self.upstreams[name] = self._create_upstream(name)
         worker.error_pages = {
             (listener.name, status): sources[digest].decode()
             for listener in self._listeners.values()
@@ -510,7 +546,7 @@ class LiveConfig:
         """
         Return the metric label values that are still in use. See `MetricsWriter.set_existing_config_objects`.
         """
-        upstreams = (*self.upstreams.values(), *self.removed_upstreams)
+        upstreams = (*self.upstreams.values(), *self._next_upstreams.values(), *self.removed_upstreams)
         names: set[OwnerKey] = {
             ("backend", each.name, key) for each in upstreams for key in each.backend_keys
         }

@@ -346,6 +346,9 @@ class Worker:
                 case link.RemovePart(name):
                     self._assembly.remove_part(name)
                 case link.CommitSnapshot(number):
+                    # Commit last, because a new controller may abandon these steps.
+                    change = self._assembly.preview(number)
+                    yield from config.prepare_new_upstreams(change)
                     self._install_snapshot(self._assembly.commit(number))
                     config.purges.unknown_before = 0.0
                 case link.AbortRequests(upstream, backend):

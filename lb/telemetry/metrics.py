@@ -581,7 +581,9 @@ def _checksum(text: bytes, slots: int) -> int:
 
 
 def _encode_series_key(name: str, labels: Labels) -> bytes:
-    words = (name, *(word.replace("\0", "\ufffd") for pair in labels for word in pair))
+    words = [name]
+    for label, value in labels:
+        words += (label, value.replace("\0", "\ufffd"))
     return "\0".join(words).encode("utf-8", "replace")
 
 

@@ -79,6 +79,20 @@ def test_upstreams_are_listed_in_config_order(admin_api: AdminHarness) -> None:
     assert plain["revision"] == 2
 
 
+@pytest.mark.parametrize(
+    ("health", "expected"), [(Health.HEALTHY, []), (Health.CHECKING, ["app"]), (Health.UNHEALTHY, ["app"])]
+)
+def test_degraded_upstreams_can_be_listed_alone(
+    admin_api: AdminHarness, health: Health, expected: list[str]
+) -> None:
+    admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)
+    admin_api.set_health("app", "127.0.0.1:9002", health)
+
+    plain = admin_api.get("/v1/upstreams?degraded=true").plain
+
+    assert [each["name"] for each in plain["upstreams"]] == expected
+
+
 def test_upstream_missing_from_the_registry_is_shown_from_the_config(admin_api: AdminHarness) -> None:
     text = admin_api.instance.path.read_text()
     admin_api.instance.path.write_text(text + '\n[upstream.new]\nbackends = ["127.0.0.1:9009"]\n')

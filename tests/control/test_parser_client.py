@@ -291,3 +291,14 @@ async def test_idle_parser_is_stopped_and_replaced_on_demand(
         assert (await parser.parse()).config is first.config
         await async_until(lambda: not is_alive(pid))
         assert (await parser.parse()).config is first.config
+
+
+async def test_parser_of_a_large_config_is_not_stopped(
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "LARGE_CONFIG_TABLES", 3)
+    async with parsing() as parser:
+        for extra, will_stop in (("[upstream.b]\n[upstream.c]\n", False), ("[upstream.b]\n", True)):
+            workdir.write(SMALLEST + extra)
+            await parser.parse()
+            assert (parser._idle_timer is not None) == will_stop

@@ -1,0 +1,182 @@
+"""A reload reuses what has not changed, and gives the same result and errors as a load from scratch."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from lb.admin.peer_calls import config_hash
+from lb.config.diff import diff
+from lb.config.load import LoadCache
+from lb.config.schema import Config
+from lb.config.table_cache import TableCache, fingerprint
+from lb.control.parser_process import (
+    ConfigInvalid,
+    ParseRequest,
+    config_to_dict,
+    loaded_config_from_dict,
+    parse,
+    validate_with_cache,
+)
+from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
+from lb.ipc.message import encode_message
+from lb.ipc.worker_config import build_worker_config
+from lb.registry import Registry
+
+MAIN = 'include = "conf.d/*.toml"\n[listener.web]\naddress = "127.0.0.1:8080"\nupstream = "app"\n'
+APP = '[upstream.app]\nbackends = "10.0.0.1:80"\n[upstream.other]\nbackends = "10.0.0.2:80"\n'
+MAIN_VERSIONS = [
+    MAIN + APP,
+    MAIN + APP + '[upstream_defaults]\ntimeouts.connect = "7s"\n',
+    MAIN + APP + '[upstream_defaults]\nbalance = "hash"\n',
+    MAIN + APP + '[upstream_defaults]\ndrain.soft = "1h"\n',
+    MAIN + APP.replace("other", "renamed"),
+    MAIN + 'protocol = "tcp"\n' + APP,
+    "route = 1\n" + MAIN + APP,
+    "[broken",
+]
+# `NAME` is replaced by the name of the file. Many of these depend on another file to be valid.
+INCLUDED_VERSIONS = [
+    "",
+    '[upstream.NAME]\nbackends = [{ address = "10.0.1.1:80", weight = 1 }]\n',
+    '[upstream.NAME]\nbackends = [{ address = "10.0.1.1:80", weight = true }]\n',
+    '[upstream.NAME]\nbackends = "10.0.1.1:80"\nhash_key = "path"\n',
+    '[upstream.NAME]\nbackends = "10.0.1.1:80"\ndrain.force = "10m"\n',
+    '[upstream.NAME]\nbackends = "10.0.1.1:80"\nhealth.path = "/?token=one"\n',
+    '[upstream.NAME]\nbackends = "10.0.1.1:80"\nhealth.path = "/?token=two"\n',
+    '[upstream.NAME]\nbackends = "${UNSET_BACKEND:-10.0.1.2:80}"\n',
+    '[upstream.NAME]\nbackends = "\\u0024{UNSET_BACKEND}"\n',
+    "[upstream.NAME]\nslow_start = 1979-05-27\n",
+    '[upstream.app]\nbackends = "10.0.1.1:80"\n',
+    '[route.NAME]\npath = "/same"\nupstream = "app"\n',
+    '[route.NAME]\npath = ["/NAME", "/NAME2"]\nupstream = "a"\n',
+    '[route.NAME]\npath = "/NAME"\nupstream = { app = "50%", other = "50%" }\n',
+    '[route.NAME]\npath = "/NAME"\nupstream = { other = "50%", app = "50%" }\n',
+    '[route.NAME]\npath = "/NAME"\nupstream = "app"\nplugins = "compress"\n',
+    '[route.NAME]\npath = "/NAME"\nupstream = "app"\nplugins = { use = "compress", level = "x" }\n',
+    '[route.NAME]\npath = "/NAME"\nfiles = "www"\n',
+    '[route.NAME]\npath = "/NAME"\nfiles = "www/private"\ninternal = true\n',
+    "[route.NAME",
+]
+INCLUDED = ["conf.d/a.toml", "conf.d/b.toml", "conf.d/c.toml"]
+Edit = tuple[str, str | None]  # A file and its new content, or None to delete it.
+EDITS: st.SearchStrategy[Edit] = st.one_of(
+    st.tuples(st.just("lb.toml"), st.sampled_from(MAIN_VERSIONS)),
+    *(st.tuples(st.just(name), st.sampled_from([None, *INCLUDED_VERSIONS])) for name in INCLUDED),
+)
+
+
+class Instance:
+    """The parser, the controller and a worker, each with what it keeps between reloads."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.request = ParseRequest(str(directory / "lb.toml"))
+        self.parser_cache = LoadCache()
+        self.tables = TableCache()
+        self.builder = SnapshotBuilder("n", "lb-0")
+        self.worker = SnapshotAssembler()
+        self.config = Config()
+        (directory / "conf.d").mkdir()
+        (directory / "www/private").mkdir(parents=True)
+        self.edit("lb.toml", MAIN_VERSIONS[0])
+
+    def edit(self, name: str, text: str | None) -> None:
+        path = self.directory / name
+        if text is None:
+            path.unlink(missing_ok=True)
+        else:
+            path.write_text(text.replace("NAME", path.stem))
+
+    def reload(self) -> bytes:
+        """Return the parser's response, and apply the config if it is valid."""
+        result = parse(self.request, validate_with_cache(self.request, self.parser_cache))
+        response = encode_message(result)
+        if not isinstance(result, ConfigInvalid):
+            self.config = loaded_config_from_dict(json.loads(response)["loaded"], None, self.tables).config
+            snapshot = self.builder.build(SnapshotInputs(self.config, Registry("id")), self.worker.number + 1)
+            self.worker.load(snapshot)
+        return response
+
+
+def edits_of(name: str, *versions: int) -> list[Edit]:
+    return [(f"conf.d/{name}.toml", INCLUDED_VERSIONS[each]) for each in versions]
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.lists(EDITS, min_size=2, max_size=6))
+@example(edits_of("a", *range(len(INCLUDED_VERSIONS))))
+@example([*edits_of("a", 4), *(("lb.toml", each) for each in MAIN_VERSIONS)])
+@example([("lb.toml", MAIN_VERSIONS[2]), *edits_of("a", 3), ("lb.toml", MAIN_VERSIONS[0])])
+@example([*edits_of("a", 17), *edits_of("b", 18, 11), *edits_of("c", 11, 13), ("lb.toml", MAIN_VERSIONS[4])])
+def test_every_step_of_a_reload_equals_a_load_from_scratch(edits: list[Edit]) -> None:
+    with TemporaryDirectory() as directory:
+        instance, previous_plain = Instance(Path(directory)), Config()
+        for edit in [("conf.d/a.toml", None), *edits]:
+            instance.edit(*edit)
+            previous, result = instance.config, parse(instance.request)
+
+            assert instance.reload() == encode_message(result)
+            if isinstance(result, ConfigInvalid):
+                continue
+            plain = Config.model_validate(result.loaded["config"])
+            assert fingerprint(config_to_dict(instance.config)) == fingerprint(config_to_dict(plain))
+            assert diff(previous, instance.config) == diff(previous_plain, plain)
+            assert config_hash(instance.config, directory) == config_hash(plain, directory)
+            assert instance.worker.config == build_worker_config(plain, "n", "lb-0")
+            previous_plain = plain
+
+
+def test_only_the_changed_file_is_parsed_and_other_tables_remain_the_same_objects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    instance = Instance(tmp_path)
+    text = '[upstream.NAME]\nbackends = "10.0.1.1:80"\n[route.NAME]\npath = "/NAME"\nupstream = "NAME"\n'
+    for name in INCLUDED:
+        instance.edit(name, text)
+    instance.reload()
+    before, worker_before = instance.config, instance.worker.config
+    parsed: list[str] = []
+    loads = tomllib.loads
+
+    def record(source: str) -> dict[str, Any]:
+        parsed.append(source)
+        return loads(source)
+
+    def replaced(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
+        return [name for name in new if new[name] is not old[name]]
+
+    monkeypatch.setattr(tomllib, "loads", record)
+    instance.edit("conf.d/b.toml", text + 'timeout = "1s"\n')
+    instance.reload()
+
+    assert len(parsed) == 1
+    assert replaced(before.route, instance.config.route) == ["b"]
+    assert replaced(before.upstream, instance.config.upstream) == []
+    old, new = ({each.name: each for each in one.routes} for one in (worker_before, instance.worker.config))
+    assert replaced(old, new) == ["b"]
+    assert instance.worker.config.upstreams is worker_before.upstreams
+
+
+def test_deleted_files_are_forgotten(tmp_path: Path) -> None:
+    instance = Instance(tmp_path)
+    for text in ("", None):
+        instance.edit("conf.d/a.toml", text)
+        instance.reload()
+
+    assert list(instance.parser_cache.files) == [str(tmp_path / "lb.toml")]
+
+
+def test_password_in_a_table_is_neither_in_the_diff_nor_in_the_hash() -> None:
+    old, new = (Config.model_validate(tomllib.loads(INCLUDED_VERSIONS[each])) for each in (5, 6))
+
+    assert diff(old, new).changed == ['upstream.NAME.health.path "/?token=***" -> "/?token=***"']
+    assert config_hash(old) == config_hash(new)

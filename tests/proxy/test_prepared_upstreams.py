@@ -1,0 +1,90 @@
+"""A worker sets up new upstreams in small steps, with the same result as in one piece."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
+
+import pytest
+
+from lb.ipc.config_snapshot import SnapshotDelta
+from lb.ipc.shared_table import SharedTableMemory
+from lb.ipc.shared_table import create_table_memory as create_tables
+from lb.model import AccessLog, Endpoint, Health, Upstream, WorkerConfig
+from lb.proxy.live_config import LiveConfig
+from lb.proxy.server import ProxyServer
+from lb.telemetry.metrics import MetricsWriter
+
+COUNT = 6
+
+
+@contextmanager
+def live_config() -> Iterator[LiveConfig]:
+    fd = create_tables(64)
+    tables = SharedTableMemory(fd)
+    os.close(fd)
+    with mmap.mmap(-1, 1 << 20) as memory:
+        meters = MetricsWriter(memory)
+        server = ProxyServer(asyncio.get_running_loop(), 0, 1, meters, random.Random(1), tables.table)
+        try:
+            yield server.config
+        finally:
+            server.close()
+            meters.close()
+
+
+def snapshot(count: int, port: int) -> SnapshotDelta:
+    """Return a snapshot in which every upstream has one healthy and one unhealthy backend."""
+    names = [f"u{number}" for number in range(count)]
+    healthy, unhealthy = f"10.0.0.1:{port}", f"10.0.0.2:{port}"
+    policies = tuple(Upstream(name, checked=True, slow_start=5.0) for name in names)
+    return SnapshotDelta(
+        1,
+        WorkerConfig("n", "lb-0", (), (), policies, access_log=AccessLog(output="off")),
+        dict.fromkeys(names, (Endpoint(healthy, healthy), Endpoint(unhealthy, unhealthy))),
+        {name: {healthy: Health.HEALTHY, unhealthy: Health.UNHEALTHY} for name in names},
+    )
+
+
+def install(config: LiveConfig, change: SnapshotDelta) -> None:
+    config.install(change.config, change.upstreams, change.health)
+
+
+def state(config: LiveConfig) -> dict[str, object]:
+    return {
+        name: (each.policy, each.health_by_id(), each.usable_backend_keys())
+        for name, each in config.upstreams.items()
+    }
+
+
+@pytest.mark.parametrize("steps", [0, 1, COUNT - 2, None])
+async def test_finished_or_abandoned_preparation_gives_the_same_upstreams(steps: int | None) -> None:
+    final = snapshot(COUNT, 81)
+    with live_config() as stepwise, live_config() as plain:
+        for config in (stepwise, plain):
+            install(config, snapshot(2, 80))
+        before = state(stepwise)
+
+        list(islice(stepwise.prepare_new_upstreams(final if steps is None else snapshot(COUNT, 82)), steps))
+        assert state(stepwise) == before
+        for config in (stepwise, plain):
+            install(config, final)
+
+        assert state(stepwise) == state(plain)
+        assert stepwise.upstreams["u5"].usable_backend_keys() == ("10.0.0.1:81",)
+
+
+async def test_switch_does_not_set_up_prepared_upstreams_again() -> None:
+    change = snapshot(COUNT, 80)
+    with live_config() as config:
+        assert len(list(config.prepare_new_upstreams(change))) == COUNT
+        prepared = {name: each.balancer for name, each in config._next_upstreams.items()}
+
+        install(config, change)
+
+        assert all(config.upstreams[f"u{each}"].balancer is prepared[f"u{each}"] for each in range(COUNT))
