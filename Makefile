@@ -92,6 +92,7 @@ soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load an
 	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long --numprocesses 3 --dist loadfile
 	PYTHONPATH=tests $(BIN)/python -m soak.cluster --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.drills --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
+	PYTHONPATH=tests $(BIN)/python -m soak.memory
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) -s tests/chaos
 	RELOADS=1000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/e2e/test_faults_processes.py -k many_reloads
 	PYTHONPATH=tests $(BIN)/python -m soak.servers --seed $(or $(SEED),7)

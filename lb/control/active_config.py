@@ -22,6 +22,7 @@ from lb.config.load import LoadedConfig
 from lb.control.parser_process import config_to_dict, loaded_config_from_dict, loaded_config_to_dict
 from lb.ipc import channel
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotFormatError, unpack
+from lb.support.json_bytes import dumps_to_keep
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +72,7 @@ class ActiveConfig:
     @cached_property
     def config_json(self) -> orjson.Fragment:
         """The config serialised as JSON."""
-        return orjson.Fragment(orjson.dumps(config_to_dict(self.loaded.config)))
+        return orjson.Fragment(dumps_to_keep(config_to_dict(self.loaded.config)))
 
     @cached_property
     def part(self) -> bytes:
@@ -83,7 +84,7 @@ class ActiveConfig:
             "since": self.since,
             "rolled_back_digest": self.rolled_back_digest,
         }
-        return orjson.dumps(data)
+        return dumps_to_keep(data)
 
     @cached_property
     def hash(self) -> str:

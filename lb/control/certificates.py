@@ -46,6 +46,7 @@ from lb.model import CertificateRef
 from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.log_throttle import LogThrottle
 from lb.support.path_watcher import PathWatcher
 from lb.support.safe_open import ProtectedFiles
@@ -430,7 +431,7 @@ class CertificateStore:
                 )
             else:
                 data.append(_SavedEntry(key, value.digest, pem))
-        return orjson.dumps(data)
+        return dumps_to_keep(data)
 
     def status(self) -> list[api.Certificate]:
         """

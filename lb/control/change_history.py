@@ -42,6 +42,7 @@ from lb.registry import (
 from lb.registry.describe import summarize_changes
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.json_types import JsonDict
 
 log = logging.getLogger(__name__)
@@ -143,7 +144,7 @@ class ChangeHistory:
         }
         if touched:
             record["touched"] = touched
-        line = orjson.dumps(record, option=orjson.OPT_APPEND_NEWLINE)
+        line = dumps_to_keep(record, option=orjson.OPT_APPEND_NEWLINE)
         self._buffer_line_and_trim(at, line)
         self._unwritten.append(line)
 

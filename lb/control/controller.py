@@ -72,7 +72,9 @@ from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.registry.describe import summarize_changes
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.linux import malloc_trim
+from lb.support.reclaim import reclaim_periodically
 from lb.support.tasks import RestartingTasks
 from lb.support.typed_json import from_json
 from lb.support.wall_clock import wall_time
@@ -146,6 +148,7 @@ class Controller:
         begin = self._restarting.start
         begin(self._certificates.run)
         begin(self._tickets.run)
+        begin(reclaim_periodically)
         begin(
             lambda: poll_for_stable_change(
                 lambda: self._cluster.connected_instances, self._publisher.schedule_publish
@@ -483,10 +486,10 @@ class Controller:
     def _controller_state_parts(self) -> dict[str, bytes]:
         return {
             PART: self._active.part,
-            CHECKS_PART: orjson.dumps(self._prober.to_dict()),
-            DNS_PART: orjson.dumps(self._resolver.to_dict()),
-            OUTLIERS_PART: orjson.dumps(self._ejections.save()),
-            FORCED_PART: orjson.dumps(self._overrides.to_dict()),
+            CHECKS_PART: dumps_to_keep(self._prober.to_dict()),
+            DNS_PART: dumps_to_keep(self._resolver.to_dict()),
+            OUTLIERS_PART: dumps_to_keep(self._ejections.save()),
+            FORCED_PART: dumps_to_keep(self._overrides.to_dict()),
             renewal.PART: self._acme.serialize(),
             certificates.PART: self._certificates.serialize(),
         }

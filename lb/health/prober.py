@@ -358,7 +358,8 @@ class Prober:
         watch.task.add_done_callback(lambda task: self._on_task_done(watch, task))
 
     def _stop_probing(self, watch: _ProbeState) -> None:
-        task = watch.task
+        # The task's traceback refers to `watch`, so keeping the task would form a reference cycle.
+        task, watch.task = watch.task, None
         assert task is not None
         self._cancelled.add(task)
         task.add_done_callback(self._cancelled.discard)

@@ -47,7 +47,11 @@ class StallAwareTimeout:
         assert timer is not None, "internal error: the time limit was never started"
         timer.cancel()
         self.spent = self._steps * self._step + min(self._step_elapsed(), self._step)
-        await self._timeout.__aexit__(kind, error, traceback)
+        # The timeout refers to its task. If that is cancelled later, its traceback refers to this object.
+        try:
+            await self._timeout.__aexit__(kind, error, traceback)
+        finally:
+            del self._timeout
 
     def _begin_step(self) -> None:
         self._step_start = self._loop.time()

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterator, Mapping
-from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.model import HTTPS, State, endpoint_id
 from lb.support.host_port import split_host_port
+from lb.support.reclaim import shrinking_cache
 
 if TYPE_CHECKING:
     from lb.config import schema
@@ -51,7 +51,7 @@ def is_service_address(address: str) -> bool:
     return address.startswith((SRV, KUBERNETES))
 
 
-@lru_cache(maxsize=ADDRESS_CACHE_SIZE)
+@shrinking_cache(ADDRESS_CACHE_SIZE)
 def needs_resolving(address: str) -> bool:
     """Whether a backend's address must be resolved before connecting."""
     if is_service_address(address):
@@ -121,7 +121,7 @@ def explain_endpoint_denial(
     return EndpointDenial(f"not used: {one} is {reason}", all=not allowed)
 
 
-@lru_cache(maxsize=ADDRESS_CACHE_SIZE)
+@shrinking_cache(ADDRESS_CACHE_SIZE)
 def backend_hostname(address: str) -> str:
     """Return the host name of a backend's endpoints, or "" for a literal address."""
     if not needs_resolving(address):

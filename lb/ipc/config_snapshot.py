@@ -65,6 +65,7 @@ from lb.model import (
     Upstream,
     WorkerConfig,
 )
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:
@@ -233,7 +234,7 @@ class SnapshotBuilder:
         if self._purges.body:
             parts[PURGES] = self._purges.body
         if sources.tickets is not None:
-            parts[TICKETS] = orjson.dumps(sources.tickets)
+            parts[TICKETS] = dumps_to_keep(sources.tickets)
         parts.update(sources.certificates.parts)
         parts.update(self._plugin_parts(sources.config))
         if extra:
@@ -268,21 +269,21 @@ class SnapshotBuilder:
     def _health_part(self, statuses: HealthStatuses) -> bytes:
         last, body = self._health
         if last is not statuses:
-            body = orjson.dumps(statuses)
+            body = dumps_to_keep(statuses)
             self._health = (statuses, body)
         return body
 
     def _ejections_part(self, ejections: Ejected) -> bytes:
         last, body = self._ejections
         if last is not ejections:
-            body = orjson.dumps(ejections)
+            body = dumps_to_keep(ejections)
             self._ejections = (ejections, body)
         return body
 
     def _blocks_part(self, blocks: Mapping[str, Block]) -> bytes:
         last, body = self._blocks
         if last is not blocks:
-            body = orjson.dumps({client: block.until for client, block in blocks.items()})
+            body = dumps_to_keep({client: block.until for client, block in blocks.items()})
             self._blocks = (blocks, body)
         return body
 
@@ -342,7 +343,7 @@ def _encode_config(config: WorkerConfig, routes: orjson.Fragment, upstreams: orj
         else each
         for each in config.listeners
     ]
-    return orjson.dumps(with_encoded(config, listeners=listeners, routes=routes, upstreams=upstreams))
+    return dumps_to_keep(with_encoded(config, listeners=listeners, routes=routes, upstreams=upstreams))
 
 
 def _dns_results(names: Iterable[str], sources: SnapshotInputs) -> tuple[object, ...]:
@@ -389,7 +390,7 @@ def _encode_upstream(
             for address in each or ("",):
                 weight = endpoint_weight(row.weight, total / shares.get(address, 1.0), scale)
                 endpoints.append((row.key, address, weight, row.state, row.backup, *host))
-        parts[part] = orjson.dumps(_UpstreamPartJson(upstream=name, index=index, endpoints=endpoints))
+        parts[part] = dumps_to_keep(_UpstreamPartJson(upstream=name, index=index, endpoints=endpoints))
     return parts
 
 

@@ -9,13 +9,13 @@ operator and are not restricted.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final
 
 from lb.model import HTTPS
 from lb.net.ip import parse_client_ip
 from lb.support.host_port import split_host_port
+from lb.support.reclaim import shrinking_cache
 
 Ip = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
@@ -62,7 +62,7 @@ def endpoint_ip(endpoint: str) -> Ip | None:
     return parse_client_ip(split_host_port(endpoint.removeprefix(HTTPS))[0])
 
 
-@lru_cache(maxsize=CACHE_SIZE)
+@shrinking_cache(CACHE_SIZE)
 def is_endpoint_allowed(endpoint: str, networks: tuple[str, ...]) -> bool:
     """
     Whether an endpoint is in one of `networks`, or outside of `RESTRICTED_NETWORKS` if that is

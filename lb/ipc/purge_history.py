@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from lb.model import PURGES_MAX
+from lb.support.json_bytes import dumps_to_keep
 
 if TYPE_CHECKING:
     from lb.registry import Purge
@@ -79,4 +80,4 @@ class PurgeHistory:
 
     def _encode(self) -> None:
         rows = [(at, origin, *scope) for (origin, scope), at in self._times.items()]
-        self.body = orjson.dumps(sorted(rows, key=lambda row: row[0])) if rows else b""
+        self.body = dumps_to_keep(sorted(rows, key=lambda row: row[0])) if rows else b""

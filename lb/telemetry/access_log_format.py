@@ -30,6 +30,7 @@ import orjson
 from lb.errors import OperatorError
 from lb.model import AccessLog
 from lb.support.charset import charset, consists_of
+from lb.support.json_bytes import dumps_to_keep
 from lb.telemetry.fast_json_log import (
     REDACTED,
     SAFE_BYTES,
@@ -141,7 +142,7 @@ class JsonFormat:
             entry["closed_by"] = record.closed_by
         if entry["query"] and self._redaction.query:
             entry["query"] = REDACTED.decode()
-        return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
+        return dumps_to_keep(entry, option=orjson.OPT_APPEND_NEWLINE)
 
 
 class TemplateFormat:

@@ -19,6 +19,7 @@ from typing import TypedDict
 import orjson
 
 from lb.errors import OperatorError
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.sanitize import sanitize
 from lb.telemetry.line_writer import LineWriter
 
@@ -172,7 +173,7 @@ class DaemonLogHandler(logging.Handler):
                 entry[name] = sanitize(value) if isinstance(value, str) else value
         if traceback:
             entry["traceback"] = "\n".join(map(sanitize, traceback.splitlines()))
-        return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
+        return dumps_to_keep(entry, option=orjson.OPT_APPEND_NEWLINE)
 
 
 def start(process: str) -> DaemonLogHandler:

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
 from itertools import accumulate
 from typing import Final, NamedTuple
 
+from lb.support.reclaim import shrinking_cache
 from lb.telemetry.metric_names import FAMILIES, MetricType
 from lb.telemetry.metrics import BOUNDS, SUM, Labels, MetricsSnapshot, Values
 
@@ -83,7 +83,7 @@ def make_family(name: str, samples: Iterable[tuple[Mapping[str, str] | str, floa
     return RenderedFamily(name, found.kind.value, found.help, rendered)
 
 
-@lru_cache(maxsize=LABEL_CACHE_SIZE)
+@shrinking_cache(LABEL_CACHE_SIZE)
 def format_labels(labels: Labels) -> str:
     """Return the sorted and escaped labels, as they appear between the braces."""
     return ",".join([f'{name}="{value.translate(_ESCAPES)}"' for name, value in sorted(labels)])

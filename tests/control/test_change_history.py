@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import tracemalloc
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,7 @@ class RegistryWithHistory:
 
     def __init__(self, workdir: Path) -> None:
         self.now = AT
+        self.workdir = workdir
         self.registry = Registry(id="g", upstreams={"app": UpstreamEntry(0, {})})
         self.history = ChangeHistory(workdir, self.registry, lambda: self.now)
 
@@ -258,3 +260,16 @@ def test_changes_in_instance_state_are_recorded() -> None:
 
 def replace_in(picture: InstanceStateSample, **more: Any) -> InstanceStateSample:
     return picture._replace(**more)
+
+
+def test_history_takes_little_more_memory_than_its_size_limit_counts(group: RegistryWithHistory) -> None:
+    tracemalloc.start()
+    try:
+        for number in range(200):
+            group.history.record("reload", f"reloaded: route.r{number} added", OPS)
+        allocated = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+
+    group.history.flush()
+    assert allocated < 3 * (group.workdir / CHANGES_FILE).stat().st_size

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import ssl
 import time
@@ -25,6 +26,8 @@ from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates
 from lb.model import Health
 from lb.registry import Actor, BackendEntry, ChangeStamp, Registry, UpstreamEntry
+from lb.support.gc_control import gc_paused
+from waiting import async_until
 
 GOOD = ProbeResult(True, "status 200")
 BAD = ProbeResult(False, "connection refused")
@@ -584,3 +587,16 @@ async def test_an_endpoint_is_starting_until_it_has_been_healthy_in_service() ->
         after.prober.update([replace(subject(path="/changed"), in_service=False)])
         after.prober.update([subject(path="/changed")])
         assert after.state() is Health.STARTING
+
+
+async def test_removed_target_is_freed_without_the_garbage_collector() -> None:
+    def count_targets() -> int:
+        return sum(isinstance(each, ProbeTarget) and each.upstream == "gone" for each in gc.get_objects(0))
+
+    with gc_paused():
+        async with scene_of() as rig:
+            rig.prober.update([subject(upstream="gone", interval="1h")])
+            await rig.until(lambda: rig.state(upstream="gone") is Health.HEALTHY)
+            assert count_targets() == 1
+            rig.prober.update([])
+            await async_until(lambda: count_targets() == 0)

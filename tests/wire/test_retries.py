@@ -363,5 +363,5 @@ def test_on_finish_reports_every_attempt() -> None:
     first, second = end.tries
     assert (first.backend, first.outcome) == ("a", "backend_reset")
     assert (second.backend, second.outcome) == ("b", "ok")
-    assert 0 <= first.began <= first.began + first.seconds <= second.began
-    assert second.began + second.seconds <= end.seconds
+    assert 0 <= first.started_after <= first.started_after + first.seconds <= second.started_after
+    assert second.started_after + second.seconds <= end.seconds

@@ -61,6 +61,7 @@ from lb.registry.locks import acme_lock_name
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.aligned_timers import sleep_aligned
+from lb.support.json_bytes import dumps_to_keep
 from lb.support.typed_json import from_json
 
 log = logging.getLogger(__name__)
@@ -253,7 +254,7 @@ class AcmeManager:
     def serialize(self) -> bytes:
         """Serialise the failures, so that a restarted controller continues the backoff."""
         failures = self._failures.items()
-        return orjson.dumps({name: one for name, one in failures if not one.transient})
+        return dumps_to_keep({name: one for name, one in failures if not one.transient})
 
     def restore(self, part: bytes) -> None:
         """Restore the failures saved by `serialize`."""
