@@ -23,6 +23,8 @@ ENABLE_TLS_HINT: Final = "prefix its address with https://, or set the upstream'
 PURGES_MAX: Final = 1_000  # Purges retained. Responses cached before the oldest are invalid.
 TICKET_LIFETIME_S: Final = 7200.0  # OpenSSL's lifetime of a TLS session ticket, in seconds.
 TCP: Final = "tcp"  # The `protocol` of a listener that relays connections without parsing them.
+DENIED: Final = "denied"  # The `refusal` of the route for a site's `deny`.
+NO_ROUTE: Final = "no_route"  # The `refusal` of a site's route that has no destination.
 AGENT_LABEL: Final = "agent"  # The backend label that names the agent which registered it.
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
 _HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
@@ -139,6 +141,7 @@ class ListenerTls:
 
     Attributes:
         certificates: The first one is the default if no SNI name matches.
+        has_default: If false, there is no default, and the handshake fails for an unknown name.
         tls_min: The minimum TLS version, `1.2` or `1.3`.
         client_auth: `none`, `request` or `require`.
         client_ca: The digest of the CA bundle for client certificates, or "".
@@ -150,6 +153,7 @@ class ListenerTls:
     client_auth: str = "none"
     client_ca: str = ""
     pass_client_cert: bool = True
+    has_default: bool = True
 
     @property
     def sets_client_cert(self) -> bool:
@@ -319,6 +323,13 @@ class Route:
         x_accel_redirect: The names of the internal routes to which backends may redirect.
         passthrough: Relay whole TLS connections, selected by SNI, without decrypting them.
         allow: The networks that may use a route for TCP connections. Empty means all.
+        site: The name of the site that the route belongs to, or "".
+        inherits_destination: The destination is the site's, so `files` looks up the full path.
+        refusal: `DENIED` or `NO_ROUTE` if `respond` stands for an error that Accord generates, with this
+            outcome. A `DENIED` route takes precedence over all other routes of its hosts.
+        error_pages: Pairs of a status and the digest of a page, which override the listener's.
+        replace_errors: Overrides the listener's setting, unless it is None.
+        requires_client_cert: Requests without a verified client certificate get a 403 response.
     """
 
     name: str
@@ -344,6 +355,17 @@ class Route:
     access_log: bool = True
     passthrough: bool = False
     allow: tuple[str, ...] = ()
+    site: str = ""
+    inherits_destination: bool = False
+    refusal: str = ""
+    error_pages: tuple[tuple[int, str], ...] = ()
+    replace_errors: tuple[int, ...] | None = None
+    requires_client_cert: bool = False
+
+    @property
+    def mount_path(self) -> str | None:
+        """The path pattern that corresponds to the top of the directory in `files`."""
+        return None if self.inherits_destination else self.path
 
     def value_patterns(self) -> list[tuple[str, str]]:
         """Return the patterns for headers (by name), `cookie:NAME` and `query:NAME`."""

@@ -40,6 +40,7 @@ LONG_FILES: dict[str, str] = {
 }
 LONG_FUNCTIONS: dict[str, str] = {}
 MANY_BOOLS: dict[str, str] = {
+    "lb/model.py Route": "independent config settings",
     "lb/model.py Upstream": "independent config settings",
     "lb/proxy/backends/http1.py BackendConnection": "defined with its Phase enum",
     "lb/http/message.py RequestFields": "facts read off one head, each of them final",

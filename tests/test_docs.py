@@ -59,7 +59,7 @@ def test_example_configs_are_valid_as_written(page: Path, named_there: Path) -> 
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"
-            example.write_text(text if "[listener." in text else text + SITE)
+            example.write_text(text if "[listener." in text or "[site." in text else text + SITE)
             load(str(example), {"DEPLOY_TOKEN": "d" * 32})
             SCHEMA.validate(tomllib.loads(text))
 

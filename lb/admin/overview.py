@@ -48,7 +48,7 @@ from lb.cluster.transport.rpc import Call
 from lb.config.schema import Config, Route
 from lb.config.value_types import Percentage
 from lb.http.value_patterns import redact_pattern_if_secret
-from lb.ipc.worker_config import runtime_split_shares
+from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
 from lb.model import TCP
 from lb.registry import BackendEntry, Split, UpstreamEntry
 from lb.telemetry.metrics import MetricsSnapshot
@@ -424,7 +424,9 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
         route = known.get(name)
         labels = {"route": name} | ({} if name else {"upstream": upstream})
         to = route.upstream_names() if route is not None else [upstream] if upstream else []
-        split = None if route is None else _active_split(config, name, splits.get(name))
+        split = (
+            None if route is None else _active_split(config, name, find_runtime_split(name, route, splits))
+        )
         yield {
             "name": name,
             "to": to if split is None else list(split["shares"]),

@@ -10,29 +10,27 @@ from __future__ import annotations
 import json
 import os
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ec import (
-    SECP256R1,
     EllipticCurvePrivateKey,
-    generate_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from lb.cli.options import output_option
 from lb.cli.output import echo, echo_err, print_json, wants_json
 from lb.errors import ExistsError, OperatorError, UsageError
+from lb.net.x509_builder import cert_to_pem, generate_key, key_to_pem, key_usage, new_cert_builder
 from lb.storage.atomic_file import FILE_MODE, write_atomically
 
 MEMBER_NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # The config's syntax for member names.
 CA_NAME = "cluster-ca"
 CA_DAYS = 3650
 MEMBER_DAYS = 825
-CLOCK_SKEW = timedelta(hours=1)  # Backdate certificates to allow for clock skew.
 WORLD_READABLE = 0o644
 PRIVATE_DIR_MODE = 0o700
 
@@ -188,49 +186,3 @@ def _build_member_cert(
         .add_extension(issuer_key_id, critical=False)
     )
     return builder.sign(ca_key, hashes.SHA256())
-
-
-def new_cert_builder(days: int, not_after: datetime | None = None) -> x509.CertificateBuilder:
-    """
-    Return a builder for a certificate that expires in `days`, or at `not_after` if that is earlier.
-    """
-    now = datetime.now(UTC)
-    end = now + timedelta(days=days)
-    return (
-        x509.CertificateBuilder()
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SKEW)
-        .not_valid_after(end if not_after is None else min(end, not_after))
-    )
-
-
-def key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
-    """Return the key usage extension for a CA or for a leaf certificate."""
-    return x509.KeyUsage(
-        digital_signature=not signs_certificates,
-        key_cert_sign=signs_certificates,
-        crl_sign=signs_certificates,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        encipher_only=False,
-        decipher_only=False,
-    )
-
-
-def generate_key() -> EllipticCurvePrivateKey:
-    """Generate a P-256 private key."""
-    return generate_private_key(SECP256R1())
-
-
-def key_to_pem(key: EllipticCurvePrivateKey) -> bytes:
-    """Encode a private key as unencrypted PKCS #8 PEM."""
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-
-
-def cert_to_pem(certificate: x509.Certificate) -> bytes:
-    """Encode a certificate as PEM."""
-    return certificate.public_bytes(serialization.Encoding.PEM)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lb.cli.output import echo_err
+from lb.config.acme import needs_self_signed_cert
 from lb.config.addresses import BadAddressError, is_host_name, parse_listen_address
 from lb.config.find_file import state_directory
 from lb.errors import StartError, UsageError, error_reason
@@ -20,12 +21,6 @@ from lb.support.host_port import split_host_port
 HTTPS = ":443"
 HTTP = ":80"  # For ACME HTTP-01 challenges and redirects to HTTPS.
 PRIVATE_DIR_MODE = 0o700
-# Suffixes that are not in the public DNS (RFC 2606, 6761, 6762, 7686, 8375, 9476, and ICANN's
-# .internal). Public CAs do not issue certificates for them.
-RESERVED_SUFFIXES = (
-    *("localhost", "test", "example", "invalid", "local", "internal", "onion", "alt", "home.arpa"),
-    *("corp", "home", "intranet", "lan", "private"),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +70,7 @@ class TlsSetup:
             ) from None
         for name in self.self_signed_names:
             cert, key = self._cert_and_key_paths(name)
-            argv = [sys.executable, "-m", "lb.cli.self_signed", name, str(cert), str(key)]
+            argv = [sys.executable, "-m", "lb.storage.self_signed", name, str(cert), str(key)]
             result = subprocess.run(argv, env=child_environment(), capture_output=True, check=False)
             if result.returncode:
                 raise StartError(result.stderr.decode(errors="replace").strip().removeprefix("lb: "))
@@ -137,20 +132,6 @@ def build_tls_setup(
         http_address = HTTP
     state = Path(state_directory(environ))
     return TlsSetup(acme_names, self_signed, listen or (HTTPS,), http_address, acme_url, state)
-
-
-def needs_self_signed_cert(name: str, *, custom_ca: bool = False) -> bool:
-    """
-    Return whether a name or IP address needs a self-signed certificate.
-
-    `custom_ca` means that `--acme` was given. That CA may be private and issue for internal names.
-    """
-    name = name.removeprefix("*.")
-    if not is_host_name(name) or name == "localhost" or name.endswith(".localhost"):
-        return True
-    return not custom_ca and (
-        "." not in name or f".{name}".endswith(tuple(f".{e}" for e in RESERVED_SUFFIXES))
-    )
 
 
 def _normalize_name(text: str) -> str:

@@ -30,6 +30,12 @@ from lb.config.value_types import Choice, DnsServer, Text, ValueType, quote_valu
 from lb.support.host_port import split_host_port
 
 PROPAGATION_TIMEOUT_MAX_S: Final = 1800.0
+# Suffixes that are not in the public DNS (RFC 2606, 6761, 6762, 7686, 8375, 9476, and ICANN's
+# .internal). Public CAs do not issue certificates for them.
+RESERVED_SUFFIXES: Final = (
+    *(".localhost", ".test", ".example", ".invalid", ".local", ".internal", ".onion", ".alt", ".home.arpa"),
+    *(".corp", ".home", ".intranet", ".lan", ".private"),
+)
 # The keys of `[acme_dns]` that only some providers use.
 _PROVIDER_KEYS: Final = {
     "rfc2136": ("server", "key_name", "key_algorithm", "token", "token_file"),
@@ -129,8 +135,27 @@ class RecordName(ValueType):
         return name
 
 
+@dataclass(frozen=True, slots=True)
+class SelfSignedName(HostPattern):
+    """A host name, wildcard or IP address in a self-signed certificate."""
+
+    sent_to_clients = True
+
+
+def needs_self_signed_cert(name: str, *, custom_ca: bool = False) -> bool:
+    """
+    Return whether a name or IP address needs a self-signed certificate.
+
+    `custom_ca` means that an ACME CA was chosen. That CA may be private and issue for internal names.
+    """
+    name = name.removeprefix("*.")
+    if not is_host_name(name) or name == "localhost" or name.endswith(".localhost"):
+        return True
+    return not custom_ca and ("." not in name or name.endswith(RESERVED_SUFFIXES))
+
+
 class Certificate(SectionWithInternalFields):
-    """A TLS certificate and its private key, from files or from an ACME CA."""
+    """A TLS certificate and its private key, from files, from an ACME CA or self-signed."""
 
     noun = "a certificate"
 
@@ -146,7 +171,15 @@ class Certificate(SectionWithInternalFields):
         " key. Each name gets its own certificate from the CA in [acme]. Wildcards require [acme_dns].",
         ["example.com", "www.example.com"],
     )
-    folder: str = internal_field("", "*folder")  # the directory that stores ACME certificates
+    self_signed: OneOrMany[Annotated[str, SelfSignedName()]] = setting(
+        [],
+        "Host names or IP addresses to create self-signed certificates for, instead of using cert and"
+        " key. Each instance stores its own in the directory self-signed in node.data_dir.",
+        ["localhost"],
+    )
+    folder: str = internal_field("", "*folder")  # the directory for ACME or self-signed certificates
+    # A site's certificate is never presented to a client that asks for an unknown name.
+    named_only: bool = internal_field(False, "*named_only")
 
     @model_validator(mode="after")
     def _require_acme_or_files(self) -> Certificate:
@@ -154,7 +187,11 @@ class Certificate(SectionWithInternalFields):
             raise value_error(
                 "a certificate must use either acme or cert and key, not both", "remove one of them"
             )
-        if not self.acme and not (self.cert and self.key):
+        if self.self_signed and (self.acme or self.cert or self.key):
+            raise value_error(
+                "a self-signed certificate must not also have acme, cert or key", "use a separate entry"
+            )
+        if not self.managed_names and not (self.cert and self.key):
             key = "key" if self.cert else "cert"
             acme_hint = "" if self.cert or self.key else ', or acme = ["example.com"]'
             example = type(self).model_fields[key].examples or [""]
@@ -168,11 +205,16 @@ class Certificate(SectionWithInternalFields):
         for key in [key for key, value in dump.items() if not value]:
             del dump[key]
 
+    @property
+    def managed_names(self) -> list[str]:
+        """The names whose certificates Accord obtains or creates itself."""
+        return self.acme or self.self_signed
+
     def file_pairs(self) -> Iterator[tuple[str, str]]:
-        """Yield (certificate path, key path) pairs. ACME files may not exist yet."""
-        if not self.acme:
+        """Yield (certificate path, key path) pairs. The files of managed names may not exist yet."""
+        if not self.managed_names:
             yield self.cert, self.key
-        for name in self.acme:
+        for name in self.managed_names:
             stem = os.path.join(self.folder, name.replace("*", "_"))
             yield f"{stem}.pem", f"{stem}.key"
 

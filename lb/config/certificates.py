@@ -16,9 +16,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache, partial
 from hashlib import blake2b
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from lb.config.cross_checks import ConfigErrorAtKey
+from lb.config.addresses import is_host_name
+from lb.config.cross_checks import LISTED_MAX, ConfigErrorAtKey
 from lb.config.permission_hints import permission_hint
 from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.schema import ClusterTls, Config
@@ -246,7 +248,7 @@ def _find_listener_errors(
         for index, pair in enumerate(listener.tls):
             key_path: Path = ("listener", name, "tls", *([index] if is_list else []))
             try:
-                if not pair.acme:  # An ACME certificate may not exist yet.
+                if not pair.managed_names:  # Such a certificate may not exist yet.
                     read(pair.cert, pair.key)
             except BadCertificateError as error:
                 yield (*key_path, "key" if error.key else "cert"), error
@@ -303,8 +305,30 @@ def _client_auth_warnings(config: Config, read: PairReader) -> Iterator[str]:
                 )
 
 
+def _uncovered_site_warnings(config: Config, read: PairReader) -> Iterator[str]:
+    """Warn about the host names of sites for which a TLS listener has no certificate."""
+    owners = {
+        host: route for route in config.route.values() if route.needs_certificate for host in route.host
+    }
+    for name, listener in config.listener.items() if owners else ():
+        covered = {host for pair in listener.tls for host in pair.managed_names}
+        try:
+            files = (pair for pair in listener.tls if not pair.managed_names)
+            covered.update(host for pair in files for host in read(pair.cert, pair.key).names)
+        except BadCertificateError:
+            continue  # Already reported by `_find_errors`.
+        for host, route in owners.items() if listener.tls else ():
+            is_covered = host in covered or f"*.{host.partition('.')[2]}" in covered
+            if name in route.listener and not is_covered and is_host_name(host.removeprefix("*.")):
+                yield (
+                    f"site.{route.site}: no certificate of listener.{name} is valid for {host}, so clients"
+                    " cannot connect to that name with HTTPS; add a certificate for it to the site's tls"
+                )
+
+
 def _find_warnings(config: Config, read: PairReader) -> Iterator[str]:
     yield from _client_auth_warnings(config, read)
+    yield from islice(_uncovered_site_warnings(config, read), LISTED_MAX)
     now = time.time()  # noqa: TID251  # certificate validity is in wall-clock time
     for cert, key in sorted(cert_key_paths(config)):
         try:

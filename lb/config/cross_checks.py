@@ -16,14 +16,15 @@ from lb.config.lint_auth_bypass import (
     find_spoofable_header_matches,
 )
 from lb.config.lint_shadowed_routes import find_shadowed_routes
-from lb.config.schema import Cluster, Config, ListenerLimits, Route
+from lb.config.lint_unprotected_routes import find_unprotected_routes
+from lb.config.schema import Certificate, Cluster, Config, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
 from lb.config.tcp_checks import find_tcp_errors, tcp_warnings
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME, did_you_mean, quote_value
 from lb.http import routing
 from lb.http.routing import NON_AUTH_PLUGINS
-from lb.model import TCP
+from lb.model import DENIED, TCP
 
 LISTED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
@@ -71,6 +72,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
         findings += _check_acme_wildcards(config)
         ineffective = list(find_tcp_errors(config)) or find_ineffective_settings(config)
         findings += (ConfigErrorAtKey(*each, at_key=True) for each in ineffective)
+        findings += _check_route_listeners(config)
         findings += [*_check_accel_redirects(config), *_check_exposed_internal_directories(config)]
     return findings
 
@@ -189,21 +191,33 @@ def _check_cluster(config: Config, raw: Mapping[str, Any]) -> Iterator[ConfigErr
 
 def _check_acme_wildcards(config: Config) -> Iterator[ConfigErrorAtKey]:
     for name, listener in config.listener.items():
-        wildcards = [host for pair in listener.tls for host in pair.acme if host.startswith("*.")]
+        wildcards = {
+            host: _acme_name_path(name, index, position, pair)
+            for index, pair in enumerate(listener.tls)
+            for position, host in enumerate(pair.acme)
+            if host.startswith("*.")
+        }
         if wildcards and config.acme_dns is None:
+            first = next(iter(wildcards))
             yield ConfigErrorAtKey(
-                ("listener", name, "tls"),
-                f"{quote_value(wildcards[0])} is a wildcard, which requires the DNS-01 challenge",
+                wildcards[first],
+                f"{quote_value(first)} is a wildcard, which requires the DNS-01 challenge",
                 "add [acme_dns] with your DNS provider to each instance's config file: see"
                 " docs/how-to/wildcard-certificates.md",
             )
         elif config.acme_dns is not None:
             for host in (each for each in wildcards if config.acme_dns.provider_for(each, ()) is None):
                 yield ConfigErrorAtKey(
-                    ("listener", name, "tls"),
+                    wildcards[host],
                     f"{quote_value(host)} is a wildcard, but no DNS provider is configured for it",
                     "add it to the names of a provider in acme_dns.providers",
                 )
+
+
+def _acme_name_path(listener: str, index: int, position: int, pair: Certificate) -> Path:
+    """Return the key path for an error about an ACME name. Only the full path identifies a site."""
+    path = ("listener", listener, "tls")
+    return (*path, index, "acme", position) if pair.named_only else path
 
 
 def _check_acme_cluster_secret(config: Config) -> Iterator[ConfigErrorAtKey]:
@@ -269,6 +283,36 @@ def _check_listener_upstreams(config: Config) -> Iterator[ConfigErrorAtKey]:
                 f"add upstream = {quote_value(next(iter(config.upstream)))}, or a [route.NAME]",
                 at_key=True,
             )
+
+
+def _check_route_listeners(config: Config) -> Iterator[ConfigErrorAtKey]:
+    """Find route settings that need something from a listener that it does not provide."""
+    for name, route in config.route.items():
+        if route.client_auth == "none" and not route.replace_errors:
+            continue
+        for each in route.listener or config.listener:
+            listener = config.listener[each]
+            if listener.protocol == TCP:
+                continue
+            if route.client_auth == "require" and listener.client_auth == "none":
+                yield _client_auth_error(("route", name, "client_auth"), each, has_tls=bool(listener.tls))
+            for status in map(str, route.replace_errors or ()):
+                if status not in route.error_pages and status not in listener.error_pages:
+                    yield ConfigErrorAtKey(
+                        ("route", name, "replace_errors"),
+                        f"error_pages has no page for {status}",
+                        f'add {status} = "{status}.html" to error_pages',
+                    )
+
+
+def _client_auth_error(path: Path, listener: str, *, has_tls: bool) -> ConfigErrorAtKey:
+    if has_tls:
+        message = f"listener {quote_value(listener)} does not ask clients for a certificate"
+        hint = f'add client_auth = "request" and client_ca to [listener.{listener}]'
+    else:
+        message = f"listener {quote_value(listener)} uses plain HTTP, which has no client certificates"
+        hint = "set listener to the names of TLS listeners"
+    return ConfigErrorAtKey(path, f"{message}, so every request would get a 403 response", hint)
 
 
 def _check_accel_redirects(config: Config) -> Iterator[ConfigErrorAtKey]:
@@ -346,8 +390,13 @@ def _routing_warnings(config: Config) -> Iterator[str]:
         f"route.{name}" for name, each in config.route.items() if each.internal and name not in redirected
     ]
     yield from _warn_for_each(unused, "is internal and no x_accel_redirect names it, so it serves no files")
-    http_routes = {name: route for name, route in config.route.items() if not config.relays_tcp(route)}
+    http_routes = {
+        name: route
+        for name, route in config.route.items()
+        if not config.relays_tcp(route) and route.refusal != DENIED
+    }
     yield from islice(find_shadowed_routes(http_routes), LISTED_MAX)
+    yield from islice(find_unprotected_routes(http_routes), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
     yield from islice(find_spoofable_header_matches(config), LISTED_MAX)
     bouncing = [

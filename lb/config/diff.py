@@ -47,8 +47,8 @@ def diff(old: Config, new: Config) -> ConfigDiff:
     )
     auth_keys = cluster_auth_keys_needing_restart(old, new)
     for key in Config.model_fields:
-        if key == "upstream_defaults":
-            continue  # Its effects appear in the individual upstreams.
+        if key in ("site", "upstream_defaults"):
+            continue  # Their effects appear in the individual listeners, routes and upstreams.
         if key in NAMED_SECTIONS:
             for line, backend in _diff_named_tables(key, getattr(old, key), getattr(new, key)):
                 changes.changed.append(line)

@@ -1,11 +1,12 @@
 """
 Finds settings that are valid on their own, but have no effect in combination with other settings.
 
-Such a setting is an error, because the behaviour that it asks for would silently not happen. Three
+Such a setting is an error, because the behaviour that it asks for would silently not happen. Four
 cases are harmless and are accepted (see docs/decisions/0068-accepted-settings-have-an-effect.md):
 
 - The setting has its default value, as in the output of `lb config show`.
 - An upstream inherits the setting from `[upstream_defaults]`.
+- A route inherits the setting from its site.
 - The setting tunes a feature that the same table explicitly turns off.
 """
 
@@ -60,16 +61,11 @@ def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     for name, listener in config.listener.items():
         yield from _prepend_key_path(("listener", name), _check_listener(listener))
     for name, route in config.route.items():
-        yield from _prepend_key_path(("route", name), _check_route(route, config))
-        for index, entry in enumerate(route.plugins):
-            yield from _prepend_key_path(
-                ("route", name, "plugins", index), _check_route_plugin(entry, route, config)
-            )
-            yield from _prepend_key_path(
-                ("route", name, "plugins", index), _check_strip_prefix(index, route, config)
-            )
+        yield from _prepend_key_path(("route", name), _check_route_and_plugins(route, config))
     for path, entry in iter_plugin_entries(config.plugins, config.listener, config.route):
         yield from _prepend_key_path(path, _check_trace_plugin_endpoint(entry))
+        if entry.id is not None and not (path[0] == "route" and config.route[str(path[1])].site):
+            yield from _prepend_key_path(path, iter([no_effect_finding("id", "outside a site")]))
     defaults = config.upstream_defaults or _NO_DEFAULTS
     for name, upstream in config.upstream.items():
         if found := _upstream_findings(upstream, defaults):
@@ -188,12 +184,22 @@ def _check_listener(listener: Listener) -> Iterator[IneffectiveSetting]:
         )
 
 
+def _check_route_and_plugins(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
+    yield from (each for each in _check_route(route, config) if each.path[0] not in route.inherited)
+    for index, entry in enumerate(route.plugins):
+        if not entry.owner:
+            yield from _prepend_key_path(("plugins", index), _check_route_plugin(entry, route, config))
+            yield from _prepend_key_path(("plugins", index), _check_strip_prefix(index, route, config))
+
+
 def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     upstreams = [config.upstream[name] for name in route.upstream_names()]
     has_upgrades = bool(route.upgrade and non_default_keys(route, "upgrade"))
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
-        for key in non_default_keys(route, "split_by", "body_max") + ["upgrade"] * has_upgrades:
+        for key in (
+            non_default_keys(route, "split_by", "body_max", "replace_errors") + ["upgrade"] * has_upgrades
+        ):
             yield no_effect_finding(key, "on a route without an upstream")
     elif has_upgrades and all(each.protocol == "h2" for each in upstreams):
         yield no_effect_finding(

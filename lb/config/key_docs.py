@@ -14,8 +14,19 @@ from lb.config import toml_writer
 from lb.config.migration_hints import KEY_HINTS
 from lb.config.plugin_settings import build_settings_section
 from lb.config.plugins import discover_plugins
-from lb.config.schema import Backend, Config, Health, PluginEntry, RouteCache, Section, Target, Upstream
+from lb.config.schema import (
+    Backend,
+    Config,
+    Health,
+    Listener,
+    PluginEntry,
+    RouteCache,
+    Section,
+    Target,
+    Upstream,
+)
 from lb.config.section import config_keys, find_section_type
+from lb.config.sites.schema import Site
 from lb.config.value_types import Choice, Name, ValueType, enum_or_other_schema, schema_allowing_env_variable
 from lb.errors import OperatorError
 from lb.plugin.loader import load_plugin_class
@@ -88,6 +99,8 @@ def json_schema() -> dict[str, Any]:
     }
     for section, short in short_forms.items():
         definitions[section.__name__] = {"anyOf": [short, definitions[section.__name__]]}
+    for owner in (Listener, Site):  # `tls` may also be true or false.
+        definitions[owner.__name__]["properties"]["tls"]["anyOf"].append({"type": "boolean"})
     return schema | _builtin_names_only_schema(plugin_name["anyOf"][0]["enum"])
 
 
@@ -147,6 +160,7 @@ def _builtin_names_only_schema(plugin_names: list[str]) -> dict[str, Any]:
     name = schema_allowing_env_variable({"enum": plugin_names})
     entry = {"if": {"type": "string"}, "then": name, "else": table(use=name)}
     entries = entry | {"items": entry}
+    routes = {"additionalProperties": table(plugins=entries)}
     upstream = table(
         balance=only_options(Upstream, "balance"), health=table(type=only_options(Health, "type"))
     )
@@ -155,7 +169,8 @@ def _builtin_names_only_schema(plugin_names: list[str]) -> dict[str, Any]:
         "then": table(
             plugins=table(use=entries),
             listener={"additionalProperties": table(plugins=entries)},
-            route={"additionalProperties": table(plugins=entries)},
+            route=routes,
+            site={"additionalProperties": table(plugins=entries, route=routes)},
             upstream={"additionalProperties": upstream},
             upstream_defaults=upstream,
         ),
@@ -280,6 +295,7 @@ def _unknown_key_error(key: str, part: str, section: type[Section]) -> OperatorE
     similar = get_close_matches(part, [each.rpartition(".")[2] for each in known], n=1)
     siblings = get_close_matches(part, list(config_keys(section)), n=1)
     full_keys = [each for each in known if similar and each.rpartition(".")[2] == similar[0]]
+    full_keys.sort(key=lambda each: each.startswith("site."))  # Sites repeat the keys of routes.
     hint = 'run "lb config doc" to list all keys'
     nouns = [section.noun, "a route", "an upstream", "a listener"]
     hint_section = next((noun for noun in nouns if part in KEY_HINTS.get(noun, {})), None)

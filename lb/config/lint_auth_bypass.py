@@ -37,6 +37,7 @@ def _routes_for_lint(route: Route, name: str) -> list[model.Route]:
             path=path,
             **route.conditions(),
             passthrough=route.passthrough,
+            refusal=route.refusal,
             respond=None if route.respond is None else model.Respond(route.respond.status),
         )
         for path in route.paths()

@@ -36,7 +36,7 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
         and not (route.method or route.header or route.cookie or route.query)
     }
     for name, route in routes.items():
-        if route.host or route.internal or set(route.paths()) & {None, "/"}:
+        if route.host or route.site or route.internal or set(route.paths()) & {None, "/"}:
             continue
         for other, winner in catch_alls.items():
             if not route.listener or not winner.listener or {*route.listener} & {*winner.listener}:

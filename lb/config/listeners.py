@@ -6,6 +6,7 @@ from typing import Annotated
 
 from pydantic import (
     Field,
+    field_validator,
     model_validator,
 )
 
@@ -120,7 +121,8 @@ class Listener(SectionWithInternalFields):
     tls: OneOrMany[Certificate] = setting(
         [],
         "Enable TLS with these certificates. The certificate is selected by server name (SNI), and"
-        " the first one is the default. Certificates are reloaded when their files change.",
+        " the first one is the default. Certificates are reloaded when their files change. With true, the"
+        " listener has only the certificates of its sites.",
         {"cert": "example.pem", "key": "example.key"},
         {"acme": ["example.com"]},
     )
@@ -178,6 +180,17 @@ class Listener(SectionWithInternalFields):
         [502, 503],
     )
     pages: dict[str, dict[str, str]] = internal_field({}, "*pages")
+
+    @field_validator("tls", mode="before")
+    @classmethod
+    def _check_tls_flag(cls, value: object) -> object:
+        """Reject `true`, which the expansion of sites has replaced if there are any certificates."""
+        if value in (True, "true"):
+            raise value_error(
+                "tls = true takes the certificates from sites, but no site has one for this listener",
+                'add a [site.NAME], or write tls = { cert = "example.pem", key = "example.key" }',
+            )
+        return [] if value in (False, "false") else value
 
     @model_validator(mode="after")
     def _check_error_pages(self) -> Listener:

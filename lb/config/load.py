@@ -22,7 +22,7 @@ from lb.config.rollout_policy import (
     find_variable_leaks,
     protected_paths,
 )
-from lb.config.schema import Config, Node
+from lb.config.schema import Certificate, Config, Node
 from lb.config.secret_files import SecretsResult, read_secrets
 from lb.config.sources import CandidateFile, ConfigFiles, ParsedFiles
 from lb.config.static_files import hidden_file_warnings, unreadable_file_warnings, with_never_served_paths
@@ -270,11 +270,15 @@ def _resolve_data_dir(tree: Mapping[str, Any], directory: str, environ: Mapping[
 
 
 def _with_data_dir(config: Config, data_dir: str) -> Config:
-    """Set the data directory, and the directory for ACME certificates within it."""
-    update = {"folder": os.path.join(data_dir, "acme")}
+    """Set the data directory, and the directories for ACME and self-signed certificates within it."""
+
+    def with_folder(pair: Certificate) -> Certificate:
+        folder = os.path.join(data_dir, "acme" if pair.acme else "self-signed")
+        return pair.model_copy(update={"folder": folder}) if pair.managed_names else pair
+
     listeners = {}
     for name, listener in config.listener.items():
-        pairs = [pair.model_copy(update=update) if pair.acme else pair for pair in listener.tls]
+        pairs = list(map(with_folder, listener.tls))
         listeners[name] = listener.model_copy(update={"tls": pairs})
     node = config.node.model_copy(update={"data_dir": data_dir})
     return config.model_copy(update={"node": node, "listener": listeners})

@@ -27,6 +27,12 @@ from lb.config.value_types import REDACTED, Choice, quote_value, value_error
 INTERNAL_PREFIX: Final = "*"  # the prefix of internal keys, which are not meant for config files
 
 
+class GeneratedKey(str):
+    """An internal key that the config loader has added to a table. No file can produce this type."""
+
+    __slots__ = ()
+
+
 class SectionWithInternalFields(Section):
     """A section with internal fields, whose aliases begin with `INTERNAL_PREFIX`."""
 
@@ -38,7 +44,7 @@ class SectionWithInternalFields(Section):
         """Accept internal keys only from another Accord process. A file always has a directory."""
         if isinstance(value, dict) and "folder" in (info.context or {}):
             for key in value:
-                if key.startswith(INTERNAL_PREFIX):
+                if key.startswith(INTERNAL_PREFIX) and not isinstance(key, GeneratedKey):
                     raise value_error(f"{quote_value(key)} is not a valid key", "remove it", at=(key,))
         return value
 
@@ -57,7 +63,7 @@ class SectionWithInternalFields(Section):
 
 
 class PluginEntry(SectionWithInternalFields):
-    """A plugin to run. All keys other than `use` and `on_error` are the plugin's settings."""
+    """A plugin to run. All keys other than `use`, `on_error` and `id` are the plugin's settings."""
 
     noun = "a plugin entry"
     model_config = ConfigDict(extra="allow")
@@ -72,6 +78,11 @@ class PluginEntry(SectionWithInternalFields):
         'Behaviour if the plugin fails: "closed" returns a 500 response, and "open" continues the'
         " request without the plugin.",
     )
+    id: NameStr | None = setting(
+        None, "In a site: a name for this entry, by which the site's routes can skip it.", "staff"
+    )
+    # Set if a route inherits this entry, as in "site.shop#2". Equal entries share one plugin instance.
+    owner: str = internal_field("", "*owner")
     values: dict[str, Any] | None = internal_field(None, "*values")
     secrets: list[str] = internal_field([], "*secrets")
 
@@ -82,12 +93,14 @@ class PluginEntry(SectionWithInternalFields):
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Redact the plugin's secret settings."""
+        if self.id is None:
+            dump.pop("id", None)
         for path in self.secrets:
             _redact_values_at_key_path(dump, path.split("."), marked=marked)
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The plugin's settings as written, without `use` and `on_error`."""
+        """The plugin's settings as written, without `use`, `on_error` and `id`."""
         return dict(self.model_extra or {})
 
 

@@ -50,7 +50,7 @@ from lb.plugin.loader import (
 
 SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
 INT_MAX: Final = 2**53
-RESERVED_KEYS: Final = ("use", "on_error")  # reserved keys of every plugin entry
+RESERVED_KEYS: Final = ("use", "on_error", "id")  # reserved keys of every plugin entry
 RESERVED_PREFIXES: Final = ("_", "model_")  # name prefixes that pydantic reserves
 VALUE_TYPES: Final[dict[str, ValueType]] = {
     "duration": Duration(),

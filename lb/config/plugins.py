@@ -214,7 +214,13 @@ def _validate_entries(
     result = PluginValidationResult(
         config, list(known.findings), list(known.problems), known.paths_read, warnings=known.warnings
     )
+    inherited: dict[str, KeyPath] = {}
     for key_path, use in uses:
+        # All routes of a site have a copy of its entries, which need to be checked only once.
+        first = inherited.setdefault(repr(use), key_path) if use.owner else key_path
+        if first in result.entries:
+            result.entries[key_path] = result.entries[first]
+            continue
         code = known.get_load_spec("plugin", use.use)
         if code is None:
             if not known.may_be_in_broken_file(use.use):

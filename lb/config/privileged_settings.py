@@ -22,7 +22,7 @@ from lb.config.validate import is_file_setting, is_plugin_file_setting
 # The sections whose keys the rules below understand. Any other section requires a token.
 _CHECKED_SECTIONS: Final = (
     *("serial", "acme", "plugins", "cache"),
-    *("listener", "route", "upstream", "upstream_defaults"),
+    *("site", "listener", "route", "upstream", "upstream_defaults"),
 )
 # Keys that reach outside the text although their type is not a file name.
 _PRIVILEGED: Final[dict[Path, str]] = {

@@ -19,6 +19,7 @@ from lb.config.environment import VARIABLE_REFERENCE
 from lb.config.schema import Backend, Config, PluginEntry, Section
 from lb.config.secrets import Secret
 from lb.config.section import config_keys
+from lb.config.sites.origins import without_nesting
 from lb.config.toml_positions import Path
 from lb.config.value_types import redact_password
 
@@ -73,9 +74,11 @@ def _is_non_secret_plugin_setting(
     path: Path, literal: str, tree: Any, plugins: Mapping[str, type[Section]]
 ) -> bool:
     """Whether `path` leads to a setting that its plugin declares, and not as a secret."""
-    depth = 2 if path[:2] == ("plugins", "use") else 3 if path[2:3] == ("plugins",) else 0
-    if not depth or len(path) <= depth:
+    flat = without_nesting(path)
+    depth = 2 if path[:2] == ("plugins", "use") else 3 if flat[2:3] == ("plugins",) else 0
+    if not depth or len(flat) <= depth:
         return False
+    depth += len(path) - len(flat)
     depth += isinstance(path[depth], int)  # A single entry may be written in place of a list.
     try:
         for part in (*path[:depth], "use"):

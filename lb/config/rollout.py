@@ -27,7 +27,17 @@ CANDIDATE_FILE = "rollout-candidate.toml"  # the candidate during the vote
 # The instance-local sections. `acme_dns` can run a program, and says where the DNS credentials are sent.
 LOCAL_SECTIONS = ("node", "cluster", "admin", "kubernetes", "acme_dns", "log", "access_log")
 # The only top-level keys that a rollout may have. A new section is refused until it is listed here.
-SHARED_SECTIONS = ("serial", "acme", "plugins", "cache", "listener", "route", "upstream", "upstream_defaults")
+SHARED_SECTIONS = (
+    "serial",
+    "acme",
+    "plugins",
+    "cache",
+    "site",
+    "listener",
+    "route",
+    "upstream",
+    "upstream_defaults",
+)
 DIGEST_LENGTH = 16
 HEADER_PREFIX = "# Rolled out by `lb rollout`, which replaces this file: "
 

@@ -27,6 +27,7 @@ from lb.config.redact import mask_values, value_if_safe_to_show
 from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, find_forbidden_sections, shared_sections_digest
 from lb.config.secrets import redact_text
 from lb.config.section import Section
+from lb.config.sites.origins import Origins
 from lb.config.toml_positions import (
     PATH_PARTS_MAX,
     Path,
@@ -41,8 +42,8 @@ from lb.config.value_types import quote_value, redact_password
 from lb.support.safe_open import describe_read_error, read_regular_file
 
 BYTES_MAX = 4 * 1024 * 1024  # In all config files together. 10,000 certificates take about a quarter.
-FILES_MAX = 1000
-NAMED_TABLES = ("listener", "route", "upstream")  # Several files may add entries to these.
+FILES_MAX = 10_000
+NAMED_TABLES = ("site", "listener", "route", "upstream")  # Several files may add entries to these.
 SortKey = tuple[int, int, int]  # File, line, column.
 ProblemFactory = Callable[[str], Problem]
 _UNQUOTED_STRING = re.compile(r"=\s*[\w.:/*~-]")
@@ -162,6 +163,7 @@ class ConfigFiles:
         self.rollout_digest = ""  # the rollout's `rollout.shared_sections_digest`
         self.rollout_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
         self.plugin_sections: Mapping[str, type[Section]] = {}  # See `SourceFile`.
+        self._origins = Origins()
         self._environ = environ
         self._candidate = draft
         self._parsed = {} if parsed is None else parsed
@@ -206,6 +208,16 @@ class ConfigFiles:
         self.rollout_digest = shared_sections_digest(source.tree)
         self._merge_source(source)
 
+    def use_expanded_tree(self, tree: dict[str, Any], origins: Origins) -> None:
+        """Replace `tree` with its flat form. Errors still point to the keys that were written."""
+        self.tree, self._origins = tree, origins
+        # The rules for a rollout's variables also apply wherever the expansion has copied their values.
+        self.rollout_variables |= origins.copy_to_generated_paths(self.rollout_variables, tree)
+
+    def written_path(self, path: Path) -> Path:
+        """Return the key path in the files that a key path in `tree` was generated from."""
+        return self._origins.written_path(path)
+
     def add_to_digest(self, content: bytes) -> None:
         """Include additional content, such as a plugin's source, in the digest."""
         self._digest.update(b"%d:" % len(content) + content)
@@ -243,6 +255,7 @@ class ConfigFiles:
 
     def _find_position(self, path: Path, at_key: bool) -> tuple[SourceFile, Position | None]:
         """Find the position of `path` or its nearest ancestor, as defaults are in no file."""
+        path = self.written_path(path)
         source = self._source_of(path)
         positions = source.positions
         path = _drop_implicit_list_indexes(path, positions)

@@ -23,6 +23,10 @@ from lb.config.migration_hints import KEY_HINTS, TABLE_EXAMPLES
 from lb.config.schema import Config, Section
 from lb.config.secrets import Secret
 from lb.config.section import config_keys, find_section_type
+from lb.config.sites.expansion import expand_sites
+from lb.config.sites.origins import without_nesting
+from lb.config.sites.output import Expansion
+from lb.config.sites.ownership import find_routes_that_bypass_sites
 from lb.config.sources import ConfigFiles, SortKey
 from lb.config.table_cache import TableCache
 from lb.config.toml_positions import Path
@@ -43,11 +47,13 @@ def validate_config(
     """
     Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
+    Sites are expanded first, so `files.tree` is flat afterwards.
     Relative file names in the config are resolved against `directory`. If the config is invalid,
     `find_more` adds the errors that the caller would otherwise find only in a later run. `tables` spares
     validating the tables that an earlier call has validated.
     """
-    findings = list(find_undefined_names(files.tree))
+    expansion = _expand_sites(files, directory)
+    findings = [*expansion.errors, *find_undefined_names(files.tree)]
     config: Config | None = None
     rest: Config | None = None
     omitted = 0
@@ -62,11 +68,37 @@ def validate_config(
             rest = _config_from_valid_values(files.tree)
     error_free = config is not None and not files.problems and not findings
     if rest is not None:
-        findings += cross_check(rest, files.tree, error_free=error_free)
+        # Such a route usually also conflicts with a generated one, which would be a confusing error.
+        bypasses = list(find_routes_that_bypass_sites(rest, expansion))
+        findings += bypasses or cross_check(rest, files.tree, error_free=error_free)
     if findings or files.problems:
         raise build_config_errors(files, findings + find_more(), omitted)
     assert config is not None, "internal error: the config failed to load without an error"
     return config
+
+
+def _expand_sites(files: ConfigFiles, directory: str) -> Expansion:
+    """Replace the sites in `files.tree` with flat tables. Raises ConfigErrors if a site is malformed."""
+    if "site" not in files.tree:
+        return Expansion(files.tree)
+    context = {"folder": directory}
+    try:
+        sites = Config.model_validate({"site": files.tree["site"]}, context=context).site
+    except ValidationError as error:
+        details = error.errors(include_url=False, include_input=False)
+    else:
+        expansion = expand_sites(files.tree, sites)
+        files.use_expanded_tree(expansion.tree, expansion.origins)
+        files.warnings += expansion.warnings
+        return expansion
+    # The other tables can still be checked, except for listeners, whose TLS may depend on the sites.
+    try:
+        others = {key: value for key, value in files.tree.items() if key not in ("site", "listener")}
+        Config.model_validate(others, context=context)
+    except ValidationError as error:
+        details += error.errors(include_url=False, include_input=False)
+    findings = list(_convert_errors(files.tree, details[:FINDINGS_MAX]))
+    raise build_config_errors(files, findings, max(0, len(details) - FINDINGS_MAX))
 
 
 def build_config_errors(
@@ -77,7 +109,7 @@ def build_config_errors(
         (files.problem_sort_key(problem), problem.message): problem for problem in files.problems
     }
     for each in findings:
-        if each.path not in files.unresolved:  # Otherwise an unset variable is the cause.
+        if files.written_path(each.path) not in files.unresolved:  # Otherwise an unset variable is the cause.
             found.setdefault((files.sort_key(each.path, at_key=each.at_key), each.message), each)
     first = sorted(found.items(), key=lambda item: item[0])[:PROBLEMS_MAX]
     problems = [
@@ -127,7 +159,7 @@ def find_referenced_files(tree: Any, directory: str, path: Path = ()) -> Iterato
     inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
     for key, value in inner:
         key_path = (*path, key)
-        if key_path[2:3] in (("files",), ("error_pages",)):
+        if without_nesting(key_path)[2:3] in (("files",), ("error_pages",)):
             continue
         if isinstance(value, dict | list):
             yield from find_referenced_files(value, directory, key_path)
@@ -150,6 +182,7 @@ def is_plugin_file_setting(path: Path, *, served: bool = False) -> bool:
 
     Files that are meant for clients, such as a maintenance page, count only if `served` is true.
     """
+    path = without_nesting(path)
     if path[:2] != ("plugins", "use") and path[2:3] != ("plugins",):
         return False
     keys = [part for part in path[2 if path[0] == "plugins" else 3 :] if isinstance(part, str)]
@@ -283,7 +316,7 @@ def _looks_like_dotted_name(value: object, section: type[Section]) -> bool:
 
 
 def _table_hint(path: Path, section: type[Section]) -> str:
-    if len(path) == 1 and path[0] in {"listener", "route", "upstream"}:
+    if len(path) == 1 and path[0] in {"site", "listener", "route", "upstream"}:
         return f"write [{path[0]}.NAME]"
     return f"write {path[-1]} = {TABLE_EXAMPLES.get(section.noun, '{ ... }')}"
 

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain, cycle, islice
 from math import inf
+from pathlib import Path
 from typing import Final
 
 import orjson
@@ -40,6 +41,7 @@ from lb.config.certificates import (
 )
 from lb.config.schema import Config
 from lb.control.acme.account import AcmeAccount, acme_account_for
+from lb.errors import OperatorError, error_reason
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, acme_cert_paths
 from lb.model import CertificateRef
@@ -65,6 +67,7 @@ EXPIRY_WARN_S: Final = 14 * 86_400.0  # Warnings start at most this many seconds
 # Warnings also wait until less than this fraction of the certificate's lifetime remains.
 EXPIRY_WARN_FRACTION: Final = 1 / 6
 WARN_INTERVAL_S: Final = 86_400.0  # Interval between those warnings.
+RENEW_INTERVAL_S: Final = 86_400.0  # Interval between checks for self-signed certificates to renew.
 RETRY_S: Final = 60.0  # Delay before unusable files are read again.
 
 Key = tuple[str, ...]  # (certificate path, key path), or (CA bundle path,).
@@ -126,6 +129,8 @@ class CertificateStore:
         self._users: dict[Key, list[str]] = {}
         self._config: Config | None = None
         self._contexts: dict[tuple[object, ...], ssl.SSLContext] = {}
+        self._self_signed: dict[str, tuple[str, str]] = {}  # The files of each name.
+        self._renewal_throttle = LogThrottle(RENEW_INTERVAL_S)
         self.current = NO_CERTIFICATES
         self.account: AcmeAccount | None = None  # The ACME account, if the config uses ACME.
         self.failed: dict[Key, str] = {}  # Errors of failed ACME orders.
@@ -179,6 +184,7 @@ class CertificateStore:
     ) -> dict[Key, _CertEntry]:
         """Return the entries for `config`, reading only the files that differ from `known`."""
         acme_account_for(config)
+        _ensure_self_signed(_self_signed_files(config), lenient=lenient)
         ordered = set(acme_cert_paths(config).values())
         protected = protected_from_certificates(config)
         entries = {}
@@ -206,6 +212,7 @@ class CertificateStore:
         wanted = _cert_files_with_users(config)
         self._config = config
         self._users, self.account = wanted, acme_account_for(config)
+        self._self_signed = _self_signed_files(config)
         known = {**self._previous, **self._entries, **self._prepared}
         self._previous, self._prepared = self._entries, {}
         self._entries = {key: known[key] for key in wanted}
@@ -224,6 +231,8 @@ class CertificateStore:
 
     async def poll_due_files(self) -> None:
         """Check all files if one may have changed, and otherwise only those whose turn it is."""
+        if self._self_signed and self._renewal_throttle.allow(self._wall_clock()):
+            await asyncio.to_thread(_ensure_self_signed, self._self_signed, lenient=True)
         if len(self._entries) <= POLLED_MAX or self._polls_until_watch:
             self._watcher.close()  # A previous config may have needed the watches.
             self._polls_until_watch = max(0, self._polls_until_watch - 1)
@@ -548,3 +557,25 @@ def _first_warning_at(pair: CertKeyPair) -> float:
 
 def _is_in_validity_period(pair: CertKeyPair, now: float) -> bool:
     return pair.not_before <= now < pair.not_after
+
+
+def _self_signed_files(config: Config) -> dict[str, tuple[str, str]]:
+    """Map each name with a self-signed certificate to the paths of its certificate and key."""
+    pairs = (pair for listener in config.listener.values() for pair in listener.tls if pair.self_signed)
+    return dict(chain.from_iterable(zip(each.self_signed, each.file_pairs(), strict=True) for each in pairs))
+
+
+def _ensure_self_signed(files: Mapping[str, tuple[str, str]], *, lenient: bool) -> None:
+    """Create or renew self-signed certificates. Raise BadCertificateError, or log it if `lenient`."""
+    for name, (cert, key) in files.items():
+        from lb.storage.self_signed import ensure_self_signed_cert  # noqa: PLC0415  # It occupies 5 MiB.
+
+        try:
+            Path(cert).parent.mkdir(0o700, parents=True, exist_ok=True)
+            ensure_self_signed_cert(name.strip("[]"), Path(cert), Path(key))
+        except (OSError, OperatorError) as error:
+            reason = error.message if isinstance(error, OperatorError) else error_reason(error)
+            message = f"cannot create a self-signed certificate for {name}: {reason}"
+            if not lenient:
+                raise BadCertificateError(message, "make node.data_dir writable") from None
+            log.error("%s", message)

@@ -85,7 +85,12 @@ class FileGuardFactory:
 
     def for_internal_route(self, listener: str, internal: Route, source: Route) -> FileAccessChecker:
         """Return the guards of an internal route's files, for requests that the route `source` took."""
-        route = replace(_with_canonical_path(internal), files=internal.internal_files, plugins=source.plugins)
+        route = replace(
+            _with_canonical_path(internal),
+            files=internal.internal_files,
+            plugins=source.plugins,
+            requires_client_cert=source.requires_client_cert,
+        )
         mounts = [*_directory_urls(route, ()), *self._mounts_on(listener)]
         return FileAccessChecker(self._router, listener, route, mounts, ())
 
@@ -148,7 +153,7 @@ class FileAccessChecker:
                 if url.startswith(add + "/"):
                     urls.setdefault(strip + url[len(add) :], base_url)
         # A rewrite by regular expression cannot be inverted, but this URL is known to lead here.
-        urls.setdefault(request.path + suffix, mount_prefix(self._route.path))
+        urls.setdefault(request.path + suffix, mount_prefix(self._route.mount_path))
         for url, base_url in urls.items():
             guard = self._forbidding_route_for_url(request, url, base_url)
             if guard is not None:
@@ -165,9 +170,9 @@ class FileAccessChecker:
             if mount.hosts and not any(host_matches(each, host) for each in mount.hosts):
                 continue
             above = [each[len(root) - 1 : -1] for each in self._roots if each.startswith(root)]
-            base_url = prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.path)
-            if mount.name == self._route.name and prefix != mount_prefix(mount.path):
-                base_url = mount_prefix(self._route.path)  # A rewrite creates no exception.
+            base_url = prefix + _percent_encode(above[0]) if above else mount_prefix(self._route.mount_path)
+            if mount.name == self._route.name and prefix != mount_prefix(mount.mount_path):
+                base_url = mount_prefix(self._route.mount_path)  # A rewrite creates no exception.
             for file_path in file_paths:
                 if file_path.startswith(root):
                     url = prefix + _percent_encode(file_path[len(root) - 1 :])
@@ -222,6 +227,8 @@ class FileAccessChecker:
 
 def _has_extra_auth_plugin(other: Route, route: Route) -> bool:
     """Whether `other` has a plugin that may control access and that `route` does not have."""
+    if other.requires_client_cert and not route.requires_client_cert:
+        return True  # The check for a client certificate counts as such a plugin.
     passed = [(use.plugin, use.settings) for use in route.plugins]
     return any(
         use.plugin not in NON_AUTH_PLUGINS and (use.plugin, use.settings) not in passed
@@ -255,7 +262,7 @@ def _directory_urls(route: Route, plugins: Sequence[PluginUse]) -> list[_Directo
     """Return the URL prefixes at which a route serves a directory, also through a rewrite."""
     if route.files is None:
         return []
-    mount = Mount(route.path, route.files, plugins)
+    mount = Mount(route.mount_path, route.files, plugins)
     urls = dict.fromkeys([(mount.prefix, ""), *mount.directories.items()])
     return [
         (route, _canonical_path(url), root + below)

@@ -9,6 +9,8 @@ The most specific matching route wins. Routes are ranked by these criteria, in o
 4. Their patterns: exact values, longest wildcard patterns, regular expressions, "*".
 5. Name.
 
+Within a host, the route for a site's `deny` comes before all others.
+
 "/" ranks after regular expressions because it matches every path and would shadow them. Routes are
 sorted when the router is built, so the first match wins. Exact paths and prefixes are dictionary
 lookups; only regular expressions are tried one by one.
@@ -42,7 +44,7 @@ from lb.http.value_patterns import (
     ValuePattern,
     redact_pattern_if_secret,
 )
-from lb.model import TCP, Listener, Route
+from lb.model import DENIED, TCP, Listener, Route
 
 AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
@@ -106,10 +108,22 @@ class Match:
         path = (self.route.path or "").upper() if self.route is not None else ""
         return decode_punctuation(path) != path
 
+    @property
+    def is_denied(self) -> bool:
+        """Whether a site's `deny` matched, to which there are no exceptions."""
+        return self.route is not None and self.route.refusal == DENIED
+
+    def requires_cert_unlike(self, other: Match) -> bool:
+        """Whether only this match requires a client certificate."""
+        required = self.route is not None and self.route.requires_client_cert
+        return required and (other.route is None or not other.route.requires_client_cert)
+
     def has_plugin_missing_from(self, other: Match) -> bool:
         """Whether `other` would forward the request without a plugin that this route applies."""
         if self.route is None or other.kind is not MatchKind.FORWARD:
             return False
+        if self.requires_cert_unlike(other):
+            return True
         passed = other.route.plugins if other.route is not None else ()
         known = {(use.plugin, use.settings) for use in passed}
         return any((use.plugin, use.settings) not in known for use in self.route.plugins)
@@ -118,6 +132,8 @@ class Match:
         """Whether `other` would forward a request that this route rejects or checks access for."""
         if self.route is None or other.kind is not MatchKind.FORWARD:
             return False
+        if self.requires_cert_unlike(other):
+            return True
         if self.route.respond is not None:
             return self.route.respond.status >= 400
         known = {(use.plugin, use.settings) for use in (other.route.plugins if other.route else ())}
@@ -206,11 +222,13 @@ class Router:
         if is_ambiguous_path(path):
             path = self.disambiguate_path(listener, host, path, method, values)
         match = self.find(listener, host, path, method, values)
-        if "%" in path:
+        if "%" in path and not match.is_denied:
             decoded = decode_punctuation(path)
             if decoded != path:
                 # Most backends decode `%40` to `@`, so it must not avoid a route for `/@staff/`.
                 other = self.route(listener, host, decoded, method, values)
+                if other.is_denied:
+                    return other
                 if not match.is_equivalent(other) and not match.route_has_encoded_punctuation:
                     raise ClientError(400, AMBIGUOUS_ENCODING)
         if not method.isupper():
@@ -231,9 +249,13 @@ class Router:
                 parameters would bypass a plugin.
         """
         match = self.find(listener, host, path, method, values)
+        stripped = strip_path_params(path)
+        if match.route is not None and match.route.site:
+            for reading in (path, stripped, normalise_aggressively(path)):
+                if self.find(listener, host, reading, method, values).is_denied:
+                    return reading
         if match.route_has_ambiguous_chars:
             return path
-        stripped = strip_path_params(path)
         if stripped != path:
             found = self.find(listener, host, stripped, method, values)
             if not match.is_equivalent(found):
@@ -272,7 +294,7 @@ class Router:
         name = host.removesuffix(".")
         return [
             _explain_route(route, listener, name, path, method, values)
-            for route in sorted(self._routes, key=_route_precedence)
+            for route in sorted(self._routes, key=route_precedence)
         ]
 
 
@@ -381,7 +403,7 @@ _Rules = list[_RouteConditions]  # In order of precedence.
 class _PathTable:
     """The routes of one host pattern, by path."""
 
-    __slots__ = ("_any", "_exact", "_lengths", "_patterns", "_prefixes")
+    __slots__ = ("_any", "_denied", "_exact", "_lengths", "_patterns", "_prefixes")
 
     def __init__(self) -> None:
         self._exact: dict[str, _Rules] = {}
@@ -390,8 +412,17 @@ class _PathTable:
         self._lengths: tuple[int, ...] = ()
         self._patterns: list[tuple[re.Pattern[str], _RouteConditions]] = []
         self._any: _Rules = []
+        self._denied: _PathTable | None = None
 
     def add(self, rule: _RouteConditions) -> None:
+        if rule.match.is_denied:
+            if self._denied is None:
+                self._denied = _PathTable()
+            self._denied._insert(rule)
+        else:
+            self._insert(rule)
+
+    def _insert(self, rule: _RouteConditions) -> None:
         path = rule.path
         if path is None or path == "/":
             insort(self._any, rule, key=lambda each: (each.path is None, each.rank))
@@ -406,11 +437,13 @@ class _PathTable:
                 self._lengths = tuple(sorted([*self._lengths, len(path)], reverse=True))
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
+        match = None if self._denied is None else self._denied.find(path, method, values)
+        if match is not None:
+            return match
         rules = self._exact.get(path)
-        if rules is not None:
-            match = _first_match(rules, method, values)
-            if match is not None:
-                return match
+        match = None if rules is None else _first_match(rules, method, values)
+        if match is not None:
+            return match
         for length in self._lengths:
             # A prefix must end before a slash or at the end of the path.
             if path[length : length + 1] in "/":
@@ -436,7 +469,7 @@ class _PathTable:
 
     def match_for_all_paths(self) -> Match | None:
         """Return the match that applies to every path, or None if there is none."""
-        if self._exact or self._patterns or self._prefixes:
+        if self._exact or self._patterns or self._prefixes or self._denied is not None or not self._any:
             return None
         return self._any[0].match if self._any[0].unconditional else None
 
@@ -550,7 +583,7 @@ def _rank_conditions(route: Route) -> tuple[int, int, int, int, str]:
 # --- Explaining -------------------------------------------------------------------------------
 
 
-def _route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, int, int, str]]:
+def route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int, int, int, str]]:
     """Return a sort key for precedence, assuming that the route's most specific host matches."""
     longest = max((len(host) for host in route.hosts if host[:2] == "*."), default=0)
     exact = any(host[:2] != "*." for host in route.hosts)
@@ -558,7 +591,13 @@ def _route_precedence(route: Route) -> tuple[int, int, int, int, tuple[int, int,
     path = normalise_path_pattern(route.path) or ""
     path_class = 3 if path == "/" else {"=": 0, "/": 1, "~": 2, "": 3}[path[:1]]
     length = -len(path)
-    return host_class, -longest, path_class, length, _rank_conditions(route)
+    return (
+        host_class,
+        -longest,
+        -1 if route.refusal == DENIED else path_class,
+        length,
+        _rank_conditions(route),
+    )
 
 
 def _explain_route(

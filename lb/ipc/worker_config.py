@@ -29,6 +29,8 @@ UNREADABLE: Final = "unreadable"
 
 Shares = tuple[tuple[str, float], ...]  # The upstreams of a traffic split, with their fractions.
 
+ErrorPages = tuple[tuple[int, str], ...]  # Pairs of a status and the digest of a page.
+
 _SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
 
 
@@ -109,19 +111,22 @@ def build_config_without_tables(
 
 def route_inputs(
     config: schema.Config, splits: Mapping[str, Split]
-) -> Iterator[tuple[schema.Route, str, model.Files | None, Shares]]:
+) -> Iterator[tuple[schema.Route, str, model.Files | None, Shares, ErrorPages]]:
     """Yield the arguments of `build_route` for each route, with all that it needs from other tables."""
+    known = config.node.route_pages
     internal = [each.files for each in config.route.values() if each.internal and each.files is not None]
     for name, route in config.route.items():
         files = _build_static_files(route, config.node, internal)
-        yield route, name, files, runtime_split_shares(name, splits.get(name), config)
+        shares = runtime_split_shares(name, find_runtime_split(name, route, splits), config)
+        pages = tuple((int(code), known[file]["digest"]) for code, file in route.error_pages.items())
+        yield route, name, files, shares, pages
 
 
 def build_route(
-    route: schema.Route, name: str, files: model.Files | None, shares: Shares
+    route: schema.Route, name: str, files: model.Files | None, shares: Shares, pages: ErrorPages
 ) -> list[model.Route]:
     """Build the workers' routes for one route of the config: one per path, all with the same name."""
-    built = [_build_route(name, route, path, files) for path in route.paths()]
+    built = [_build_route(name, route, path, files, pages) for path in route.paths()]
     return [replace(each, upstream=None, split=shares) for each in built] if shares else built
 
 
@@ -137,7 +142,7 @@ def plugins_and_pages_by_digest(config: schema.Config) -> dict[str, bytes]:
     found = {each["digest"]: each["source"].encode() for each in code if "source" in each}
     for listener in config.listener.values():
         found |= {page["digest"]: page["text"].encode() for page in listener.pages.values()}
-    return found
+    return found | {page["digest"]: page["text"].encode() for page in config.node.route_pages.values()}
 
 
 def _build_plugin_entries(
@@ -145,14 +150,16 @@ def _build_plugin_entries(
 ) -> tuple[model.PluginUse, ...]:
     """
     Convert plugin uses. `config_path` and the plugin name identify a use; repeats get `#2`, `#3`...
+
+    An entry that is inherited from a site has the same identity on every route, so they share its state.
     """
     found = []
     seen: Counter[str] = Counter()
     for use in uses:
-        seen[use.use] += 1
+        seen[use.use] += not use.owner
         suffix = f"#{seen[use.use]}" if seen[use.use] > 1 else ""
         settings = orjson.dumps(use.values or {}).decode()
-        found.append(model.PluginUse(use.use, f"{config_path}{suffix}", use.on_error, settings))
+        found.append(model.PluginUse(use.use, use.owner or f"{config_path}{suffix}", use.on_error, settings))
     return tuple(found)
 
 
@@ -201,7 +208,10 @@ def _build_listener_tls(
     served = [
         files for files in served if files not in outdated or not covered.issuperset(pairs[files].names)
     ]
+    named_only = {files for each in listener.tls if each.named_only for files in each.file_pairs()}
+    named_only -= {files for each in listener.tls if not each.named_only for files in each.file_pairs()}
     return model.ListenerTls(
+        has_default=named_only.isdisjoint(served[:1]),
         certificates=tuple(pairs[pair] for pair in served),
         tls_min=listener.tls_min,
         client_auth=listener.client_auth,
@@ -240,7 +250,9 @@ def _internal_directories(public: str, internal: list[str], real: Mapping[str, s
     return tuple(sorted(found))
 
 
-def _build_route(name: str, route: schema.Route, path: str | None, files: model.Files | None) -> model.Route:
+def _build_route(
+    name: str, route: schema.Route, path: str | None, files: model.Files | None, pages: ErrorPages
+) -> model.Route:
     target = route.upstream
     result: model.Route = _to_model(
         route,
@@ -253,8 +265,15 @@ def _build_route(name: str, route: schema.Route, path: str | None, files: model.
         plugins=_build_plugin_entries(f"route.{name}", route.plugins),
         files=None if route.internal else files,
         internal_files=files if route.internal else None,
+        error_pages=pages,
+        requires_client_cert=route.client_auth == "require",
     )
     return replace(result, respond=model.Respond(404, body="404 Not Found\n")) if route.internal else result
+
+
+def find_runtime_split(name: str, route: schema.Route, splits: Mapping[str, Split]) -> Split | None:
+    """Return a route's own runtime split, or else that of the site whose destination it inherits."""
+    return splits.get(name) or (splits.get(route.site) if route.inherits_destination else None)
 
 
 def runtime_split_shares(

@@ -176,6 +176,7 @@ class Exchange(FilterExchange):
         self.scheme = client_info.proto
         self.request_id = client_info.request_id or worker.next_request_id()
         self.listener_name = client.listener.name
+        self.site_name = route.site
         self.route_name = route.name
         self.upstream_name = route.upstream
         self.upstream = upstream
@@ -1008,7 +1009,7 @@ class Exchange(FilterExchange):
             self.respond(reply)
 
     def respond(self, reply: Reply) -> None:
-        page = self.worker.error_pages.get((self.listener_name, reply.status))
+        page = self.worker.error_page(self.listener_name, self.route_name, reply.status)
         if page is not None and reply.body is None:
             reply = render_error_page(reply, page, self.request_id.decode("latin-1"), self.upstream_name)
         if not self.filters:

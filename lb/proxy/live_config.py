@@ -311,6 +311,13 @@ class LiveConfig:
             for status, digest in listener.error_pages
             if digest in sources  # A removed listener's pages are no longer in the snapshot.
         }
+        digests = {digest for route in config.routes for _, digest in route.error_pages}
+        pages = {digest: sources[digest].decode() for digest in digests}
+        worker.route_error_pages = {
+            (route.name, status): pages[digest]
+            for route in config.routes
+            for status, digest in route.error_pages
+        }
         body_max = max((route.cache.body_max for route in config.routes if route.cache), default=0)
         self.cache.set_memory_limit(config.cache_memory, body_max)
         self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
@@ -374,6 +381,8 @@ class LiveConfig:
             if listener.name in self.tcp_routes.routers:
                 continue  # Requests for its passthrough hosts must be refused.
             route, name = match.route, match.upstream
+            if route is not None and route.requires_client_cert:
+                continue  # Each request must be checked.
             if name is not None or (route is not None and route.files and not route.split):
                 context = self.route_context(listener.name, route, name or "")
                 upstream = self.upstreams[name] if name is not None else None
@@ -391,11 +400,11 @@ class LiveConfig:
         context: RouteContext,
         upstream: LiveUpstream | None,
     ) -> None:
-        """Cache a routing result that depends only on `route_key`, unless it is a traffic split."""
+        """Cache a routing result that depends only on `route_key`, unless it also depends on the client."""
         _, host, method, path = route_key
         if not path or len(host or b"") + len(method) + len(path) > ROUTE_KEY_BYTES_MAX:
             return
-        if route is not None and route.split:
+        if route is not None and (route.split or route.requires_client_cert):
             return
         if len(self.route_cache) >= ROUTE_CACHE_MAX:
             self.route_cache.clear()

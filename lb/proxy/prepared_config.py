@@ -46,7 +46,7 @@ class PreparedConfig:
             if listener.tls is not None:
                 index = self.certificates[listener.name] = CertificateIndex()
                 for certificate in listener.tls.certificates:
-                    index.add(certificate)
+                    index.add(certificate, may_be_default=listener.tls.has_default)
                     yield None
         for name, upstream in self._upstreams.items():
             known = None if previous is None else previous._upstreams.get(name)

@@ -52,6 +52,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         "has_files_or_cache",
         "name",
         "requests_client_cert",
+        "site",
         "timeout",
         "upgrade",
         "upstream",
@@ -74,6 +75,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         self.requests_client_cert = False  # Set if the listener has `client_auth`.
         self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""
+        self.site = route.site if route is not None else ""
         self.upstream = upstream
         self.access_log = route is None or route.access_log
         self.body_max = route.body_max if route is not None else None

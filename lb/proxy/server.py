@@ -18,7 +18,7 @@ from lb.http.target import split_absolute_target
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
-from lb.model import Listener
+from lb.model import DENIED, NO_ROUTE, Listener
 from lb.net.ip import UNIX, client_network
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
@@ -55,6 +55,7 @@ BLOCKED_FRACTION: Final = 0.5
 # Freed memory is returned to the kernel once this many clients, and at least half of the peak
 # number, have disconnected. Not Final: tests patch it.
 TRIM_AFTER_CLIENTS = 500
+_NO_CLIENT_CERT: Final = Reply(403, DENIED, "a client certificate is required")
 _NO_ROUTE_KEY: Final[RouteKey] = ("", None, b"", b"")
 SERVERS_PER_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
 WORKER_FDS: Final = 32  # About as many descriptors are open in a worker without listeners.
@@ -353,6 +354,8 @@ class ProxyServer(AdmissionServer):
         key, reply, chain = b"", None, context.chain
         if listener.ready_path and path.decode() == listener.ready_path:
             upstream, reply, chain = None, self._readiness_reply(), None
+        elif route is not None and route.requires_client_cert and client.info.certificate is None:
+            upstream, reply, chain = None, _NO_CLIENT_CERT, None
         elif upstream is not None:
             source = hash_key_setting(upstream.policy)
             key = self._hash_key(source, info, path, fields) if source else b""
@@ -519,6 +522,10 @@ def _local_reply_for(match: Match) -> Reply:
     if match.kind is MatchKind.METHOD_NOT_ALLOWED:
         allow = (("Allow", ", ".join(match.allow)),)
         return Reply(405, "no_route", "no route allows this method for this path", allow)
+    if match.is_denied:
+        return Reply(403, DENIED, "the site denies access to this path")
+    if match.route is not None and match.route.refusal:
+        return Reply(404, NO_ROUTE, "the site has no destination for this request")
     if respond is not None:
         location = (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
         return Reply(respond.status, "ok", headers=location, body=respond.body)

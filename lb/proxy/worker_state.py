@@ -56,6 +56,7 @@ class WorkerState:
         self.log_wants_head = False
         self.ticket_secrets: TicketSecrets | None = None
         self.error_pages: dict[tuple[str, int], str] = {}  # The error pages, keyed by listener and status.
+        self.route_error_pages: dict[tuple[str, int], str] = {}  # Keyed by route and status.
         self.buffer_budget = BUFFERED_BYTES_MAX  # remaining body budget in bytes; may be negative
         self.budget = MemoryBudget()  # limits the memory held for HTTP/2 clients
         self.date = b""
@@ -107,6 +108,11 @@ class WorkerState:
         if not last:
             self._id_block = b"%b%010x" % (self._id_prefix, number >> 8)
         return self._id_block + _HEX[last]
+
+    def error_page(self, listener: str, route: str, status: int) -> str | None:
+        """Return the custom page for a status: the route's, or else the listener's."""
+        page = self.route_error_pages.get((route, status))
+        return self.error_pages.get((listener, status)) if page is None else page
 
     def render_reply(self, reply: Reply, *, close: bool, method: bytes) -> bytes:
         """Serialise a local reply as an HTTP/1.1 response."""

@@ -138,6 +138,8 @@ class JsonFormat:
             entry["plugin"] = record.plugin
         if record.cache:
             entry["cache"] = record.cache
+        if record.site_name:
+            entry["site"] = record.site_name
         if isinstance(record, TcpRecord):
             entry["closed_by"] = record.closed_by
         if entry["query"] and self._redaction.query:
@@ -381,6 +383,7 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "outcome": lambda r: r.end,
     "plugin": lambda r: r.plugin,
     "cache": lambda r: r.cache,
+    "site": lambda r: r.site_name,
     "closed_by": lambda r: r.closed_by if isinstance(r, TcpRecord) else "",
 }
 # Spelled as nginx and Apache do, because some log parsers skip lines with any other spelling.
@@ -406,10 +409,10 @@ RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "body_out": lambda r: b"%d" % r.body_out,
     "protocol": lambda r: _PROTOCOLS[r.minor],
 }
-JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache", "closed_by"})
+JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache", "site", "closed_by"})
 TEMPLATE_FIELDS = (
     *JSON_FIELDS, "endpoint", "time", "plugin", "cache", "body_out", "protocol", "target",
-    "user_agent", "referer", "header", "closed_by",
+    "user_agent", "referer", "header", "closed_by", "site",
 )  # fmt: skip
 # The source of docs/reference/access-log.md. A test requires an entry for every field.
 FIELD_DESCRIPTIONS: Final = {
@@ -445,6 +448,7 @@ FIELD_DESCRIPTIONS: Final = {
     "outcome": "How the request ended; see [Outcomes](#outcomes).",
     "plugin": "Name of the plugin that produced the response, if any.",
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
+    "site": "Name of the [site](../how-to/sites.md) that the route belongs to, if any.",
     "closed_by": "The side that closed a TCP connection first: `client`, `backend` or `proxy` (Accord).",
     "endpoint": "Address of the last attempt. A backend with a DNS name can have several addresses.",
     "time": "Time at which the request ended, in Common Log Format: `03/Feb/2026:23:30:05 +0000`.",

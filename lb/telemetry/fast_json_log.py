@@ -24,8 +24,8 @@ _UNITS: Final = [b"%d." % number for number in range(1000)]
 # Bytes that JSON does not escape: printable ASCII except `"` and `\`.
 SAFE_BYTES: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
 
-# Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, cache.
-_FragmentKey = tuple[str, str, str, str, str, str, bool, str, str]
+# Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, cache, site.
+_FragmentKey = tuple[str, str, str, str, str, str, bool, str, str, str]
 
 
 class CachedRouteJson:
@@ -47,11 +47,12 @@ class CachedRouteJson:
     )  # fmt: skip
 
     def __init__(self, names: _FragmentKey) -> None:
-        route, upstream, backend, tried, endpoint, tried_end, reused, end, cache = names
+        route, upstream, backend, tried, endpoint, tried_end, reused, end, cache, site = names
         self.route, self.upstream, self.tried, self.endpoint = route, upstream, tried, endpoint
         self.tried_end, self.reused, self.end, self.cache = tried_end, reused, end, cache
         before = orjson.dumps({"route": route, "upstream": upstream, "backend": backend})[1:-1]
         ending = {"reused": reused, "outcome": end} | ({"cache": cache} if cache else {})
+        ending |= {"site": site} if site else {}
         after = orjson.dumps(ending)[1:] + b"\n"
         if tried_end:
             at = {"backend": tried} | ({"endpoint": endpoint} if endpoint else {})
@@ -113,7 +114,7 @@ class FastJsonFormatter:
         ):
             fragment = self._cached_route_json((
                 record.route_name, record.upstream_name, record.backend_key, tried, endpoint,
-                tried_end, record.reused, record.end, record.cache,
+                tried_end, record.reused, record.end, record.cache, record.site_name,
             ))  # fmt: skip
         seconds = record.seconds
         duration = format_ms(seconds)

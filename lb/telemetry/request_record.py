@@ -7,8 +7,8 @@ from typing import Final
 RECORD_FIELDS: Final = (
     "backend_key", "body_out", "bytes_in", "bytes_out", "cache", "client_address", "connect_s",
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
-    "request_id", "reused", "route_name", "scheme", "seconds", "status", "target", "tries",
-    "upstream_name",
+    "request_id", "reused", "route_name", "scheme", "seconds", "site_name", "status", "target",
+    "tries", "upstream_name",
 )  # fmt: skip
 TCP_VERSION: Final = 3  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
@@ -39,8 +39,8 @@ OUTCOME_DESCRIPTIONS: Final = {
         "passthrough route (421)."
     ),
     "denied": (
-        "The client is blocked or is not in `allow`, a plugin rejected the request, or a static file is "
-        "not readable (usually 401 or 403)."
+        "The client is blocked, is not in `allow` or lacks a required certificate, a site's `deny` or a "
+        "plugin rejected the request, or a static file is not readable (usually 401 or 403)."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend (503).",
@@ -120,6 +120,7 @@ class Record:
     bytes_in: int
     # Routing.
     listener_name: str
+    site_name: str  # "" if the route belongs to no site
     route_name: str
     upstream_name: str
     backend_key: str
@@ -155,7 +156,7 @@ class TcpRecord(Record):
         self.listener_name, self.route_name, self.upstream_name = listener, route, upstream
         self.method, self.scheme, self.minor = b"TCP", b"tcp", TCP_VERSION
         self.host = self.target = self.raw_headers = b""
-        self.backend_key = self.plugin = self.cache = self.end = ""
+        self.site_name = self.backend_key = self.plugin = self.cache = self.end = ""
         self.status = self.bytes_in = self.bytes_out = self.body_out = 0
         self.ended = self.seconds = 0.0
         self.connect_s = self.first_byte_s = None

@@ -33,6 +33,7 @@ from lb.config.plugins import discover_plugins
 from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED
 from lb.config.section import Section, config_keys, find_section_type
+from lb.config.sites.schema import SiteHandling
 from lb.config.validate import _flatten_annotations
 from lb.config.value_types import FileName, Integer, LogOutput, Size, Text
 from lb.control.parser_process import config_to_dict
@@ -69,6 +70,7 @@ CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "
 TOKEN = {"name": "a", "role": "register", "upstreams": "x"}
 RFC2136 = {"provider": "rfc2136", "server": "127.0.0.1:1", "key_name": "a"}
 HTTPS = {"backends": "https://127.0.0.1:1", "health": {"path": "/"}}
+SITE = {"host": "a", "tls": False, "upstream": "x"}
 # Settings that a key needs next to it, by the longest prefix of the key. None removes a key of BASE.
 CONTEXTS: dict[str, dict[str, Any]] = {
     "admin.tokens": {"admin": {"tokens": TOKEN | {"token": "t" * 16}}},
@@ -96,6 +98,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "cache": {"route": {"x": {"cache": True}}},
     "listener.tls": {"listener": {"x": {"tls": PAIR}}},
     "listener.tls.acme": {},
+    "listener.tls.self_signed": {},
     "listener.client_": {"listener": {"x": {"tls": PAIR, "client_auth": "request", "client_ca": "a.pem"}}},
     "listener.pass_client_cert": {
         "listener": {"x": {"tls": PAIR, "client_auth": "request", "client_ca": "a.pem"}}
@@ -109,6 +112,11 @@ CONTEXTS: dict[str, dict[str, Any]] = {
         for key in ("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles", "internal")
     },
     "route.x_accel_redirect": {"route": {"a": {"path": "/a", "files": ".", "internal": True}}},
+    "route.replace_errors": {"route": {"x": {"error_pages": {"400": "a", "599": "a"}}}},
+    "site": {"site": {"y": SITE}},
+    "site.tls": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": PAIR}}},
+    "site.tls.acme": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": {}}}},
+    "site.tls.self_signed": {"listener": {"x": {"tls": True}}, "site": {"y": SITE | {"tls": {}}}},
     "upstream.hash_key": {"upstream": {"x": {"balance": "hash"}}},
     "upstream.health": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.health.service": {"upstream": {"x": {"health": {"type": "grpc"}}}},
@@ -126,6 +134,8 @@ SKIPPED = (
     "plugins.enable",
     "listener.plugins",
     "route.plugins",
+    # A site passes these keys on to a route or an upstream, where they are tested.
+    *(f"site.{key}" for key in (*SiteHandling.model_fields, "route")),
 )
 
 SECRET = "s" * 32
@@ -312,11 +322,13 @@ def test_accepted_values_work_in_the_controller_and_a_worker(config_runner: Conf
     parts = key.split(".")
     if parts[0] in ("listener", "route", "upstream"):
         parts.insert(1, "x")
+    elif parts[0] == "site":
+        parts.insert(1, "y")
     elif key.startswith("acme_dns.providers."):
         parts.insert(2, "x")
     trees = [with_value(merged(BASE, context), parts, value) for value in well_typed(FIELDS[key])]
-    if key in ("listener.upstream", "route.upstream", "route.listener"):
-        trees.append(with_value(BASE, parts, "x"))
+    if key in ("listener.upstream", "route.upstream", "route.listener", "site.listener"):
+        trees.append(with_value(merged(BASE, context), parts, "x"))
 
     accepted = [tree for tree in trees if config_runner.accepts(tree)]
 

@@ -71,7 +71,7 @@ def test_description_of_a_key() -> None:
     [
         ("listner", 'did you mean "listener"?'),
         ("idle", "listener.timeouts.idle"),
-        ("pth", "did you mean route.path or upstream.health.path?"),
+        ("pth", "did you mean route.path or upstream.health.path or site."),
         ("listener.timeouts.idle.x", "lb config doc"),
         ("zzz", "lb config doc"),
         ("basic_auth", 'in a route, use a plugin: plugins = [{ use = "basic_auth"'),

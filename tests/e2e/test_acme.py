@@ -279,3 +279,19 @@ def test_non_public_name_gets_a_reusable_self_signed_certificate(runs: Runs, tmp
             assert f"--cacert {own}" in each.said
             numbers.add(shown_at(port, "localhost", own.read_text())["serialNumber"])
     assert len(numbers) == 1, "the CA is unchanged, so browsers still trust it"
+
+
+def test_a_site_of_three_lines_gets_a_certificate_and_a_redirect(
+    web: Web, daemon: Make, backends: list[Backend]
+) -> None:
+    web.lead("example.com")
+    # The listeners replace the implicit ones, because a test cannot use ports 80 and 443.
+    one = daemon(
+        f'{web.authority.section}[listener]\nhttp.address = "127.0.0.1:{web.port}"\n'
+        'https = { address = "127.0.0.1:{port}", tls = true }\n'
+        f'[site.shop]\nhost = "example.com"\nbackends = "{backends[0].address}"\n'
+    ).start()
+
+    assert serves(one, "example.com", web.authority.root())["subjectAltName"] == (("DNS", "example.com"),)
+    moved = ask(web.port, "/cart?a=1", fields={"Host": "example.com"})
+    assert (moved.status, moved.headers["location"]) == (308, "https://example.com/cart?a=1")

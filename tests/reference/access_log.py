@@ -39,6 +39,7 @@ EXAMPLE: Final = {
     "plugin": "",
     "request_id": b"3f9c2a71-1b",
     "reused": True,
+    "site_name": "",
     "route_name": "shop",
     "scheme": b"https",
     "seconds": 0.0124,

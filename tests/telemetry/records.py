@@ -29,6 +29,7 @@ def record(**changes: Any) -> Record:
         "raw_headers": HEAD,
         "bytes_in": 3,
         "listener_name": "web",
+        "site_name": "",
         "route_name": "api",
         "upstream_name": "app",
         "backend_key": "10.0.0.4:80",

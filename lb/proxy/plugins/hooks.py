@@ -322,8 +322,8 @@ class PluginHooks(ResponseFilter):
     def _error_page_for(self, head: ResponseHead) -> Reply | None:
         """Return the custom page for a backend's error, or None if the listener was removed."""
         exchange = self._exchange
-        listener, _, upstream = exchange.route_labels
-        page = exchange.worker.error_pages.get((listener, head.status))
+        listener, route, upstream = exchange.route_labels
+        page = exchange.worker.error_page(listener, route, head.status)
         if page is None:
             return None
         fields = tuple(

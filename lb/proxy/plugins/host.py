@@ -244,7 +244,8 @@ class PluginHost:
         if key not in self._chains:
             plugins = self._plugins_for(listener, route)
             stripped = sorted(self._identity_headers.get(upstream, ()))
-            replaced = listener.replace_errors if upstream else ()
+            own = route.replace_errors if route is not None else None
+            replaced = (listener.replace_errors if own is None else own) if upstream else ()
             cookies = _private_cookies(self._plugins.values()) - _private_cookies(plugins) if upstream else ()
             wanted = plugins or stripped or replaced or cookies
             self._chains[key] = PluginChain(plugins, stripped, replaced, cookies) if wanted else None

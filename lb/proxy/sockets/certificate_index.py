@@ -26,13 +26,13 @@ class CertificateIndex:
         self.default = CertificateGroup(frozenset())
         self._by_name: dict[str, CertificateGroup] = {}
 
-    def add(self, certificate: CertificateRef) -> None:
-        """Add a certificate. The first one is the default."""
+    def add(self, certificate: CertificateRef, *, may_be_default: bool = True) -> None:
+        """Add a certificate. The first one is the default, if it may be."""
         names = frozenset(certificate.names)
         group = self.groups.get(names)
         if group is None:
             group = CertificateGroup(names)
-            if not self.groups:
+            if may_be_default and not self.groups:
                 self.default = group
             self.groups[names] = group
             for name in names:

@@ -55,7 +55,7 @@ class StaticRoots:
         if route is None or route.files is None or self._guards is None:
             return None
         guards = self._guards.for_route(listener, route)
-        mount = Mount(route.path, route.files, self._guards.plugins_of(listener, route))
+        mount = Mount(route.mount_path, route.files, self._guards.plugins_of(listener, route))
         return StaticHandler(self._caches[route.files], mount, guards).try_serve
 
     def accel_redirect_targets_for(self, listener: str, route: Route | None) -> AccelRedirectTargets:

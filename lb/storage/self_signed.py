@@ -1,7 +1,7 @@
 """
 Create a self-signed certificate for a name that public CAs do not issue for.
 
-This runs as a subprocess, because `lb run` becomes the instance and would otherwise keep
+`lb run --tls` runs this as a subprocess, because that command becomes the instance and would otherwise keep
 `cryptography` in memory permanently.
 """
 
@@ -17,19 +17,13 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lb.cli.cluster_cert import (
-    WORLD_READABLE,
-    cert_to_pem,
-    generate_key,
-    key_to_pem,
-    key_usage,
-    new_cert_builder,
-)
 from lb.errors import OperatorError, format_cli_error
+from lb.net.x509_builder import cert_to_pem, generate_key, key_to_pem, key_usage, new_cert_builder
 from lb.storage.atomic_file import write_atomically
 
 VALIDITY_DAYS = 397  # Browsers reject longer lifetimes.
 DAYS_LEFT_MIN = 30  # Renew early, because an instance may run for a long time.
+WORLD_READABLE = 0o644
 LOOPBACK = ("127.0.0.1", "::1")
 
 

@@ -1,0 +1,363 @@
+"""The config schema of `[route.NAME]`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from pydantic import (
+    Discriminator,
+    Tag,
+    field_validator,
+    model_validator,
+)
+
+from lb.config import static_file_keys
+from lb.config.http_types import (
+    CookieOrQueryNamePattern,
+    ErrorStatus,
+    HostPattern,
+    Location,
+    Method,
+    Network,
+    PathPattern,
+    RequestHashKey,
+    UpgradeProtocolName,
+    UrlPath,
+)
+from lb.config.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
+from lb.config.plugin_sections import PluginEntry, SectionWithInternalFields
+from lb.config.section import (
+    Bool,
+    Bytes,
+    File,
+    NameStr,
+    OneOrMany,
+    Seconds,
+    Section,
+    internal_field,
+    setting,
+)
+from lb.config.value_types import (
+    Choice,
+    Integer,
+    Name,
+    Percentage,
+    PublicText,
+    quote_value,
+    value_error,
+)
+
+REDIRECTS = {301, 302, 303, 307, 308}
+BODILESS = {204, 205, 304}
+
+
+class RouteCache(Section):
+    """HTTP caching of a route's responses."""
+
+    noun = "a route's cache"
+
+    default_ttl: Seconds = setting(
+        0.0,
+        "How long to cache a 200 or 301 response that has no caching headers, if the request has"
+        ' no cookie or credentials. With "0s", such responses are not cached.',
+        "1s",
+    )
+    stale: Seconds = setting(
+        0.0,
+        "How long an expired response may still be served while it is refreshed in the background or"
+        " while the backends are failing.",
+        "1m",
+    )
+    stale_if_error: Seconds = setting(
+        0.0,
+        "How long an expired response may still be served if the backends are failing. Unlike"
+        " `stale`, it does not apply while they work.",
+        "1h",
+    )
+    ignore_cookies: OneOrMany[Annotated[str, CookieOrQueryNamePattern("cookie")]] = setting(
+        list,
+        "Cookies to remove from GET and HEAD requests, so that they do not prevent caching. A name"
+        " that ends in `*` matches by prefix.",
+        ["_ga*", "_gid", "_fbp"],
+    )
+    ignore_query: OneOrMany[Annotated[str, CookieOrQueryNamePattern("query parameter")]] = setting(
+        list,
+        "Query parameters to remove from GET and HEAD requests, so that URLs that differ only in"
+        " them share a cached response. A name that ends in `*` matches by prefix.",
+        ["utm_*", "gclid", "fbclid"],
+    )
+    body_max: Bytes = setting(
+        1024 * 1024,
+        "Maximum size of a response body to cache. Larger responses are forwarded but not cached.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _true_to_defaults(cls, value: object) -> object:
+        return {} if value is True else value
+
+    @model_validator(mode="after")
+    def _check_stale_if_error(self) -> RouteCache:
+        if 0 < self.stale_if_error <= self.stale:
+            raise value_error(
+                "stale_if_error has no effect, because stale already covers backend failures for as long",
+                "remove it, or make it longer than stale",
+                at=("stale_if_error",),
+            )
+        return self
+
+
+class Respond(Section):
+    """A fixed response that Accord returns without contacting an upstream."""
+
+    noun = "a fixed response"
+
+    status: Annotated[int, Integer(200, 599)] = setting(..., "HTTP status code of the response.", 308)
+    location: Annotated[str, Location()] | None = setting(
+        None, "Redirect target, sent in the Location header.", "https://example.com/"
+    )
+    body: Annotated[str, PublicText(multiline=True, allow_empty=True)] = setting(
+        "", "Response body, sent as plain text."
+    )
+
+    @model_validator(mode="after")
+    def _check_status(self) -> Respond:
+        if self.status in REDIRECTS and self.location is None:
+            raise value_error(f"a {self.status} response requires a location", 'add location = "https://..."')
+        if self.status in BODILESS and self.body:
+            raise value_error(f"a {self.status} response must not have a body", "remove body", at=("body",))
+        return self
+
+
+def _upstream_name_or_split_tag(value: object) -> str:
+    return "<split>" if isinstance(value, dict) else "<name>"
+
+
+Target = Annotated[
+    Annotated[Annotated[str, Name()], Tag("<name>")]
+    | Annotated[dict[Annotated[str, Name()], Annotated[float, Percentage()]], Tag("<split>")],
+    Discriminator(_upstream_name_or_split_tag),
+]
+
+
+class _RouteScope(Section):
+    """The conditions that a nested route takes from its site."""
+
+    listener: OneOrMany[NameStr] = setting(
+        [],
+        "Match only requests on these listeners. By default, the route applies to all HTTP listeners.",
+        ["secure"],
+    )
+    host: OneOrMany[Annotated[str, HostPattern()]] = setting(
+        [],
+        'Match only requests for these host names. A name can start with the wildcard "*.". On a TCP'
+        " listener or a passthrough route, this is the TLS server name (SNI).",
+        ["api.example.com", "*.api.example.com"],
+    )
+
+
+class RouteMatch(Section):
+    """The conditions that both flat and nested routes can have."""
+
+    path: OneOrMany[Annotated[str, PathPattern()]] = setting(
+        [],
+        'Match only requests for these paths: "/v1" is a prefix of whole path segments, "=/x" is'
+        ' an exact match, and "~^/x$" is a regular expression. The request path is normalised'
+        " before matching.",
+        "/v1/",
+        ["/v1/", "/v2/"],
+    )
+    method: OneOrMany[Annotated[str, Method()]] = setting(
+        [],
+        "Match only these HTTP methods. Requests with other methods get a 405 response unless"
+        " another route matches them.",
+        ["GET", "POST"],
+    )
+    header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, ValueMatchPattern()]] = setting(
+        {},
+        'Match only requests that have all of these headers. A value is exact, or a pattern: "a*" is a'
+        ' prefix, "*a" a suffix, "*a*" a substring, "*" any value, and "~^a+$" a regular expression in'
+        ' RE2 syntax. If an exact value looks like a pattern, put "=" in front of it.',
+        {"x-canary": "1"},
+        {"content-type": "application/grpc*"},
+    )
+    cookie: dict[Annotated[str, CookieName()], Annotated[str, ValueMatchPattern(source="cookie")]] = setting(
+        {},
+        "Match only requests that have all of these cookies. A value is exact, or a pattern as in header.",
+        {"canary": "always"},
+    )
+    query: dict[Annotated[str, ParameterName()], Annotated[str, ValueMatchPattern(source="query")]] = setting(
+        {},
+        "Match only requests that have all of these query parameters. A value is exact, or a pattern as"
+        " in header. Names and values are percent-decoded before matching.",
+        {"version": "2"},
+    )
+
+    @field_validator("header", mode="before")
+    @classmethod
+    def _check_unique_headers(cls, value: object) -> object:
+        seen: set[str] = set()
+        for name in value if isinstance(value, dict) else ():
+            if str(name).lower() in seen:
+                raise value_error(
+                    f"{quote_value(name)} is listed twice", "header names are case-insensitive", at=(name,)
+                )
+            seen.add(str(name).lower())
+        return value
+
+    def paths(self) -> Sequence[str | None]:
+        """Return the path patterns. A single None matches all paths."""
+        return self.path or (None,)
+
+
+class RouteHandling(Section):
+    """The keys that say how requests are handled. Routes, sites and nested routes all have them."""
+
+    upstream: Target | None = setting(
+        None,
+        "Upstream that receives the requests. For a traffic split (canary), use a table of"
+        " upstreams and percentages that add up to 100%.",
+        "api",
+        {"api": "99%", "canary": "1%"},
+    )
+    split_by: Annotated[str, RequestHashKey(("client_ip", "request"))] = setting(
+        "client_ip",
+        "Request attribute that keeps a client on the same upstream of a traffic split:"
+        ' "client_ip", "cookie:NAME" or "header:NAME". If the cookie or header is missing, the'
+        ' client IP address is used. With "request", each request is assigned at random instead.',
+    )
+    respond: Respond | None = setting(
+        None,
+        "Return a fixed response or redirect instead of forwarding the request to an upstream.",
+        {"status": 308, "location": "https://example.com/"},
+    )
+    files: File | None = static_file_keys.FILES
+    fallback: Annotated[str, UrlPath()] | None = static_file_keys.FALLBACK
+    cache_control: Annotated[str, static_file_keys.HeaderValue()] | None = static_file_keys.CACHE_CONTROL
+    types: dict[
+        Annotated[str, static_file_keys.FileExtension()], Annotated[str, static_file_keys.ContentType()]
+    ] = static_file_keys.TYPES
+    external_symlinks: Bool = static_file_keys.EXTERNAL_SYMLINKS
+    allow_dotfiles: OneOrMany[Annotated[str, static_file_keys.DotfilePattern()]] = (
+        static_file_keys.ALLOW_DOTFILES
+    )
+    x_accel_redirect: OneOrMany[NameStr] = static_file_keys.X_ACCEL_REDIRECT
+    body_max: Bytes | None = setting(
+        None,
+        "Maximum size of a request body. Larger requests get a 413 response. By default, there is no limit.",
+        "10MiB",
+    )
+    timeout: Seconds = setting(
+        0.0, 'Timeout for the entire request and response, including retries. "0s" means no timeout.'
+    )
+    upgrade: OneOrMany[Annotated[str, UpgradeProtocolName()]] = setting(
+        ["websocket"],
+        "Protocols that a request may upgrade to. An Upgrade header for any other protocol is removed.",
+        ["websocket"],
+    )
+    access_log: Bool = setting(
+        True, "Write this route's requests to the access log. If false, they still count in the metrics."
+    )
+    cache: RouteCache | None = setting(
+        None,
+        "Cache the responses that backends mark as cacheable. Set it to true, or to a table of"
+        " cache settings.",
+        True,
+        {"default_ttl": "1s", "stale": "1m"},
+    )
+
+    error_pages: dict[Annotated[str, ErrorStatus()], File] = setting(
+        {},
+        "Custom HTML pages, by status code, for the errors that Accord generates itself. They take"
+        " precedence over the listener's error_pages.",
+        {"502": "down.html", "503": "down.html"},
+    )
+    replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] | None = setting(
+        None,
+        "Status codes for which a backend's response is also replaced with an error page. By default,"
+        " the listener's replace_errors applies.",
+        [502, 503],
+    )
+    client_auth: Annotated[str, Choice(("none", "require"))] = setting(
+        "none",
+        'With "require", requests without a verified client certificate get a 403 response. The listener'
+        " must have client_auth and client_ca.",
+    )
+    plugins: OneOrMany[PluginEntry] = setting(
+        [],
+        "Plugins that run, in this order, for requests on this route. They run after the listener's plugins.",
+        [{"use": "rate_limit", "rate": "100/s"}],
+    )
+
+    @field_validator("cache", mode="before")
+    @classmethod
+    def _false_to_none(cls, value: object) -> object:
+        return None if value is False else value
+
+
+class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
+    """A route, which decides how matching requests are handled. By default, it matches all."""
+
+    noun = "a route"
+
+    internal: Bool = static_file_keys.INTERNAL
+    passthrough: Bool = setting(
+        False,
+        "Relay TLS connections to the upstream without decrypting them. The route is selected by the"
+        " server name (SNI), so it can share a listener with routes whose TLS is terminated.",
+    )
+    allow: OneOrMany[Annotated[str, Network()]] = setting(
+        [],
+        "Clients that may use a passthrough route or a route of a TCP listener: networks, IP addresses,"
+        ' or "unix". By default, all may.',
+        ["10.0.0.0/8"],
+    )
+    # `lb.config.sites` sets the remaining fields on the routes that it generates.
+    site: str = internal_field("", "*site")
+    inherited: list[str] = internal_field([], "*inherited")  # The keys whose values come from the site.
+    inherits_destination: bool = internal_field(False, "*inherits_destination")
+    skipped: list[str] = internal_field([], "*skipped")  # The nested route's `skip`.
+    needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
+    refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
+
+    @model_validator(mode="after")
+    def _check_destination(self) -> Route:
+        if self.upstream is not None and self.respond is not None:
+            raise value_error(
+                "a route must not have both upstream and respond", "remove one of them", at=("respond",)
+            )
+        static_file_keys.validate_static_files(self)
+        if self.upstream is None and self.respond is None and self.files is None:
+            hint = "add upstream, files or respond"
+            if self.plugins:
+                hint += ", such as { status = 404 } for requests that no plugin answers"
+            raise value_error("this route has no destination", hint)
+        if self.upstream is None and self.cache is not None:
+            raise value_error("cache has no effect without an upstream", "remove it", at=("cache",))
+        if isinstance(self.upstream, dict):
+            total = sum(self.upstream.values())
+            if abs(total - 1) > 1e-6:
+                raise value_error(
+                    f"the percentages add up to {Percentage().serialize(round(total, 6))}",
+                    "they must add up to 100%",
+                    at=("upstream",),
+                )
+        return self
+
+    def conditions(self) -> dict[str, Any]:
+        """Return the match conditions other than the path, as arguments for `lb.model.Route`."""
+        return {
+            "listeners": tuple(self.listener),
+            "hosts": tuple(host.lower() for host in self.host),
+            "methods": tuple(self.method),
+            "headers": tuple((header.lower(), value) for header, value in self.header.items()),
+            "cookies": tuple(self.cookie.items()),
+            "query": tuple(self.query.items()),
+        }
+
+    def upstream_names(self) -> list[str]:
+        """Return the names of the upstreams that this route can forward to."""
+        if self.upstream is None:
+            return []
+        return [self.upstream] if isinstance(self.upstream, str) else list(self.upstream)

@@ -1,0 +1,89 @@
+"""
+Expands sites into listeners, routes and upstreams, so that the rest of Accord sees a flat config.
+
+A site `shop` becomes these routes:
+
+    shop            The requests that no nested route matches.
+    shop.NAME       Each nested route.
+    shop._deny      The paths in `deny`.
+    shop._redirect  The names in `redirect_from`.
+    shop._closed    The site's names on the listeners that it does not use.
+    _https          The redirect to HTTPS, which sites share.
+
+Every listener thus has a route for all requests of a site, and none falls through to another host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from lb.config.sites.listeners import (
+    add_certificates,
+    add_implicit_listeners,
+    http_listeners,
+    https_port_suffix,
+    place_site,
+)
+from lb.config.sites.output import Expansion, Table, Written
+from lb.config.sites.ownership import claim_hosts
+from lb.config.sites.routes import NOT_FOUND, SiteRoutes
+from lb.config.sites.schema import ANY_HOST, Site
+from lb.config.toml_positions import Path
+from lb.config.value_types import quote_value
+
+
+def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:
+    """
+    Return the flat form of a config tree, which is left unchanged.
+
+    `sites` is the validated form of `tree["site"]`. The rest of the tree need not be valid.
+    """
+    expansion = Expansion({key: value for key, value in tree.items() if key != "site"})
+    for kind in ("listener", "route", "upstream"):
+        tables = tree.get(kind, {})
+        if not isinstance(tables, dict):
+            return expansion  # Validation reports this.
+        expansion.tree[kind] = dict(tables)
+    add_implicit_listeners(expansion, sites)
+    listeners = http_listeners(expansion.tree)
+    owners: dict[tuple[str, str], str] = {}
+    for name, settings in sites.items():
+        site = place_site(expansion, name, settings, Written(tree["site"][name], ("site", name)), listeners)
+        _check_names(expansion, name, settings)
+        expansion.sites.append(site)
+        if claim_hosts(expansion, site, owners):
+            SiteRoutes(expansion, site).add_all(list(listeners))
+    add_certificates(expansion)
+    _add_https_redirects(expansion)
+    return expansion
+
+
+def _check_names(expansion: Expansion, name: str, site: Site) -> None:
+    """Reject names that could be confused with those of nested or generated routes."""
+    paths: list[Path] = [("site", name), *(("site", name, "route", each) for each in site.route)]
+    for path in paths:
+        own = str(path[-1])
+        if "." in own or own.startswith("_"):
+            expansion.fail(
+                path,
+                'the name of a site or of its route must not contain a dot or start with "_"',
+                f"use a name such as {quote_value(own.replace('.', '-').lstrip('_') or 'main')}",
+                at_key=True,
+            )
+
+
+def _add_https_redirects(expansion: Expansion) -> None:
+    """Add as few redirect routes as possible, because each plugin entry takes time to load."""
+    groups: dict[tuple[tuple[str, ...], str, bool], dict[str, Path]] = {}
+    for site in expansion.sites if not expansion.errors else ():
+        for host, path in site.written_names() if site.redirects_to_https and site.plain else ():
+            port = https_port_suffix(expansion.tree, site, host)
+            groups.setdefault((tuple(site.plain), port, host == ANY_HOST), {})[host] = path
+    for number, ((listeners, port, any_host), hosts) in enumerate(groups.items(), 1):
+        table = {
+            "listener": list(listeners),
+            "host": [] if any_host else list(hosts),
+            "plugins": [{"use": "redirect", "to": f"https://{{host}}{port}{{path}}?{{query}}"}],
+        }
+        name = "_https" if number == 1 else f"_https.{number}"
+        expansion.add("route", name, table | NOT_FOUND, next(iter(hosts.values())))

@@ -1,0 +1,154 @@
+"""Assigns listeners to sites, creates the implicit listeners, and gives them the sites' certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from lb.config.acme import Acme, needs_self_signed_cert
+from lb.config.addresses import is_host_name
+from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
+from lb.config.sites.schema import Site
+from lb.config.toml_positions import Path
+from lb.config.value_types import did_you_mean, quote_value
+from lb.model import TCP
+from lb.support.host_port import split_host_port
+
+
+def add_implicit_listeners(expansion: Expansion, sites: Mapping[str, Site]) -> None:
+    """Create the listeners on ports 80 and 443, unless the config has an HTTP listener."""
+    if not sites or http_listeners(expansion.tree):
+        return
+    expansion.add("listener", "http", {"address": ":80"}, ("site", next(iter(sites))))
+    if with_tls := next((name for name, site in sites.items() if site.tls is not None), None):
+        expansion.add("listener", "https", {"address": ":443", "tls": True}, ("site", with_tls))
+
+
+def http_listeners(tree: Table) -> dict[str, bool]:
+    """Return whether each HTTP listener of an unvalidated tree uses TLS."""
+    return {
+        name: table.get("tls") not in (None, False, "false", [])
+        for name, table in tree["listener"].items()
+        if isinstance(table, dict) and table.get("protocol") != TCP
+    }
+
+
+def place_site(
+    expansion: Expansion, name: str, site: Site, written: Written, listeners: Mapping[str, bool]
+) -> PlacedSite:
+    """Find a site's listeners among `listeners`, which is the result of `http_listeners`."""
+    unknown = False
+    for wanted, item in zip(site.listener, written.get("listener").items(), strict=True):
+        if wanted not in listeners:
+            unknown = True
+            hint = did_you_mean(wanted, sorted(listeners)) or f"the HTTP listeners are {', '.join(listeners)}"
+            expansion.fail(item.path, f"there is no HTTP listener {quote_value(wanted)}", hint)
+    own = [each for each in listeners if unknown or each in (site.listener or listeners)]
+    secure = [each for each in own if listeners[each]]
+    if site.tls is not None and own and not secure:
+        expansion.fail(
+            written.path,
+            f"site {quote_value(name)} uses HTTPS, but none of its listeners has TLS",
+            "add a listener with tls = true, or set tls = false on the site",
+            at_key=True,
+        )
+    return PlacedSite(name, site, written, secure, [each for each in own if not listeners[each]])
+
+
+@dataclass(slots=True)
+class _Certificates:
+    """
+    The certificates that sites give to one listener, without duplicates.
+
+    All ACME names share one entry, as do the self-signed names, because each entry takes time to load.
+    """
+
+    default: list[Written] = field(default_factory=list)  # These may be presented for unknown names.
+    files: dict[tuple[str, str], Written] = field(default_factory=dict)
+    names: dict[str, dict[str, Path]] = field(default_factory=lambda: {"acme": {}, "self_signed": {}})
+
+    def add(self, site: PlacedSite, *, custom_ca: bool) -> None:
+        settings = site.settings
+        if settings.tls == []:
+            for name, path in site.written_names():
+                if _is_ip_address(name):
+                    self.default.append(Written({"self_signed": name}, path))
+                else:
+                    kind = "self_signed" if needs_self_signed_cert(name, custom_ca=custom_ca) else "acme"
+                    self.names[kind].setdefault(name, path)
+        elif settings.takes_any_host:
+            self.default[:0] = site.written.get("tls").items()
+        elif any(map(_is_ip_address, settings.host)):
+            self.default += site.written.get("tls").items()
+        else:
+            self._add_written_entries(site)
+
+    def _add_written_entries(self, site: PlacedSite) -> None:
+        for entry, written in zip(site.settings.tls or (), site.written.get("tls").items(), strict=True):
+            if not entry.managed_names:
+                self.files.setdefault((entry.cert, entry.key), written)
+            for kind, names in self.names.items():
+                for name, item in zip(getattr(entry, kind), written.get(kind).items(), strict=True):
+                    names.setdefault(name, item.path)
+
+
+def add_certificates(expansion: Expansion) -> None:
+    """Add the certificates of all sites to their TLS listeners, after the listeners' own."""
+    by_listener: dict[str, _Certificates] = {}
+    custom_ca = _has_custom_ca(expansion.tree)
+    for site in expansion.sites:
+        for listener in site.secure if site.settings.tls is not None else ():
+            if listener not in by_listener:
+                by_listener[listener] = _Certificates()
+            by_listener[listener].add(site, custom_ca=custom_ca)
+    for listener, certificates in by_listener.items():
+        table = expansion.tree["listener"][listener]
+        at: Path = ("listener", listener, "tls")
+        own = [] if table["tls"] in (True, "true") else Written(table["tls"], at).items()
+        entries = [each.value for each in own]
+        for entry in _iter_entries(certificates):
+            expansion.origins.add((*at, len(entries)), entry.path)
+            for kind, names in certificates.names.items():
+                for index, path in enumerate(names.values() if entry.value.get(kind) == [*names] else ()):
+                    expansion.origins.add((*at, len(entries), kind, index), path)
+            entries.append(entry.value)
+        expansion.tree["listener"][listener] = {**table, "tls": entries}
+
+
+def _iter_entries(certificates: _Certificates) -> Iterator[Written]:
+    named_only = internal_keys(named_only=True)
+    yield from certificates.default
+    for entry in certificates.files.values():
+        yield Written(entry.value | named_only, entry.path)
+    for kind, names in certificates.names.items():
+        if names:
+            yield Written({kind: list(names)} | named_only, next(iter(names.values())))
+
+
+def https_port_suffix(tree: Table, site: PlacedSite, host: str) -> str:
+    """
+    Return the port for a redirect to HTTPS on `host`, as in ":8443", or "" for the default port.
+
+    A name with an ACME certificate is assumed to be public on port 443, whichever port is forwarded there.
+    """
+    entries = site.settings.tls
+    if entries:
+        uses_acme = any(each.acme for each in entries)
+    else:
+        uses_acme = not needs_self_signed_cert(host, custom_ca=_has_custom_ca(tree))
+    if uses_acme:
+        return ""
+    addresses = (Written(tree["listener"][each].get("address"), ()).items() for each in site.secure)
+    ports = [split_host_port(str(each.value))[1] for items in addresses for each in items]
+    ports = [each for each in ports if each.isdigit()]
+    return "" if not ports or "443" in ports else f":{ports[0]}"
+
+
+def _has_custom_ca(tree: Table) -> bool:
+    acme, default = tree.get("acme"), Acme.model_fields["directory"].default
+    return isinstance(acme, dict) and acme.get("directory", default) != default
+
+
+def _is_ip_address(host: str) -> bool:
+    """Whether a host is an IP address. Its clients send no SNI, so they get the default certificate."""
+    return not host.startswith("*") and not is_host_name(host)

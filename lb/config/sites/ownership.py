@@ -1,0 +1,94 @@
+"""Checks that each host name belongs to one site, and that no flat route competes with a site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from lb.config.cross_checks import ConfigErrorAtKey
+from lb.config.route_overlap import describe_protection
+from lb.config.schema import Config, Route
+from lb.config.sites.output import Expansion, PlacedSite
+from lb.config.sites.schema import ANY_HOST
+from lb.config.value_types import quote_value
+
+
+def claim_hosts(expansion: Expansion, site: PlacedSite, owners: dict[tuple[str, str], str]) -> bool:
+    """Add a site's names to `owners`. Report an error and return False if one is already taken."""
+    errors = len(expansion.errors)
+    for host, path in site.written_names():
+        # `ANY_HOST` has an owner on each listener. All other names have one in the whole config.
+        keys = [(host, each) for each in site.listeners] if host == ANY_HOST else [(host, "")]
+        owner = next((owners[key] for key in keys if key in owners), None)
+        if owner == site.name:
+            expansion.fail(path, f"{quote_value(host)} is listed twice in this site", "remove one of them")
+        elif owner is not None:
+            hint = f"move this site's routes into [site.{owner}]"
+            if host == ANY_HOST:
+                hint = "give each of the two sites its own listener"
+            expansion.fail(path, f"{quote_value(host)} already belongs to site {quote_value(owner)}", hint)
+        else:
+            owners.update(dict.fromkeys(keys, site.name))
+    return len(expansion.errors) == errors
+
+
+def find_routes_that_bypass_sites(config: Config, expansion: Expansion) -> Iterator[ConfigErrorAtKey]:
+    """Find flat routes that would take a site's requests, or that would fail to protect them."""
+    if not expansion.sites:
+        return
+    owners = {host: site for site in expansion.sites for host in site.settings.names}
+    for name, route in config.route.items():
+        if expansion.is_generated("route", name) or (config.relays_tcp(route) and not route.passthrough):
+            continue
+        if not route.host and expansion.tree["route"][name].get("host"):
+            continue  # Its host is invalid, which is reported elsewhere.
+        if site := _site_that_covers(route, owners, expansion.sites):
+            hint = f"move it into the site, as [site.{site.name}.route.{name}]"
+            if route.passthrough:
+                hint = "use a host that no site has"
+            message = f"this route would bypass site {quote_value(site.name)}, which owns its host"
+            yield ConfigErrorAtKey(("route", name), message, hint, at_key=True)
+        elif site := _site_that_escapes(route, expansion.sites):
+            yield ConfigErrorAtKey(
+                ("route", name),
+                f"this route would not protect site {quote_value(site.name)}, which handles all requests"
+                " for its hosts",
+                "add deny or a nested route to the site, and limit this route's host to names outside sites",
+                at_key=True,
+            )
+
+
+def _site_that_covers(
+    route: Route, owners: dict[str, PlacedSite], sites: list[PlacedSite]
+) -> PlacedSite | None:
+    if not route.host:
+        catch_alls = (each for each in sites if each.settings.takes_any_host)
+        return next((each for each in catch_alls if _shares_listener(route, each)), None)
+    patterns = (pattern for host in route.host for pattern in _patterns_that_cover(host))
+    return next((owners[each] for each in patterns if each in owners), None)
+
+
+def _site_that_escapes(route: Route, sites: list[PlacedSite]) -> PlacedSite | None:
+    """Return a site that takes precedence over a route that protects some requests on many hosts."""
+    is_partial = (
+        set(route.paths()) - {None, "/"} or route.method or route.header or route.cookie or route.query
+    )
+    wildcards = {host for host in route.host if host.startswith("*.")}
+    if not is_partial or (route.host and not wildcards) or not describe_protection(route):
+        return None
+    for site in sites:
+        patterns = (pattern for host in site.settings.host for pattern in _patterns_that_cover(host))
+        if _shares_listener(route, site) and (not route.host or not wildcards.isdisjoint(patterns)):
+            return site
+    return None
+
+
+def _shares_listener(route: Route, site: PlacedSite) -> bool:
+    return not route.listener or not set(route.listener).isdisjoint(site.listeners)
+
+
+def _patterns_that_cover(host: str) -> Iterator[str]:
+    """Yield a host name or wildcard, and then each wildcard above it."""
+    yield host
+    labels = host.split(".")
+    for start in range(1, len(labels)):
+        yield ".".join(["*", *labels[start:]])

@@ -1,0 +1,90 @@
+"""Decides which of a site's plugin entries each of its routes inherits."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from lb.config.plugin_sections import PluginEntry
+from lb.config.sites.output import PlacedSite, Table, Written, internal_keys
+
+
+class SitePlugin(NamedTuple):
+    """One of a site's plugin entries. `written` holds the table that the site's routes get."""
+
+    entry: PluginEntry
+    written: Written
+
+
+def site_plugins(site: PlacedSite) -> list[SitePlugin]:
+    """Return a site's entries, each marked so that all routes share one instance of it."""
+    found = []
+    seen: Counter[str] = Counter()
+    for entry, written in zip(site.settings.plugins, site.written.get("plugins").items(), strict=True):
+        seen[entry.use] += 1
+        suffix = f"#{seen[entry.use]}" if seen[entry.use] > 1 else ""
+        table = {"use": written.value} if isinstance(written.value, str) else written.value
+        owner = internal_keys(owner=f"site.{site.name}{suffix}")
+        found.append(SitePlugin(entry, Written(table | owner, written.path)))
+    return found
+
+
+def entries_named(name: str, entries: Sequence[PluginEntry]) -> list[PluginEntry]:
+    """Return the entries that a name in `skip` refers to. An entry's id takes precedence."""
+    exact = [each for each in entries if (each.id or each.use) == name]
+    return exact or [each for each in entries if each.use == name]
+
+
+def inherited_plugins(
+    plugins: Iterable[SitePlugin],
+    own: Sequence[PluginEntry],
+    skipped: Collection[PluginEntry],
+    *,
+    has_upstream: bool,
+) -> list[Written]:
+    """Return the site's entries that run on a route, before the route's `own` entries."""
+    overridden = {name for each in own if each.use == "headers" for name in _replaced_headers(each)}
+    found = []
+    for entry, written in plugins:
+        if any(entry is each for each in skipped) or (entry.use == "sticky" and not has_upstream):
+            continue
+        table = written.value
+        if entry.use == "headers" and overridden:
+            table = _without_response_headers(table, overridden)
+        if table:
+            found.append(Written(table, written.path))
+    return found
+
+
+def _replaced_headers(entry: PluginEntry) -> list[str]:
+    """Return the lower-case names of the response headers that a `headers` entry sets or removes."""
+    response = entry.settings.get("response")
+    if not isinstance(response, dict):
+        return []
+    changes = (response.get("set"), response.get("remove"))
+    lists = (each if isinstance(each, dict | list) else [each] for each in changes if each)
+    return [str(name).lower() for names in lists for name in names]
+
+
+def _without_response_headers(table: Table, names: Collection[str]) -> Table:
+    """
+    Return a `headers` entry that leaves these response headers alone, or {} if it then does nothing.
+
+    Response hooks run in reverse order, so the site's entry would otherwise override the route's.
+    """
+    response = table.get("response")
+    if not isinstance(response, dict):
+        return table
+    rest: Table = {}
+    for operation, changes in response.items():
+        if isinstance(changes, dict):
+            rest[operation] = {name: value for name, value in changes.items() if name.lower() not in names}
+        else:
+            listed = changes if isinstance(changes, list) else [changes]
+            rest[operation] = [name for name in listed if str(name).lower() not in names]
+    if any(rest.values()):
+        return {**table, "response": rest}
+    if not table.get("request"):
+        return {}
+    return {key: value for key, value in table.items() if key not in ("response", "errors")}

@@ -1,0 +1,94 @@
+"""Checks that a nested route gives up protection only by name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from lb.config.lint_auth_bypass import AUTH_PLUGINS
+from lb.config.plugin_sections import PluginEntry
+from lb.config.route_overlap import access_control, is_below, takes_requests_from
+from lb.config.sites.output import Expansion, PlacedSite
+from lb.config.sites.plugins import entries_named
+from lb.config.sites.schema import SiteRoute
+from lb.config.toml_positions import Path
+from lb.config.value_types import did_you_mean, quote_value
+
+
+def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> list[PluginEntry]:
+    """Report the errors and warnings of a nested route, and return the site's entries that it skips."""
+    route, written = site.settings.route[name], site.written.get("route").get(name)
+    siblings = dict(_protected_siblings(site, name))
+    repeated = {each.use for each in route.plugins}
+    lost = [
+        (other, entry)
+        for other, sibling in siblings.items()
+        for entry in access_control(sibling.plugins)
+        if entry.use not in repeated
+    ]
+    skipped: list[PluginEntry] = []
+    for wanted, item in zip(route.skip, written.get("skip").items(), strict=True):
+        skipped += _resolve_skip(expansion, site, wanted, item.path, [entry for _, entry in lost])
+    for other, entry in lost:
+        if not any(entry is each for each in skipped):
+            expansion.fail(
+                written.path,
+                f"this route takes requests from {site.name}.{other}, without its {entry.use} plugin",
+                f"repeat the plugin here, or confirm it with skip = {quote_value(entry.id or entry.use)}",
+                at_key=True,
+            )
+    if site.settings.client_auth == "none" and "client_auth" not in route.model_fields_set:
+        for other in (other for other, each in siblings.items() if each.client_auth == "require"):
+            expansion.fail(
+                written.path,
+                f"this route takes requests from {site.name}.{other}, without requiring a client certificate",
+                'add client_auth = "require", or confirm it with client_auth = "none"',
+                at_key=True,
+            )
+    if _is_entirely_denied(site, route):
+        message = "no request can reach this route, because the site's deny has no exceptions"
+        expansion.fail(written.get("path").path, message, "make deny narrower, or remove this route")
+    expansion.warnings += _double_login_warnings(site, name, skipped)
+    return skipped
+
+
+def _protected_siblings(site: PlacedSite, name: str) -> Iterator[tuple[str, SiteRoute]]:
+    """Yield the routes with access control of their own from which the route `name` takes requests."""
+    route = site.settings.route[name]
+    if route.respond is not None or route.internal:
+        return  # It gives access to nothing.
+    for other, sibling in site.settings.route.items():
+        is_protected = sibling.client_auth == "require" or access_control(sibling.plugins)
+        if other != name and is_protected and takes_requests_from(name, route, other, sibling):
+            yield other, sibling
+
+
+def _resolve_skip(
+    expansion: Expansion, site: PlacedSite, name: str, path: Path, of_siblings: list[PluginEntry]
+) -> list[PluginEntry]:
+    """Return the entries of the site or of sibling routes that a name in `skip` refers to."""
+    candidates = [*site.settings.plugins, *of_siblings]
+    found = entries_named(name, candidates)
+    if not found:
+        known = sorted({each.id or each.use for each in candidates})
+        hint = did_you_mean(name, known) or "remove it; global and listener plugins cannot be skipped"
+        expansion.fail(path, f"{quote_value(name)} is not a plugin of site {quote_value(site.name)}", hint)
+    elif len(found) > 1 and found[0] in site.settings.plugins:
+        message = f"{quote_value(name)} is ambiguous, because it names {len(found)} plugin entries"
+        expansion.fail(path, message, 'give each entry its own id, such as id = "staff", and skip that')
+    return found
+
+
+def _is_entirely_denied(site: PlacedSite, route: SiteRoute) -> bool:
+    if route.internal or not route.path:  # A backend reaches an internal route without a request.
+        return False
+    return all(any(is_below(path, denied) for denied in site.settings.deny) for path in route.path)
+
+
+def _double_login_warnings(site: PlacedSite, name: str, skipped: list[PluginEntry]) -> Iterator[str]:
+    own = [each for each in site.settings.route[name].plugins if AUTH_PLUGINS.get(each.use) == "login"]
+    for entry in site.settings.plugins if own else ():
+        if AUTH_PLUGINS.get(entry.use) == "login" and not any(entry is each for each in skipped):
+            yield (
+                f"site.{site.name}.route.{name}: clients must pass both the route's {own[0].use} and the"
+                f" site's {entry.use}; to replace it, add skip = {quote_value(entry.id or entry.use)}"
+            )

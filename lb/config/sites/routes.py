@@ -1,0 +1,165 @@
+"""Generates the routes and upstreams of one site."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from lb.config.plugin_sections import PluginEntry
+from lb.config.sites.listeners import https_port_suffix
+from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
+from lb.config.sites.plugins import inherited_plugins, site_plugins
+from lb.config.sites.protection import check_nested_route
+from lb.config.sites.schema import SiteRoute
+from lb.config.toml_positions import Path
+from lb.model import DENIED, NO_ROUTE
+
+DESTINATIONS: Final = ("upstream", "files", "respond")
+# A nested route inherits these together, and only if it has no destination.
+DESTINATION_KEYS: Final = (
+    *DESTINATIONS,
+    *("split_by", "cache", "x_accel_redirect"),
+    *("fallback", "cache_control", "types", "external_symlinks", "allow_dotfiles"),
+)
+# A route inherits each of these unless it sets the key itself. The values are the destinations on
+# which the key has an effect.
+INHERITED_KEYS: Final = {
+    "body_max": ("upstream",),
+    "upgrade": ("upstream",),
+    "replace_errors": ("upstream",),
+    "timeout": ("upstream", "files"),
+    "access_log": DESTINATIONS,
+    "client_auth": DESTINATIONS,
+}
+_UPSTREAM_KEYS: Final = ("backends", "health")
+_NOT_COPIED: Final = (*_UPSTREAM_KEYS, "plugins", "skip")
+NOT_FOUND: Final = {"respond": {"status": 404}}
+
+
+class SiteRoutes:
+    """Adds the routes and upstreams of one site to an expansion."""
+
+    def __init__(self, expansion: Expansion, site: PlacedSite) -> None:
+        self._expansion = expansion
+        self._site = site
+        self._written = site.written
+        self._plugins = site_plugins(site)
+        self._hosts = [] if site.settings.takes_any_host else site.settings.host
+
+    def add_all(self, http_listeners: Sequence[str]) -> None:
+        """Add all routes, except the redirect to HTTPS, which all sites share."""
+        site, written = self._site, self._written
+        destination = {key: written.value[key] for key in DESTINATION_KEYS if key in written.value}
+        destination |= self._add_upstream(site.name, written)
+        self._add_handler(site.name, dict(destination), written.path)
+        for name, route in site.settings.route.items():
+            self._add_nested(name, route, destination)
+        if site.settings.deny:
+            self._add_deny()
+        if site.settings.redirect_from:
+            self._add_redirect()
+        others = [each for each in http_listeners if each not in site.listeners]
+        if others and self._hosts:
+            # Without this route, a wildcard or a default upstream would get the site's requests.
+            table = {"listener": others, "host": site.settings.names} | NOT_FOUND
+            self._add(f"{site.name}._closed", table | internal_keys(refusal=NO_ROUTE), written.path)
+
+    def _add_upstream(self, name: str, written: Written) -> Table:
+        """Create the upstream for `backends`, if there are any, and return the key that refers to it."""
+        if "backends" not in written.value:
+            return {}
+        table = {key: written.value[key] for key in _UPSTREAM_KEYS if key in written.value}
+        if not self._expansion.add("upstream", name, table, written.get("backends").path):
+            return NOT_FOUND
+        self._expansion.origins.add(("upstream", name), written.path)
+        return {"upstream": name}
+
+    def _add_nested(self, short_name: str, route: SiteRoute, destination: Table) -> None:
+        name, written = f"{self._site.name}.{short_name}", self._written.get("route").get(short_name)
+        skipped = check_nested_route(self._expansion, self._site, short_name)
+        table = {key: value for key, value in written.value.items() if key not in _NOT_COPIED}
+        table |= self._add_upstream(name, written) | internal_keys(skipped=route.skip)
+        own = written.get("plugins").items()
+        if route.internal:  # It never handles a client's request, so it inherits nothing.
+            self._add(name, table, written.path, own)
+            return
+        inherited: list[str] = []
+        if table.keys().isdisjoint(DESTINATIONS):
+            inherited = [key for key in destination if key not in table]
+            table = destination | table | internal_keys(inherits_destination=True)
+        self._add_handler(name, table, written.path, inherited, route.plugins, own, skipped)
+
+    def _add_handler(
+        self,
+        name: str,
+        table: Table,
+        origin: Path,
+        inherited: Sequence[str] = (),
+        entries: Sequence[PluginEntry] = (),
+        own: Sequence[Written] = (),
+        skipped: Sequence[PluginEntry] = (),
+    ) -> None:
+        """
+        Add a route that gets the site's limits and plugins.
+
+        `inherited` lists the keys of `table` that come from the site. `entries` and `own` are the
+        route's own plugin entries, as validated and as written.
+        """
+        if table.keys().isdisjoint(DESTINATIONS):
+            table |= NOT_FOUND | internal_keys(refusal=NO_ROUTE)
+        settings = {
+            key: self._written.value[key]
+            for key, destinations in INHERITED_KEYS.items()
+            if key in self._written.value and key not in table and not table.keys().isdisjoint(destinations)
+        }
+        inherited = [*inherited, *settings]
+        for key in inherited:
+            self._expansion.origins.add(("route", name, key), self._written.get(key).path)
+        plugins = inherited_plugins(self._plugins, entries, skipped, has_upstream="upstream" in table)
+        table |= settings | internal_keys(inherited=inherited)
+        self._add(name, self._with_error_pages(name, table), origin, [*plugins, *own])
+
+    def _with_error_pages(self, name: str, table: Table) -> Table:
+        shared, own = self._written.get("error_pages"), table.get("error_pages", {})
+        if not shared.value:
+            return table
+        for status in shared.value.keys() - own.keys():
+            self._expansion.origins.add(("route", name, "error_pages", status), shared.get(status).path)
+        return table | {"error_pages": shared.value | own}
+
+    def _add_deny(self) -> None:
+        name, paths = f"{self._site.name}._deny", self._written.get("deny")
+        table = {"path": paths.value, "respond": {"status": 403}} | internal_keys(refusal=DENIED)
+        self._expansion.origins.add(("route", name, "path"), paths.path)
+        self._add(name, self._with_error_pages(name, table), paths.path, self._headers_entries())
+
+    def _add_redirect(self) -> None:
+        site = self._site
+        name, target = f"{site.name}._redirect", site.settings.host[0]
+        url = f"{{scheme}}://{target}"
+        if site.redirects_to_https:
+            url = f"https://{target}{https_port_suffix(self._expansion.tree, site, target)}"
+        origin, plugins = self._written.get("redirect_from").path, self._headers_entries()
+        # The target is sent to clients, which matters if it came from an environment variable.
+        self._expansion.origins.add(
+            ("route", name, "plugins", len(plugins), "to"), site.written_names()[0][1]
+        )
+        redirect = Written({"use": "redirect", "to": url + "{path}?{query}"}, origin)
+        self._add(name, {"host": site.settings.redirect_from} | NOT_FOUND, origin, [*plugins, redirect])
+
+    def _headers_entries(self) -> list[Written]:
+        return [written for entry, written in self._plugins if entry.use == "headers"]
+
+    def _add(self, name: str, table: Table, origin: Path, plugins: Sequence[Written] = ()) -> None:
+        """Add a route for the site's hosts and listeners, unless `table` names others."""
+        site = self._site
+        table = {"listener": site.serving, "host": self._hosts} | table
+        needs_certificate = site.settings.tls is not None and table["listener"] == site.serving
+        table |= internal_keys(site=site.name, needs_certificate=needs_certificate)
+        if not site.settings.access_log and not table.get("internal"):
+            table.setdefault("access_log", False)
+        if plugins:
+            table["plugins"] = [each.value for each in plugins]
+        if self._expansion.add("route", name, table, origin):
+            for index, each in enumerate(plugins):
+                self._expansion.origins.add(("route", name, "plugins", index), each.path)
