@@ -193,6 +193,6 @@ def _ejection_dict(ejection: Ejection | None) -> api.Ejection | None:
     return {
         "cause": ejection.cause,
         "reason": reason,
-        "count": ejection.times,
+        "count": ejection.count,
         "remaining_s": round(left, 1),
     }

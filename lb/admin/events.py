@@ -450,7 +450,7 @@ def event_dict(applied: AppliedEntry) -> api.Event:
         data["rollout"] = {
             "id": rollout.id,
             "name": rollout.name,
-            "state": rollout.stage,
+            "state": rollout.state,
         }
     return data
 

@@ -142,7 +142,7 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
             if status.last_check is not None:
                 counts = ("ok", status.passed), ("failed", status.failed)
                 checks += [(f'{first},result="{result}",upstream={rest}', count) for result, count in counts]
-                durations.append((labels, float(status.last_check["duration_ms"]) / 1000))
+                durations.append((labels, status.last_check["duration_ms"] / 1000))
     for name, samples in found.items():
         yield make_family(f"lb_backend_{name}", samples)
     yield make_family("lb_health_checks_total", checks)

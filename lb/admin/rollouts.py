@@ -28,7 +28,7 @@ from lb.admin.untrusted_writes import check_rollout
 from lb.admin.write_endpoints import request_actor
 from lb.config.rollout import strip_local_sections
 from lb.config.toml_positions import ScanError
-from lb.registry import ProposeRollout, Rollout, RolloutStage, to_full_dict
+from lb.registry import ProposeRollout, Rollout, RolloutState, to_full_dict
 from lb.support.wall_clock import wall_time
 
 BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
@@ -97,7 +97,7 @@ class RolloutHandlers:
             voters=(),
         )
         rollout = await self._instance.rollouts.offer(command)
-        if rollout.stage is RolloutStage.ABORTED:
+        if rollout.state is RolloutState.ABORTED:
             raise ApiProblem(
                 "rollout-aborted",
                 f"nothing was changed: {rollout.reason}",
@@ -151,7 +151,7 @@ def rollout_dict(rollout: Rollout) -> api.Rollout:
     data: api.Rollout = {
         "id": rollout.id,
         "name": rollout.name,
-        "state": rollout.stage,
+        "state": rollout.state,
         "reason": rollout.reason,
         "by": to_full_dict(offered.by),
         "at": offered.at,
@@ -164,7 +164,7 @@ def rollout_dict(rollout: Rollout) -> api.Rollout:
             for name, vote in rollout.votes.items()
         },
     }
-    if rollout.stage is RolloutStage.UNCONFIRMED and since is not None:
+    if rollout.state is RolloutState.UNCONFIRMED and since is not None:
         data["confirm_by"] = since.at + rollout.confirm_within
     return data
 

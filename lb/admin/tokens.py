@@ -57,9 +57,6 @@ class Caller:
         return self.token or self.subject
 
 
-LOCAL: Final = Caller("admin")
-
-
 def find_token(tokens: Sequence[Token], presented: str) -> Token | None:
     """
     Return the token that matches `presented`, or None. All are compared, to avoid timing leaks.

@@ -58,13 +58,13 @@ class Ejection:
     Attributes:
         since: When the ejection started.
         until: When a trial request becomes due.
-        times: The number of ejections in close succession, including this one.
+        count: The number of ejections in close succession, including this one.
         slot: The worker that reported the failures.
     """
 
     since: float
     until: float
-    times: int
+    count: int
     cause: str
     slot: int
 
@@ -135,22 +135,22 @@ class Ejections:
         if current is not None and now < current.until:
             return current
         if current is not None:
-            times = current.times + 1
+            count = current.count + 1
         else:
             if refusal := ejection_refusal_reason(address, pool, self.active, rule.ejected_max):
                 return refusal
-            times, ended = self._ended.pop(address, (0, now))
-            times = 1 if now - ended >= EJECTION_RESET_S else times + 1
-        seconds = min(rule.eject * times, max(EJECT_MAX_S, rule.eject))
+            count, ended = self._ended.pop(address, (0, now))
+            count = 1 if now - ended >= EJECTION_RESET_S else count + 1
+        seconds = min(rule.eject * count, max(EJECT_MAX_S, rule.eject))
         until = now + seconds * (1 + rng.uniform(0.0, JITTER))
-        ejection = self.active[address] = Ejection(now, until, times, cause, slot)
+        ejection = self.active[address] = Ejection(now, until, count, cause, slot)
         return ejection
 
     def uneject(self, address: str, now: float) -> Ejection | None:
         """Return an endpoint to service, keeping its count. Return its ejection, if it had one."""
         ejection = self.active.pop(address, None)
         if ejection is not None:
-            self._ended[address] = (ejection.times, now)
+            self._ended[address] = (ejection.count, now)
         return ejection
 
     def forget_endpoints_except(self, addresses: Collection[str]) -> bool:

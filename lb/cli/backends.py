@@ -270,10 +270,7 @@ def remove_upstream(upstream: str) -> None:
     print_write_result(response, f"removed upstream {upstream}")
 
 
-@backend.command()
-@write_options
-@wait_option
-@click.option(
+ttl_option = click.option(
     "--ttl",
     type=DURATION,
     help=(
@@ -281,6 +278,12 @@ def remove_upstream(upstream: str) -> None:
         "(lease) is renewed within this time."
     ),
 )
+
+
+@backend.command()
+@write_options
+@wait_option
+@ttl_option
 @click.option(
     "--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic. Defaults to 1."
 )
@@ -330,14 +333,7 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
 @write_options
 @for_option
 @wait_option
-@click.option(
-    "--ttl",
-    type=DURATION,
-    help=(
-        "Time to live, such as 15s. The backend is removed unless its registration "
-        "(lease) is renewed within this time."
-    ),
-)
+@ttl_option
 @click.option("--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic.")
 @click.option(
     "--backup/--no-backup", default=None, help="Use the backend only when no primary backend is available."

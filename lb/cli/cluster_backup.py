@@ -130,7 +130,7 @@ def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterato
     yield from registry.diff_restored_hosts(current, saved)
     if not current.get("rollouts"):
         for each in saved.get("rollouts", ()):
-            yield f"+ rollout {each['id']} ({each['name']}): {each['stage']}"
+            yield f"+ rollout {each['id']} ({each['name']}): {each['state']}"
     if saved.get("id") != current["id"] or saved["revision"] > current["revision"]:
         yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
 
@@ -156,10 +156,9 @@ def _diff_backends(
 
 
 def _backends_by_key(upstream: dict[str, Any] | None) -> dict[str, dict[str, Any]]:
-    """Return an upstream's backends by name or address, whether stored as a list or a mapping."""
+    """Return an upstream's backends by name or address."""
     backends = (upstream or {}).get("backends") or []
-    entries = backends.values() if isinstance(backends, dict) else backends
-    return {each.get("name") or each["address"]: each for each in entries}
+    return {each.get("name") or each["address"]: each for each in backends}
 
 
 def _read_backup(file: str) -> dict[str, Any]:

@@ -155,7 +155,7 @@ class EventCursor:
     def advance(self, event: ServerSentEvent) -> None:
         """Advance the position past `event`."""
         if event.kind == CREATED and self.next is None:
-            self.next = cast("api.StreamCreated", event.data).get("from")
+            self.next = cast("api.StreamCreated", event.data)["from"]
         elif event.id is not None:
             self.next, self.last = event.id + 1, event.id
 
@@ -177,7 +177,7 @@ def _stream_events(instance: AdminClient, cursor: EventCursor) -> Iterator[Serve
             cursor.advance(event)
             if event.kind == CLOSED:
                 closed = cast("api.StreamClosed", event.data)
-                raise StreamEndedError(str(closed.get("detail") or closed.get("reason")))
+                raise StreamEndedError(closed["detail"])
             if event.kind not in (CREATED, BOOKMARK):
                 yield event
 

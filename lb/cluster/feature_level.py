@@ -3,7 +3,7 @@ Feature levels gate new command types, because a member halts at a command it do
 
 After all members support a new level, the cluster waits before enabling it, so that a failed
 upgrade can be rolled back: the previous version can still read the whole log. The first use of a
-new command type ends this rollback window early.
+new command type ends this downgrade window early.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from lb.registry import FEATURE_LEVEL
 
-ROLLBACK_WINDOW_S = 3600.0  # Length of the rollback window once all members are upgraded.
+DOWNGRADE_WINDOW_S = 3600.0  # Length of the downgrade window once all members are upgraded.
 
 
 def common_feature_level(levels: Iterable[int]) -> int:

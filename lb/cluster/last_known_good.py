@@ -18,13 +18,7 @@ from pathlib import Path
 from lb.errors import error_reason
 from lb.registry import Registry, registry_from_dict, to_dict
 from lb.registry.idempotency import IdempotencyCache
-from lb.storage.atomic_file import (
-    AtomicFileIo,
-    CorruptFileError,
-    NotDurableError,
-    decode_checksummed,
-    encode_checksummed,
-)
+from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
 from lb.storage.recovery import RecoveredState
 
@@ -61,12 +55,9 @@ class LastGoodFile:
     def read(self) -> Registry | None:
         """Return the stored registry, or None if the file is missing, unreadable or damaged."""
         try:
-            data = self._disk.read(self._path)
-            if data is None:
+            body = self._disk.read_checksummed(self._path, DATA_FORMAT)
+            if body is None:
                 return None
-            version, body = decode_checksummed(data)
-            if version != DATA_FORMAT:
-                raise CorruptFileError(f"this version of Accord does not support file format {version}")
             registry, self.position = registry_from_dict(body["registry"]), tuple(body["position"])
             self.written_at = self._path.stat().st_mtime
         except (OSError, CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from lb.cluster.feature_level import ROLLBACK_WINDOW_S, common_feature_level
+from lb.cluster.feature_level import DOWNGRADE_WINDOW_S, common_feature_level
 from lb.cluster.raft_replica import ELECTION_TIMEOUT_S
 from lb.cluster.registry_store import PROPOSAL_ERRORS, NoQuorum, RefusedError
 from lb.cluster.replica import Replica
@@ -337,7 +337,7 @@ class LeaderTasks:
                     "the cluster's member list",
                     before.name,
                 )
-            await self._commit_conf_change(MemberChange.ADD_LEARNER, member, by)
+            await self._commit_conf_change(MemberChange.ADD, member, by)
         log.info("member %s (%s) has joined", member.name, member.address)
 
     async def remove_member(self, name: str, by: Actor, *, force: bool) -> None:
@@ -403,7 +403,7 @@ class LeaderTasks:
         """Seconds for which this instance has participated without interruption."""
         return self._loop.time() - self._started_at
 
-    def rollback_window_left_s(self) -> float:
+    def downgrade_window_left_s(self) -> float:
         """Return the seconds left in which an upgrade can be rolled back."""
         registry, reports = self._replica.registry, self._reports()
         if registry.feature_level >= FEATURE_LEVEL:
@@ -412,10 +412,10 @@ class LeaderTasks:
         new[self._own_name] = self.up_s
         # A member that has just joined has an empty registry until it catches up.
         up = min((new.get(each.name, 0.0) for each in registry.members.values()), default=0.0)
-        return max(ROLLBACK_WINDOW_S - up, 0.0)
+        return max(DOWNGRADE_WINDOW_S - up, 0.0)
 
     async def _raise_feature_level(self) -> None:
-        """Raise the feature level once the rollback window has passed on every member."""
+        """Raise the feature level once the downgrade window has passed on every member."""
         if self._finalizable_feature_level() <= self._replica.registry.feature_level:
             return
         await self._poll_members()  # A member may have been downgraded since its last report.
@@ -427,7 +427,7 @@ class LeaderTasks:
     def _finalizable_feature_level(self) -> int:
         """Return the feature level that can be made permanent now."""
         registry, reports = self._replica.registry, self._reports()
-        if registry.feature_level >= FEATURE_LEVEL or self.rollback_window_left_s():
+        if registry.feature_level >= FEATURE_LEVEL or self.downgrade_window_left_s():
             return registry.feature_level
         others = [each.name for each in registry.members.values() if each.name != self._own_name]
         return common_feature_level(reports[name].level if name in reports else 0 for name in others)

@@ -20,13 +20,7 @@ from lb.cluster.state_machine import StateMachine, decode_state, encode_state
 from lb.errors import AccordError, StartError, error_reason
 from lb.raft.messages import NO_MEMBER, ConfState, HardState, PersistRequest, SnapMeta, Snapshot
 from lb.registry import Registry
-from lb.storage.atomic_file import (
-    AtomicFileIo,
-    CorruptFileError,
-    NotDurableError,
-    decode_checksummed,
-    encode_checksummed,
-)
+from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_dir import IDENTITY_FILE
 from lb.storage.data_format import DATA_FORMAT
 from lb.storage.filesystem import FileSystem, RealFileSystem
@@ -106,10 +100,9 @@ class IdentityAndLogFiles:
     def read(self) -> MemberIdentity | None:
         """Return the stored identity, or None if there is none. Raise StartError if unreadable."""
         try:
-            data = self._disk.read(self._path)
-            if data is None:
+            body = self._disk.read_checksummed(self._path, DATA_FORMAT)
+            if body is None:
                 return None
-            _, body = decode_checksummed(data)
             stage, halt_reason = MemberStage(body["stage"]), str(body["halt_reason"])
             return MemberIdentity(body["cluster"], body["member"], stage, halt_reason)
         except (OSError, CorruptFileError, KeyError, TypeError, ValueError) as error:
@@ -120,14 +113,8 @@ class IdentityAndLogFiles:
 
     def write(self, identity: MemberIdentity) -> None:
         """Store the identity durably, or raise StartError."""
-        body = {
-            "cluster": identity.cluster,
-            "member": identity.member,
-            "stage": identity.stage.value,
-            "halt_reason": identity.halt_reason,
-        }
         try:
-            self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, body))
+            self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, identity))
         except (OSError, NotDurableError) as error:
             raise StartError(
                 f"cannot write {self._path}: {error_reason(error)}",

@@ -89,7 +89,7 @@ class ClusterOperations(LeaderRpc):
             leader_changes=cluster.leader_logger.changes,
             sync_times=replica.sync_times if replica else NO_SYNCS,
             store=(config.store or "") if (config := cluster.config()) else "",
-            rollback_window_s=tasks.rollback_window_left_s() if (tasks := cluster.leader_tasks) else 0.0,
+            downgrade_window_s=tasks.downgrade_window_left_s() if (tasks := cluster.leader_tasks) else 0.0,
             stuck=self._stuck_member_reasons(),
             non_members=cluster.monitor.non_members,
         )

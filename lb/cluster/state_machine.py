@@ -14,7 +14,7 @@ from functools import cached_property
 import orjson
 
 from lb.errors import AccordError, StartError
-from lb.raft.membership import BadConfChangeError, MemberChange, decode_conf_change
+from lb.raft.membership import BadConfChangeError, decode_conf_change
 from lb.raft.messages import Entry, EntryKind
 from lb.registry import (
     Actor,
@@ -33,7 +33,6 @@ from lb.support.fast_dataclass import dataclass
 
 STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
-CHANGES = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
 MEMBER_MESSAGES = {
     "add": "member {} added as a learner",
     "promote": "member {} promoted to voter",
@@ -126,8 +125,7 @@ class StateMachine:
                 return AppliedEntry(entry.index, entry.term, before)
             case EntryKind.CONF:
                 change = decode_conf_change(entry.data)
-                kind = CHANGES[change.kind]
-                after = apply_member_change(before, kind, change.member, change.context)
+                after = apply_member_change(before, change.kind.action, change.member, change.context)
                 origin = member_change_stamp(change.context)
                 self.registry = after
                 member = after.members.get(change.member) or before.members.get(change.member)
@@ -136,7 +134,7 @@ class StateMachine:
                     entry.term,
                     after,
                     True,
-                    member_change=kind,
+                    member_change=change.kind.action,
                     member=member.name if member else "",
                     by=origin.by,
                     at=origin.at,

@@ -51,7 +51,7 @@ class ClusterStatus:
         detail: Any problems, with advice.
         age_s: Seconds since the registry was last known to be current.
         store: The external store's URL, or empty for the embedded log.
-        rollback_window_s: Seconds left in which an upgrade can be rolled back.
+        downgrade_window_s: Seconds left in which an upgrade can be rolled back.
     """
 
     id: str
@@ -70,7 +70,7 @@ class ClusterStatus:
     leader_changes: int = 0
     sync_times: tuple[float, ...] = NO_SYNCS
     store: str = ""
-    rollback_window_s: float = 0.0
+    downgrade_window_s: float = 0.0
     # Members that are running but not participating: name -> reason.
     stuck: Mapping[str, str] = field(default_factory=dict)
     # Instances that are in the config file but are not members: name -> advice.

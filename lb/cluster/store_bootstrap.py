@@ -188,7 +188,7 @@ class StoreBootstrap(Bootstrap):
         if previous is not None:
             await self._refuse_if_name_in_use(previous)
             await replica.change_membership(MemberChange.REMOVE, previous.id, context)
-        await replica.change_membership(MemberChange.ADD_LEARNER, identity.member, context)
+        await replica.change_membership(MemberChange.ADD, identity.member, context)
 
     async def _refuse_if_name_in_use(self, previous: Member) -> None:
         now = asyncio.get_running_loop().time()

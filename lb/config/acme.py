@@ -177,7 +177,7 @@ class Certificate(SectionWithInternalFields):
         " key. Each instance stores its own in the directory self-signed in node.data_dir.",
         ["localhost"],
     )
-    folder: str = internal_field("", "*folder")  # the directory for ACME or self-signed certificates
+    directory: str = internal_field("", "*directory")  # the directory for ACME or self-signed certificates
     # A site's certificate is never presented to a client that asks for an unknown name.
     named_only: bool = internal_field(False, "*named_only")
 
@@ -215,7 +215,7 @@ class Certificate(SectionWithInternalFields):
         if not self.managed_names:
             yield self.cert, self.key
         for name in self.managed_names:
-            stem = os.path.join(self.folder, name.replace("*", "_"))
+            stem = os.path.join(self.directory, name.replace("*", "_"))
             yield f"{stem}.pem", f"{stem}.key"
 
 

@@ -272,13 +272,13 @@ def _resolve_data_dir(tree: Mapping[str, Any], directory: str, environ: Mapping[
 def _with_data_dir(config: Config, data_dir: str) -> Config:
     """Set the data directory, and the directories for ACME and self-signed certificates within it."""
 
-    def with_folder(pair: Certificate) -> Certificate:
-        folder = os.path.join(data_dir, "acme" if pair.acme else "self-signed")
-        return pair.model_copy(update={"folder": folder}) if pair.managed_names else pair
+    def with_directory(pair: Certificate) -> Certificate:
+        directory = os.path.join(data_dir, "acme" if pair.acme else "self-signed")
+        return pair.model_copy(update={"directory": directory}) if pair.managed_names else pair
 
     listeners = {}
     for name, listener in config.listener.items():
-        pairs = list(map(with_folder, listener.tls))
+        pairs = list(map(with_directory, listener.tls))
         listeners[name] = listener.model_copy(update={"tls": pairs})
     node = config.node.model_copy(update={"data_dir": data_dir})
     return config.model_copy(update={"node": node, "listener": listeners})

@@ -40,17 +40,11 @@ from lb.registry import (
     from_dict,
     to_dict,
 )
-from lb.storage.atomic_file import (
-    AtomicFileIo,
-    CorruptFileError,
-    NotDurableError,
-    decode_checksummed,
-    encode_checksummed,
-)
+from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.storage.data_format import DATA_FORMAT
 from lb.support.fast_dataclass import dataclass
 
-MEMORY_FILE = "last-applied.json"
+LAST_APPLIED_FILE = "last-applied.json"
 PROPOSAL_BATCH = 256  # Upstreams proposed concurrently, so that they share disk syncs.
 LISTED_MAX = 5  # Maximum number of backends listed in one warning.
 UPSTREAMS_MAX = 10_000  # Maximum records, including upstreams no longer in the file.
@@ -88,17 +82,14 @@ class LastAppliedStore:
     def open(cls, data_dir: str | Path, disk: AtomicFileIo | None = None) -> LastAppliedStore:
         """Load the record if it exists. Raise StartError if the file cannot be read."""
         disk = disk or AtomicFileIo()
-        path = Path(data_dir) / MEMORY_FILE
+        path = Path(data_dir) / LAST_APPLIED_FILE
         try:
-            data = disk.read(path)
+            body = disk.read_checksummed(path, DATA_FORMAT) or {}
+            return cls(path, {name: from_dict(AppliedRecord, each) for name, each in body.items()}, disk)
         except OSError as error:
             raise StartError(
                 f"cannot read {path}: {error.strerror}", "make the file readable, or remove it"
             ) from error
-        if data is None:
-            return cls(path, {}, disk)
-        try:
-            return cls(path, _decode_records(data), disk)
         except (CorruptFileError, KeyError, TypeError, ValueError, AttributeError) as error:
             reason = str(error) if isinstance(error, CorruptFileError) else repr(error)
             return cls(
@@ -361,10 +352,3 @@ async def _save_record(note: Callable[[], None], outcome: FileSyncResult) -> Non
 
 def _same_backends(backends: FileBackends, last: FileBackends | None) -> bool:
     return last is not None and backends_by_key(backends) == backends_by_key(last)
-
-
-def _decode_records(data: bytes) -> dict[str, AppliedRecord]:
-    version, body = decode_checksummed(data)
-    if version != DATA_FORMAT:
-        raise CorruptFileError(f"the file has format {version}, but this version reads format {DATA_FORMAT}")
-    return {name: from_dict(AppliedRecord, each) for name, each in body.items()}

@@ -159,7 +159,7 @@ class ChangeHistory:
 
     def record_rollout(self, rollout: Rollout, changed: Sequence[str]) -> None:
         """Record the changes that a rollout, or the end of one, made on this instance."""
-        prefix = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
+        prefix = f"rollout {rollout.id} ({rollout.name}) is {rollout.state}"
         text = f"{prefix}: {summarize_changes(changed)}"
         self.record("rollout", text, rollout.proposed.by, touched=[RELOAD_UNDO_PATH], revision=rollout.id)
 

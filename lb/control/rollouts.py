@@ -35,7 +35,7 @@ from lb.registry import (
     ProposeRollout,
     Registry,
     Rollout,
-    RolloutStage,
+    RolloutState,
     VoteOnRollout,
     apply,
 )
@@ -251,7 +251,7 @@ class RolloutManager:
         _, last = max(
             (each for each in ended if each[1].activated), default=(0, None), key=lambda each: each[0]
         )
-        if last is not None and last.stage is RolloutStage.REVERTED:
+        if last is not None and last.state is RolloutState.REVERTED:
             try:
                 reply = await self._reloader.reload(self._audit_actor())
                 self._record_change(last, reply["changed"])
@@ -343,7 +343,7 @@ class RolloutManager:
             reply = await self._cluster.propose(command)
             raise_if_refused(reply)
             rollout = await self._wait_for_decision(reply.revision)
-            if rollout.stage is RolloutStage.ABORTED and ready.done():
+            if rollout.state is RolloutState.ABORTED and ready.done():
                 with_errors = None if ready.cancelled() else ready.exception()
                 if isinstance(with_errors, ConfigErrors):
                     # These have full positions; a vote carries only the first error.
@@ -355,7 +355,7 @@ class RolloutManager:
 
     async def _wait_for_decision(self, id_: int) -> Rollout:
         def decided() -> bool:
-            return self._get_rollout(id_).stage is not RolloutStage.VOTING
+            return self._get_rollout(id_).state is not RolloutState.VOTING
 
         if not await self._cluster.wait_until(decided, DECIDE_TIMEOUT_S):
             raise UnknownOutcome(

@@ -10,13 +10,7 @@ from typing import Final
 
 from lb.discovery.resolver import Resolver
 from lb.errors import error_reason
-from lb.storage.atomic_file import (
-    AtomicFileIo,
-    CorruptFileError,
-    NotDurableError,
-    decode_checksummed,
-    encode_checksummed,
-)
+from lb.storage.atomic_file import AtomicFileIo, CorruptFileError, NotDurableError, encode_checksummed
 from lb.support.aligned_timers import sleep_aligned
 
 log = logging.getLogger(__name__)
@@ -37,11 +31,8 @@ class AddressCache:
     def read(self) -> Mapping[str, list[str]]:
         """Return the stored addresses, or none if the file is unusable. DNS is queried anyway."""
         try:
-            data = self._disk.read(self._path)
-            if data is not None:
-                version, body = decode_checksummed(data)
-                if version == NAMES_FORMAT:
-                    self._written = {str(name): list(map(str, body[name])) for name in body}
+            body = self._disk.read_checksummed(self._path, NAMES_FORMAT) or {}
+            self._written = {str(name): list(map(str, body[name])) for name in body}
         except (OSError, CorruptFileError, TypeError) as error:
             log.warning("cannot load %s: %s", self._path, error_reason(error))
         return self._written

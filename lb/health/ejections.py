@@ -95,7 +95,7 @@ class OutlierEjector:
             seconds = result.until - now
             log.warning(
                 "%s is ejected for %.0f s (%s): %s",
-                *(where, seconds, format_ejection_count(result.times), reason),
+                *(where, seconds, format_ejection_count(result.count), reason),
                 extra={"upstream": upstream, "backend": address},
             )
             self._last_health[upstream, address] = endpoint_health(upstream, address, sources)
@@ -214,6 +214,6 @@ def endpoint_health(upstream: str, address: str, sources: SnapshotInputs) -> Hea
     return sources.health.get(upstream, {}).get(address, Health.UNCHECKED)
 
 
-def format_ejection_count(times: int) -> str:
+def format_ejection_count(count: int) -> str:
     """Describe the number of consecutive ejections."""
-    return "first ejection" if times == 1 else f"{times} consecutive ejections"
+    return "first ejection" if count == 1 else f"{count} consecutive ejections"

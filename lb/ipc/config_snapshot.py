@@ -28,7 +28,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from operator import is_not
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 import orjson
 
@@ -92,6 +92,7 @@ BATCH_ITEMS_MAX = 25  # Routes, upstreams or certificates that a worker decodes 
 ITEM_SEPARATOR = b",\t"  # See `_separated_list`.
 SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
+T = TypeVar("T")
 HealthStatuses = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
 
 _STATES = {state.value: state for state in State}
@@ -208,9 +209,7 @@ class SnapshotBuilder:
             lambda *inputs: ITEM_SEPARATOR.join(map(orjson.dumps, build_route(*inputs)))
         )
         self._policies = _EncodedTables(lambda *inputs: orjson.dumps(build_upstream(*inputs)))
-        self._health: tuple[object, bytes] = (None, b"")
-        self._ejections: tuple[object, bytes] = (None, b"")
-        self._blocks: tuple[object, bytes] = (None, b"")
+        self._encoded: dict[str, tuple[object, bytes]] = {}  # The input and the body of small parts.
         self._purges = purges or PurgeHistory()
         self._plugins: tuple[object, dict[str, bytes]] = (None, {})
         self._upstreams: dict[str, _EncodedUpstream] = {}
@@ -225,11 +224,11 @@ class SnapshotBuilder:
             upstreams[name] = self._upstream_parts(name, upstream, sources)
             parts.update(upstreams[name].bodies)
         self._upstreams = upstreams  # Drops removed upstreams from the cache.
-        parts[HEALTH] = self._health_part(sources.health)
+        parts[HEALTH] = self._cached_part(HEALTH, sources.health, dumps_to_keep)
         if sources.ejections:
-            parts[EJECTIONS] = self._ejections_part(sources.ejections)
+            parts[EJECTIONS] = self._cached_part(EJECTIONS, sources.ejections, dumps_to_keep)
         if sources.registry.blocks:
-            parts[BLOCKS] = self._blocks_part(sources.registry.blocks)
+            parts[BLOCKS] = self._cached_part(BLOCKS, sources.registry.blocks, _encode_blocks)
         self._purges.update(sources.registry.purges, monotonic())
         if self._purges.body:
             parts[PURGES] = self._purges.body
@@ -266,26 +265,10 @@ class SnapshotBuilder:
             self._config = (config, *inputs), body
         return body
 
-    def _health_part(self, statuses: HealthStatuses) -> bytes:
-        last, body = self._health
-        if last is not statuses:
-            body = dumps_to_keep(statuses)
-            self._health = (statuses, body)
-        return body
-
-    def _ejections_part(self, ejections: Ejected) -> bytes:
-        last, body = self._ejections
-        if last is not ejections:
-            body = dumps_to_keep(ejections)
-            self._ejections = (ejections, body)
-        return body
-
-    def _blocks_part(self, blocks: Mapping[str, Block]) -> bytes:
-        last, body = self._blocks
-        if last is not blocks:
-            body = dumps_to_keep({client: block.until for client, block in blocks.items()})
-            self._blocks = (blocks, body)
-        return body
+    def _cached_part(self, name: str, source: T, encode: Callable[[T], bytes]) -> bytes:
+        if name not in self._encoded or self._encoded[name][0] is not source:
+            self._encoded[name] = source, encode(source)
+        return self._encoded[name][1]
 
     def _upstream_parts(
         self, name: str, upstream: schema.Upstream, sources: SnapshotInputs
@@ -317,6 +300,10 @@ class SnapshotBuilder:
         return _EncodedUpstream(
             source, forced, names, resolutions, rows, bodies, sources.admins, upstream.tls.discovered
         )
+
+
+def _encode_blocks(blocks: Mapping[str, Block]) -> bytes:
+    return dumps_to_keep({client: block.until for client, block in blocks.items()})
 
 
 def _separated_list(items: Iterable[bytes]) -> orjson.Fragment:

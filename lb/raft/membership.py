@@ -26,9 +26,14 @@ _HEADER: Final = struct.Struct("<BBQ")  # format version, change type, member; t
 class MemberChange(IntEnum):
     """The type of a membership change. A new member joins as a learner before it can vote."""
 
-    ADD_LEARNER = 1
+    ADD = 1  # adds a learner
     PROMOTE = 2  # a learner becomes a voter
     REMOVE = 3
+
+    @property
+    def action(self) -> str:
+        """The name of the change in the registry and in events."""
+        return self.name.lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +67,7 @@ def apply_conf_change(conf: ConfState, data: bytes) -> ConfState:
     change = decode_conf_change(data)
     member = frozenset({change.member})
     match change.kind:
-        case MemberChange.ADD_LEARNER:
+        case MemberChange.ADD:
             if member <= conf.members:
                 raise BadConfChangeError(f"ID {change.member} is already a member of the cluster")
             after = ConfState(conf.voters, conf.learners | member)

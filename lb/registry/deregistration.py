@@ -2,8 +2,7 @@
 Lets an explicit removal of leased backends pass the `would-empty` and `active_min` guards.
 
 The address of a deregistered backend may soon belong to another application, so it must go even if
-it is the last one. The member that proposes the command decides this and sets `force`. The state
-machine is unchanged, so existing logs replay as before and older members reach the same result.
+it is the last one. The member that proposes the command decides this and sets `force`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ can lengthen it but never shorten it. A timer starts when its item is first seen
 after the item was applied.
 
 When a timer fires, the leader only proposes an expiry command. The state machine decides whether it
-takes effect, based on the term and on the exact lease, lock or stage that it names. Once an expiry
+takes effect, based on the term and on the exact lease, lock or state that it names. Once an expiry
 is proposed, the item cannot be renewed here, because it may already have expired.
 
 The caller must:
@@ -33,7 +33,7 @@ from lb.registry.commands import Command, DueLease, ExpireLeases
 from lb.registry.locks import EndLocks
 from lb.registry.rollouts import VOTE_TIMEOUT_S, ExpireRollout
 from lb.registry.state import Registry
-from lb.registry.values import Actor, RolloutStage
+from lb.registry.values import Actor, RolloutState
 
 SCAN_INTERVAL_S = 0.5  # Interval between scans for registry changes while nothing is due.
 BATCH_WINDOW_S = 1.0  # Leases that expire within this time of the first share one command.
@@ -116,7 +116,7 @@ class LeaderTimers:
         self._next_scan = 0.0
         self._leases: TimerSet[DueLease] = TimerSet(BATCH_WINDOW_S)
         self._locks: TimerSet[LockTimerKey] = TimerSet()
-        self._rollouts: TimerSet[tuple[int, RolloutStage]] = TimerSet()
+        self._rollouts: TimerSet[tuple[int, RolloutState]] = TimerSet()
         # By upstream: the start and end of the latest period of uninterrupted lease renewals.
         self._renewed: dict[str, tuple[float, float]] = {}
 
@@ -249,8 +249,8 @@ class LeaderTimers:
     def rollout_expiry_command(self, now: float, member: str, at: float) -> ExpireRollout | None:
         """Return the command that ends a rollout that has timed out, or None."""
         by = Actor(member=member, source="rollout")
-        for id_, stage in self._rollouts.expired_items(now):
-            return ExpireRollout(by=by, at=at, term=self.term, rollout=id_, stage=stage)
+        for id_, state in self._rollouts.expired_items(now):
+            return ExpireRollout(by=by, at=at, term=self.term, rollout=id_, state=state)
         return None
 
 
@@ -270,8 +270,8 @@ def _lock_timers(registry: Registry) -> TimedItems[LockTimerKey]:
             yield (name, each.request, 0), each.wait + WAIT_GRACE_S, each.wait + WAIT_GRACE_S
 
 
-def _rollout_timers(registry: Registry) -> TimedItems[tuple[int, RolloutStage]]:
+def _rollout_timers(registry: Registry) -> TimedItems[tuple[int, RolloutState]]:
     for rollout in (registry.voting_rollout, registry.active_rollout):
-        if rollout is not None and rollout.stage is not RolloutStage.ACTIVE:
+        if rollout is not None and rollout.state is not RolloutState.ACTIVE:
             duration = rollout.confirm_within if rollout.is_active else VOTE_TIMEOUT_S
-            yield (rollout.id, rollout.stage), duration, duration
+            yield (rollout.id, rollout.state), duration, duration

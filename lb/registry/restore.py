@@ -27,7 +27,7 @@ from lb.registry.values import (
     BackendEntry,
     ChangeStamp,
     Rollout,
-    RolloutStage,
+    RolloutState,
     UpstreamEntry,
 )
 from lb.support.fast_dataclass import replace
@@ -91,7 +91,7 @@ def is_own_backup(registry: Registry, content: Registry) -> bool:
 
 def _restorable_rollouts(content: Registry) -> tuple[Rollout, ...]:
     """Return the backup's rollouts except those still voting, whose voters may be gone."""
-    return tuple(each for each in content.rollouts if each.stage is not RolloutStage.VOTING)
+    return tuple(each for each in content.rollouts if each.state is not RolloutState.VOTING)
 
 
 def _restore_upstream(edit: UpstreamEdit, content: UpstreamEntry, stamp: ChangeStamp) -> None:

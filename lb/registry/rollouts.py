@@ -40,7 +40,7 @@ from lb.registry.values import (
     DeclaredBackends,
     RollbackData,
     Rollout,
-    RolloutStage,
+    RolloutState,
     UpstreamEntry,
     Vote,
     backends_by_key,
@@ -64,8 +64,8 @@ class _ChangesRollout(Command):
         rollout = affected_rollout(self, registry)
         if rollout is None:
             return "a rollout has ended"  # It was the oldest one, so it was dropped immediately.
-        text = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage}"
-        if rollout.stage is RolloutStage.VOTING:
+        text = f"rollout {rollout.id} ({rollout.name}) is {rollout.state}"
+        if rollout.state is RolloutState.VOTING:
             text += f", {len(rollout.votes) - len(rollout.pending_voters)} of {len(rollout.votes)} have voted"
         elif rollout.reason:
             text += f": {rollout.reason}"
@@ -116,7 +116,7 @@ class ExpireRollout(_ChangesRollout):
     """
     Time out a rollout. The leader of `term` proposes this command, and it is never forwarded.
 
-    `stage` is the stage that timed out. The command is ignored if the rollout has since left it.
+    `state` is the state that timed out. The command is ignored if the rollout has since left it.
     """
 
     kind: ClassVar[str] = "expire-rollout"
@@ -124,7 +124,7 @@ class ExpireRollout(_ChangesRollout):
     by: Actor = ROLLOUT_ACTOR
     term: int
     rollout: int
-    stage: RolloutStage
+    state: RolloutState
 
 
 RolloutCommand = ProposeRollout | VoteOnRollout | EndRollout | ExpireRollout
@@ -154,7 +154,7 @@ def _build_voting_rollout(registry: Registry, command: ProposeRollout, stamp: Ch
             "wait for that rollout to finish; run `lb rollout status` to see its progress",
         )
     before = registry.active_rollout
-    if before is not None and before.stage is RolloutStage.UNCONFIRMED:
+    if before is not None and before.state is RolloutState.UNCONFIRMED:
         raise RefusalError(
             RefusalCode.ROLLOUT_IN_PROGRESS,
             f"{describe_rollout(before)} is waiting for confirmation",
@@ -163,7 +163,7 @@ def _build_voting_rollout(registry: Registry, command: ProposeRollout, stamp: Ch
     return Rollout(
         id=stamp.revision,
         proposed=stamp,
-        stage=RolloutStage.VOTING,
+        state=RolloutState.VOTING,
         name=command.name,
         config=command.config,
         votes=dict.fromkeys(command.voters),
@@ -176,7 +176,7 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
     """Record a vote. The first no aborts the rollout, and the last yes commits it."""
     _check_vote(command)
     rollout, voter = _require_rollout(registry, command.rollout), command.by.member
-    if rollout.stage is not RolloutStage.VOTING or rollout.votes.get(voter) is not None:
+    if rollout.state is not RolloutState.VOTING or rollout.votes.get(voter) is not None:
         return _unchanged_reply(registry)  # The rollout is already decided, or this is a duplicate vote.
     if voter not in rollout.votes:
         raise InvalidCommandError(
@@ -193,7 +193,7 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
     if command.rejection:
         return _store_rollout_and_edits(
             registry,
-            _mark_finished(rollout, RolloutStage.ABORTED, stamp, f"{voter}: {command.rejection}"),
+            _mark_finished(rollout, RolloutState.ABORTED, stamp, f"{voter}: {command.rejection}"),
             stamp,
         )
     if rollout.pending_voters:
@@ -203,7 +203,7 @@ def _record_vote(registry: Registry, command: VoteOnRollout, stamp: ChangeStamp)
     except RefusalError as error:
         reason = error.refusal.detail
         return _store_rollout_and_edits(
-            registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
+            registry, _mark_finished(rollout, RolloutState.ABORTED, stamp, reason), stamp
         )
 
 
@@ -232,7 +232,7 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
     rollout = replace(
         rollout,
         replaces=before.id if before else 0,
-        stage=RolloutStage.UNCONFIRMED if rollout.confirm_within else RolloutStage.ACTIVE,
+        state=RolloutState.UNCONFIRMED if rollout.confirm_within else RolloutState.ACTIVE,
         activated=stamp,
         declared=None,
         rollback_data={edit.name: undo for edit in edits if (undo := _make_rollback_data(edit))},
@@ -240,7 +240,7 @@ def _activate_rollout(registry: Registry, rollout: Rollout, stamp: ChangeStamp) 
     if before is not None:
         registry = _store_rollout(
             registry,
-            _mark_finished(before, RolloutStage.REPLACED, stamp, f"superseded by rollout {rollout.id}"),
+            _mark_finished(before, RolloutState.REPLACED, stamp, f"superseded by rollout {rollout.id}"),
         )
     return _store_rollout_and_edits(registry, rollout, stamp, edits)
 
@@ -260,28 +260,28 @@ def _apply_operator_action(
     registry: Registry, command: EndRollout, stamp: ChangeStamp
 ) -> tuple[Registry, Reply]:
     rollout = _require_rollout(registry, command.rollout)
-    match command.action, rollout.stage:
-        case "confirm", RolloutStage.UNCONFIRMED:
-            return _store_rollout_and_edits(registry, replace(rollout, stage=RolloutStage.ACTIVE), stamp)
-        case "confirm", RolloutStage.ACTIVE:
+    match command.action, rollout.state:
+        case "confirm", RolloutState.UNCONFIRMED:
+            return _store_rollout_and_edits(registry, replace(rollout, state=RolloutState.ACTIVE), stamp)
+        case "confirm", RolloutState.ACTIVE:
             return _unchanged_reply(registry)
-        case "rollback", RolloutStage.VOTING:
+        case "rollback", RolloutState.VOTING:
             return _store_rollout_and_edits(
                 registry,
-                _mark_finished(rollout, RolloutStage.ABORTED, stamp, "cancelled by an operator"),
+                _mark_finished(rollout, RolloutState.ABORTED, stamp, "cancelled by an operator"),
                 stamp,
             )
-        case "rollback", RolloutStage.UNCONFIRMED | RolloutStage.ACTIVE:
+        case "rollback", RolloutState.UNCONFIRMED | RolloutState.ACTIVE:
             return _revert(registry, rollout, stamp, "rolled back by an operator")
-        case "detach", RolloutStage.ACTIVE:
+        case "detach", RolloutState.ACTIVE:
             return _store_rollout_and_edits(
-                registry, _mark_finished(rollout, RolloutStage.DETACHED, stamp, ""), stamp
+                registry, _mark_finished(rollout, RolloutState.DETACHED, stamp, ""), stamp
             )
         case _:
             action = "roll back" if command.action == "rollback" else command.action
             raise RefusalError(
                 RefusalCode.ROLLOUT_FINISHED,
-                f"cannot {action} {describe_rollout(rollout)} because its state is {rollout.stage}",
+                f"cannot {action} {describe_rollout(rollout)} because its state is {rollout.state}",
                 "run `lb rollout status` to see which config is active",
             )
 
@@ -289,18 +289,18 @@ def _apply_operator_action(
 def _expire_rollout(
     registry: Registry, command: ExpireRollout, term: int, stamp: ChangeStamp
 ) -> tuple[Registry, Reply]:
-    """Abort or revert a rollout that timed out, unless the term or stage has changed."""
+    """Abort or revert a rollout that timed out, unless the term or state has changed."""
     rollout = registry.rollout(command.rollout)
-    if command.term != term or rollout is None or rollout.stage is not command.stage:
+    if command.term != term or rollout is None or rollout.state is not command.state:
         return _unchanged_reply(registry)
-    if rollout.stage is RolloutStage.UNCONFIRMED:
+    if rollout.state is RolloutState.UNCONFIRMED:
         reason = f"the rollout was not confirmed within {rollout.confirm_within:g} s"
         return _revert(registry, rollout, stamp, reason)
-    if rollout.stage is not RolloutStage.VOTING:
+    if rollout.state is not RolloutState.VOTING:
         return _unchanged_reply(registry)
     reason = f"{', '.join(rollout.pending_voters)} did not validate the config within {VOTE_TIMEOUT_S:g} s"
     return _store_rollout_and_edits(
-        registry, _mark_finished(rollout, RolloutStage.ABORTED, stamp, reason), stamp
+        registry, _mark_finished(rollout, RolloutState.ABORTED, stamp, reason), stamp
     )
 
 
@@ -323,9 +323,9 @@ def _revert(registry: Registry, rollout: Rollout, stamp: ChangeStamp, reason: st
         for name, undo in rollout.rollback_data.items()
         if name in registry.upstreams
     ]
-    registry = _store_rollout(registry, _mark_finished(rollout, RolloutStage.REVERTED, stamp, reason))
+    registry = _store_rollout(registry, _mark_finished(rollout, RolloutState.REVERTED, stamp, reason))
     if before is not None:
-        restored = replace(before, stage=RolloutStage.ACTIVE, activated=stamp, ended=None, reason="")
+        restored = replace(before, state=RolloutState.ACTIVE, activated=stamp, ended=None, reason="")
         return _store_rollout_and_edits(registry, restored, stamp, edits)
     return _store_rollout_and_edits(registry, None, stamp, edits)
 
@@ -412,7 +412,7 @@ def _store_rollout(registry: Registry, rollout: Rollout) -> Registry:
 
 def _prune_rollouts(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
     """Drop the oldest rollouts, and the configs that are no longer needed for rollback."""
-    needed = {each.id for each in rollouts if each.is_active or each.stage is RolloutStage.VOTING}
+    needed = {each.id for each in rollouts if each.is_active or each.state is RolloutState.VOTING}
     needed |= {each.replaces for each in rollouts if each.is_active}
     surplus = len(rollouts) - ROLLOUTS_MAX
     old = {each.id for each in rollouts if each.id not in needed}
@@ -424,8 +424,8 @@ def _prune_rollouts(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
     )
 
 
-def _mark_finished(rollout: Rollout, stage: RolloutStage, stamp: ChangeStamp, reason: str) -> Rollout:
-    return replace(rollout, stage=stage, ended=stamp, reason=reason)
+def _mark_finished(rollout: Rollout, state: RolloutState, stamp: ChangeStamp, reason: str) -> Rollout:
+    return replace(rollout, state=state, ended=stamp, reason=reason)
 
 
 def _require_rollout(registry: Registry, id_: int) -> Rollout:

@@ -19,7 +19,7 @@ from lb.registry.values import (
     Lock,
     Member,
     Rollout,
-    RolloutStage,
+    RolloutState,
     UpstreamEntry,
     digest_chunks,
     encode,
@@ -72,7 +72,7 @@ class Registry:
     @property
     def voting_rollout(self) -> Rollout | None:
         """The rollout that is being voted on, if any."""
-        return next((each for each in self.rollouts if each.stage is RolloutStage.VOTING), None)
+        return next((each for each in self.rollouts if each.state is RolloutState.VOTING), None)
 
     @property
     def active_rollout(self) -> Rollout | None:
@@ -96,7 +96,7 @@ def state_hash(registry: Registry) -> str:
     Messages that the state machine generates are excluded: the detail and hint of a recorded
     refusal, and the reason why a rollout ended. Their wording depends on the version that applied
     the command, so a member that loaded an older snapshot would otherwise appear to diverge from
-    one that replayed the log. The refusal code and the rollout stage are hashed, as is text that
+    one that replayed the log. The refusal code and the rollout state are hashed, as is text that
     comes from a command, such as a note or a vote. Exclude any new generated message too, and never
     base a decision in `apply` on one.
 

@@ -249,8 +249,8 @@ class DeclaredBackends:
         )
 
 
-class RolloutStage(StrEnum):
-    """The stage of a rollout."""
+class RolloutState(StrEnum):
+    """The state of a rollout."""
 
     VOTING = "voting"
     UNCONFIRMED = "unconfirmed"  # Active, but rolled back unless confirmed in time.
@@ -261,7 +261,7 @@ class RolloutStage(StrEnum):
     DETACHED = "detached"  # Each instance uses its own config file again.
 
 
-ACTIVE_STAGES = (RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)
+ACTIVE_STATES = (RolloutState.UNCONFIRMED, RolloutState.ACTIVE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ class Rollout:
 
     id: int
     proposed: ChangeStamp
-    stage: RolloutStage
+    state: RolloutState
     name: str
     config: str
     votes: Mapping[str, Vote | None]
@@ -319,7 +319,7 @@ class Rollout:
     @property
     def is_active(self) -> bool:
         """Whether the instances use this rollout's config."""
-        return self.stage in ACTIVE_STAGES
+        return self.state in ACTIVE_STATES
 
     @property
     def pending_voters(self) -> list[str]:

@@ -2,7 +2,7 @@
 Atomic replacement of small files: after a crash, a file has its old or its new contents.
 
 Each step of `AtomicFileIo.replace` is a separate method, so that tests can simulate a crash before it. A
-"sealed" file is JSON wrapped with a format version and a checksum.
+checksummed file is JSON wrapped with a format version and a checksum.
 """
 
 from __future__ import annotations
@@ -55,6 +55,21 @@ class AtomicFileIo:
             self.sync_directory(path.parent)
         except OSError as error:
             raise NotDurableError(str(error)) from error
+
+    def read_checksummed(self, path: Path, version: int) -> Any:
+        """
+        Return the body of a checksummed file, or None if the file does not exist.
+
+        Raises:
+            CorruptFileError: The file is damaged, or its format is not `version`.
+        """
+        data = self.read(path)
+        if data is None:
+            return None
+        found, body = decode_checksummed(data)
+        if found != version:
+            raise CorruptFileError(f"the file has format {found}, but this version reads format {version}")
+        return body
 
     def remove(self, path: Path) -> None:
         """Delete a file if it exists."""
@@ -117,7 +132,7 @@ def write_atomically(path: str | Path, data: bytes, mode: int = FILE_MODE) -> No
 
 
 class CorruptFileError(Exception):
-    """A sealed file is corrupt. The message describes the problem."""
+    """A checksummed file is corrupt. The message describes the problem."""
 
 
 def encode_checksummed(version: int, body: Any) -> bytes:
@@ -127,7 +142,7 @@ def encode_checksummed(version: int, body: Any) -> bytes:
 
 
 def decode_checksummed(data: bytes) -> tuple[int, Any]:
-    """Return the (format version, body) of a sealed file. Raise `CorruptFileError` if corrupt."""
+    """Return the (format version, body) of a checksummed file. Raise `CorruptFileError` if corrupt."""
     if not data:
         raise CorruptFileError("the file is empty")
     parts = _ENVELOPE.fullmatch(data)

@@ -97,9 +97,9 @@ def test_ejection_count_is_kept_until_it_expires() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
     assert ejections.uneject("a", 10.0) is not None
-    assert eject(ejections, 20.0).times == 2
+    assert eject(ejections, 20.0).count == 2
     ejections.uneject("a", 40.0)
-    assert eject(ejections, 40.0 + EJECTION_RESET_S).times == 1
+    assert eject(ejections, 40.0 + EJECTION_RESET_S).count == 1
     assert ejections.uneject("b", 50.0) is None
 
 
@@ -108,7 +108,7 @@ def test_failed_trial_ejects_again_regardless_of_the_cap() -> None:
     made = eject(ejections, 0.0)
     again = ejections.eject("a", "status", 1, rule=RULE, pool={"a": True}, now=made.until, rng=NO_JITTER)
     assert isinstance(again, Ejection)
-    assert (again.times, again.cause, again.slot) == (2, "status", 1)
+    assert (again.count, again.cause, again.slot) == (2, "status", 1)
 
 
 def test_reporting_worker_runs_the_first_trial() -> None:
@@ -127,7 +127,7 @@ def test_ejections_survive_serialization() -> None:
     again = Ejections.from_saved(ejections.save())
     assert again.active == ejections.active
     again.uneject("a", 31.0)
-    assert eject(again, 32.0).times == 3
+    assert eject(again, 32.0).count == 3
 
 
 def test_removed_backends_are_forgotten() -> None:
@@ -136,7 +136,7 @@ def test_removed_backends_are_forgotten() -> None:
     assert not ejections.forget_endpoints_except({"a", "b"})
     assert ejections.forget_endpoints_except({"b"})
     assert ejections.active == {}
-    assert eject(ejections, 1.0).times == 1
+    assert eject(ejections, 1.0).count == 1
 
 
 Events = st.lists(
@@ -159,7 +159,7 @@ def test_ejection_cap_holds_and_one_backend_remains(
         made = ejections.eject(address, "connect", 0, rule=rule, pool=pool, now=now, rng=rng)
         if isinstance(made, Ejection) and made.since == now:
             seconds = made.until - now
-            longest = min(rule.eject * made.times, EJECT_MAX_S)
+            longest = min(rule.eject * made.count, EJECT_MAX_S)
             assert longest - 1e-6 <= seconds <= longest * (1 + JITTER) + 1e-6
         out = ejections.active
         assert len(out) <= max(1, int(share * len(pool) + 1e-9))

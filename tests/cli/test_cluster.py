@@ -328,7 +328,7 @@ def kept(**upstreams: dict[str, dict[str, Any]]) -> dict[str, Any]:
         "format": DATA_FORMAT,
         "id": "7f00aa11",
         "revision": 17,
-        "upstreams": {name: {"backends": backends} for name, backends in upstreams.items()},
+        "upstreams": {name: {"backends": list(backends.values())} for name, backends in upstreams.items()},
     }
 
 
@@ -402,7 +402,7 @@ def test_differences_include_changes_outside_upstreams() -> None:
             "203.0.113.7": {"until": 4e9, "changed": changed},
             "203.0.113.8": {"until": 2.0, "changed": changed},
         },
-        "rollouts": [{"id": 9, "name": "release 3", "stage": "active"}],
+        "rollouts": [{"id": 9, "name": "release 3", "state": "active"}],
     }
 
     assert list(diff_backup(now, then)) == [

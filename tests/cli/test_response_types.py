@@ -10,6 +10,7 @@ from pathlib import Path
 import lb.cli
 from lb.admin.openapi import TYPES
 from lb.admin.server import all_operations
+from lb.ipc import worker_reports
 
 # The commands that use the admin API.
 COMMANDS = {
@@ -40,7 +41,8 @@ def test_responses_are_not_passed_around_untyped() -> None:
 
 def test_only_optional_fields_are_looked_up_with_a_default() -> None:
     """For `data.get("name")` and `"name" in data`, mypy accepts any name."""
-    optional = {key for each in TYPES.values() for key in getattr(each, "__optional_keys__", ())}
+    types = [*TYPES.values(), *vars(worker_reports).values()]
+    optional = {key for each in types for key in getattr(each, "__optional_keys__", ())}
     looked_up = set()
     for name, node in nodes():
         match node:

@@ -90,7 +90,7 @@ async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[ReplicaHost]
         for replica_host in made:
             await replica_host.start()
             context = encode_member_context(f"m{replica_host.id}", "", BY, 1.0)
-            await replica_host.replica.change_membership(MemberChange.ADD_LEARNER, replica_host.id, context)
+            await replica_host.replica.change_membership(MemberChange.ADD, replica_host.id, context)
         await until(lambda: any(replica_host.replica.is_leader for replica_host in made))
         yield made
     finally:

@@ -198,11 +198,11 @@ def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
         async with leader_tasks(fake_leader, lambda: {"b": other}) as (made, clock):
             clock.ahead = 4_000.0
             known, fake_leader.registry = fake_leader.registry, replace(fake_leader.registry, members={})
-            assert made.rollback_window_left_s() == 3_600.0, "a new member knows no peers"
+            assert made.downgrade_window_left_s() == 3_600.0, "a new member knows no peers"
             fake_leader.registry = known
-            assert made.rollback_window_left_s() == 3_600.0
+            assert made.downgrade_window_left_s() == 3_600.0
             other = MemberReport(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.
-            assert made.rollback_window_left_s() == 3_000.0
+            assert made.downgrade_window_left_s() == 3_000.0
             await pass_time(10.0)
             assert not [each for each in fake_leader.proposed if isinstance(each, RaiseFeatureLevel)]
             other = MemberReport(False, NEXT, up_s=3_601.0)

@@ -136,7 +136,7 @@ async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[ReplicaHost
             context = encode_member_context(str(replica_host.member), "", Actor(), 1.0)
             replica_host.join()
             replica_host.start()
-            await first.change_membership(MemberChange.ADD_LEARNER, replica_host.member, context)
+            await first.change_membership(MemberChange.ADD, replica_host.member, context)
             await async_until(partial(caught_up, first, replica_host.member))
             await first.change_membership(MemberChange.PROMOTE, replica_host.member, context)
         yield boxes
@@ -258,7 +258,7 @@ async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> N
         late.join()
         late.start()
         await boxes[0].replica.change_membership(
-            MemberChange.ADD_LEARNER, 9, encode_member_context("9", "", Actor(), 1.0)
+            MemberChange.ADD, 9, encode_member_context("9", "", Actor(), 1.0)
         )
         await async_until(lambda: backends(late.replica) == {"10.0.0.1:80"})
         assert late.restored

@@ -33,7 +33,7 @@ from waiting import async_until
 
 def test_unknown_membership_change_stops_applying() -> None:
     machine = StateMachine(Registry(id="g"))
-    data = ConfChange(MemberChange.ADD_LEARNER, 5, b"of a version to come").encode()
+    data = ConfChange(MemberChange.ADD, 5, b"of a version to come").encode()
 
     with pytest.raises(UnsupportedLogEntryError, match="entry 9 is not supported by this version"):
         machine.apply(Entry(9, 2, EntryKind.CONF, data))
@@ -47,7 +47,7 @@ async def test_unknown_membership_change_halts_the_member(tmp_path: Path) -> Non
     replica = await replica_host.lead_alone()
 
     with pytest.raises(UnknownOutcome):
-        await replica.change_membership(MemberChange.ADD_LEARNER, 8, b"of a version to come")
+        await replica.change_membership(MemberChange.ADD, 8, b"of a version to come")
 
     assert not replica.running
     [why] = fake_network.halted

@@ -28,7 +28,7 @@ def upstream(name: str, term: int = 0) -> BatchItem:
     return BatchItem(ItemKind.COMMAND, encode_command(command), term)
 
 
-def member(id_: int, what: MemberChange = MemberChange.ADD_LEARNER) -> BatchItem:
+def member(id_: int, what: MemberChange = MemberChange.ADD) -> BatchItem:
     context = encode_member_context(f"m{id_}", "", BY, 1.0)
     return BatchItem(ItemKind.CONF_CHANGE, ConfChange(what, id_, context).encode())
 

@@ -132,6 +132,6 @@ async def test_sole_member_stops_its_clock_until_it_has_work(tmp_path: Path) -> 
         await async_until(lambda: replica.node.state.ticks > ticks and replica._is_clock_stopped)
         # A learner needs heartbeats.
         context = encode_member_context("2", "", Actor(), 1.0)
-        await replica.change_membership(MemberChange.ADD_LEARNER, 2, context)
+        await replica.change_membership(MemberChange.ADD, 2, context)
         ticks = replica.node.state.ticks
         await async_until(lambda: replica.node.state.ticks > ticks + 4 * HEARTBEAT_TICKS)

@@ -22,9 +22,10 @@ from lb.admin.problem_details import PROBLEM_KINDS
 from lb.admin.server import openapi_document
 from lb.cli.root import RootGroup
 from lb.cli.root import lb as command
-from lb.cluster.state_machine import CHANGES, AppliedEntry
+from lb.cluster.state_machine import AppliedEntry
 from lb.config.key_docs import describe_key, list_keys
 from lb.errors import ExitCode
+from lb.raft.membership import MemberChange
 from lb.registry import RaiseFeatureLevel, Registry
 from lb.registry.commands import COMMANDS
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
@@ -95,7 +96,7 @@ def _events() -> Iterator[tuple[str, str]]:
 def event_kinds() -> list[str]:
     """Return the kinds of the events in `GET /v1/events`. Raising the feature level creates no revision."""
     commands = [kind for kind, cls in COMMANDS.items() if cls is not RaiseFeatureLevel]
-    entries = [AppliedEntry(1, 1, Registry(""), member_change=each) for each in CHANGES.values()]
+    entries = [AppliedEntry(1, 1, Registry(""), member_change=each.action) for each in MemberChange]
     return [*commands, *(each.kind for each in entries)]
 
 

@@ -95,7 +95,7 @@ def config_with(settings: str) -> str:
         ("node.'*public_files' = true", "is not a valid key"),
         ("node.'*private' = []", "is not a valid key"),
         ("listener.web.'*pages' = {}", "is not a valid key"),
-        ("listener.web.tls = { acme = 'a.example', '*folder' = '/' }", "is not a valid key"),
+        ("listener.web.tls = { acme = 'a.example', '*directory' = '/' }", "is not a valid key"),
         ("plugins.'*code' = {}", "is not a valid key"),
     ],
 )

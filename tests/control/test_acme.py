@@ -41,7 +41,7 @@ SECRET = "a-secret-of-the-tests-0123456789"
 
 def ordered(workdir: Path) -> dict[str, object]:
     """Return the listener settings that request a certificate."""
-    return {"acme": ["a.example"], "*folder": str(workdir)}
+    return {"acme": ["a.example"], "*directory": str(workdir)}
 
 
 def lasts(left: float, whole: float = 90.0) -> CertKeyPair:

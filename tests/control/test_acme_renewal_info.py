@@ -220,7 +220,7 @@ class Standalone:
     def _make_config(self, profile: str | None) -> Config:
         server = self._ca.server
         acme = {"directory": f"{server.url}/dir", "ca": str(server.ca), "secret": SECRET, "profile": profile}
-        listener = {"address": ":1", "tls": {"acme": NAME, "*folder": str(self._directory)}}
+        listener = {"address": ":1", "tls": {"acme": NAME, "*directory": str(self._directory)}}
         return Config.model_validate({"listener": {"web": listener}, "acme": acme})
 
     async def load(self, profile: str | None = None) -> None:

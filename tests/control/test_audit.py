@@ -155,7 +155,7 @@ def test_every_kind_of_write_has_a_message() -> None:
     lines["renew-lease"] = format_audit_line(renewal)
     lease = log.machine.registry.upstreams["app"].backends["c:1"].lease
     lines["expire-leases"] = log.write(ExpireLeases(at=AT, term=1, due=(("app", "c:1", lease),)))
-    log.member(MemberChange.ADD_LEARNER, encode_member_context("c", "10.0.0.3:9901", OPS, AT))
+    log.member(MemberChange.ADD, encode_member_context("c", "10.0.0.3:9901", OPS, AT))
     lines["move-member"] = log.write(MoveMember(by=OPS, at=AT, member=7, address="10.0.0.4:9901"))
     lines["remove-upstream"] = log.write(RemoveUpstream(**common(force=True)))
     lines["restore"] = log.write(Restore(by=OPS, at=AT, content=saved))

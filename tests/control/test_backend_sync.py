@@ -15,7 +15,7 @@ from cluster.fake_stores import FileStore
 from lb.cluster.registry_store import NoQuorum, UnknownOutcome
 from lb.config.schema import Config
 from lb.control.backend_sync import (
-    MEMORY_FILE,
+    LAST_APPLIED_FILE,
     UPSTREAMS_MAX,
     FileSyncResult,
     FileUpstreams,
@@ -378,19 +378,19 @@ def test_edit_after_a_lost_response_is_not_stale(group: SharedStore, synced_inst
     ],
 )
 def test_damaged_last_applied_config_is_ignored_and_reported(tmp_path: Path, data: bytes) -> None:
-    (tmp_path / MEMORY_FILE).write_bytes(data)
+    (tmp_path / LAST_APPLIED_FILE).write_bytes(data)
 
     memory = LastAppliedStore.open(tmp_path)
 
     assert "lb config sync" in memory.warning
-    assert MEMORY_FILE in memory.warning
+    assert LAST_APPLIED_FILE in memory.warning
     assert memory.last_applied("app", NEW, "a") is None
 
 
 def test_unreadable_last_applied_config_fails_startup(tmp_path: Path) -> None:
-    (tmp_path / MEMORY_FILE).mkdir()
+    (tmp_path / LAST_APPLIED_FILE).mkdir()
 
-    with pytest.raises(StartError, match=MEMORY_FILE):
+    with pytest.raises(StartError, match=LAST_APPLIED_FILE):
         LastAppliedStore.open(tmp_path)
 
 

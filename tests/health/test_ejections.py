@@ -81,7 +81,7 @@ def test_late_report_is_ignored_and_failed_trial_ejects_again(instance: Instance
     instance.now = instance.outliers.ejections["app"][ONE].until
     instance.outliers.on_outlier(0, "app", ONE, "status")
     again = instance.outliers.ejections["app"][ONE]
-    assert (again.times, again.cause, again.slot) == (2, "status", 0)
+    assert (again.count, again.cause, again.slot) == (2, "status", 0)
     instance.outliers.on_recovered("app", ONE)
     instance.outliers.on_recovered("app", ONE)
     assert instance.out == []

@@ -233,11 +233,11 @@ def test_a_learner_keeps_up_when_a_round_is_short() -> None:
 @pytest.mark.parametrize(
     ("before", "what", "member", "after"),
     [
-        (conf("123"), MemberChange.ADD_LEARNER, 4, conf("123", "4")),
+        (conf("123"), MemberChange.ADD, 4, conf("123", "4")),
         (conf("123", "4"), MemberChange.PROMOTE, 4, conf("1234")),
         (conf("1234"), MemberChange.REMOVE, 1, conf("234")),
         (conf("12", "3"), MemberChange.REMOVE, 3, conf("12")),
-        (conf("123"), MemberChange.ADD_LEARNER, 3, None),
+        (conf("123"), MemberChange.ADD, 3, None),
         (conf("123"), MemberChange.PROMOTE, 4, None),  # A voter must first be a learner.
         (conf("123"), MemberChange.REMOVE, 4, None),
         (conf("1"), MemberChange.REMOVE, 1, None),
@@ -258,7 +258,7 @@ def test_membership_changes_are_validated(
 
 
 def test_membership_follows_the_log_after_truncation() -> None:
-    add = ConfChange(MemberChange.ADD_LEARNER, 4).encode()
+    add = ConfChange(MemberChange.ADD, 4).encode()
     promote = ConfChange(MemberChange.PROMOTE, 4).encode()
     members = MembershipHistory(0, conf("123"))
     members.append((Entry(3, 1, EntryKind.CONF, add), Entry(5, 1, EntryKind.CONF, promote)))

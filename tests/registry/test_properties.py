@@ -42,7 +42,7 @@ from lb.registry import (
     RenewLease,
     Restore,
     RetryHosts,
-    RolloutStage,
+    RolloutState,
     SetSplits,
     SyncFile,
     UpstreamEntry,
@@ -139,7 +139,7 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         ExpireRollout,
         rollout=ROLLOUTS,
         term=st.integers(1, 2),
-        stage=st.sampled_from(RolloutStage),
+        state=st.sampled_from(RolloutState),
         **ABOUT_NONE,
     ),
     st.builds(

@@ -30,7 +30,7 @@ from lb.registry import (
     RemoveUpstream,
     Restore,
     Rollout,
-    RolloutStage,
+    RolloutState,
     SetElection,
     SetSplits,
     SyncFile,
@@ -184,7 +184,7 @@ STAY = {  # Fields that a restore leaves unchanged, with reasons.
 
 def full() -> Registry:
     """Return a registry with data of every kind. Extend it when a kind is added."""
-    rolled_out = Rollout(2, ChangeStamp(BY, 2, 2_000.0), RolloutStage.ACTIVE, "new", "config", {"a": Vote()})
+    rolled_out = Rollout(2, ChangeStamp(BY, 2, 2_000.0), RolloutState.ACTIVE, "new", "config", {"a": Vote()})
     member = encode_member_context("a", "10.0.0.1:9901", BY, 1.0)
     before = replace(with_backends(A), rollouts=(rolled_out,), removed_members=(9,))
     return apply_accepted(

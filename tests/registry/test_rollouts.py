@@ -24,7 +24,7 @@ from lb.registry import (
     RefusalCode,
     Registry,
     Rollout,
-    RolloutStage,
+    RolloutState,
     VoteOnRollout,
     apply,
     state_hash,
@@ -75,8 +75,8 @@ def end(registry: Registry, how: str) -> EndRollout:
     return EndRollout(rollout=registry.rollouts[-1].id, action=how, by=Actor("ops", "b"), at=11.0)
 
 
-def expire(registry: Registry, stage: RolloutStage, term: int = TERM) -> ExpireRollout:
-    return ExpireRollout(rollout=registry.rollouts[-1].id, stage=stage, term=term, at=12.0)
+def expire(registry: Registry, state: RolloutState, term: int = TERM) -> ExpireRollout:
+    return ExpireRollout(rollout=registry.rollouts[-1].id, state=state, term=term, at=12.0)
 
 
 def play(registry: Registry, script: str, what: DeclaredBackends | None = None) -> Registry:
@@ -94,60 +94,60 @@ def play(registry: Registry, script: str, what: DeclaredBackends | None = None) 
             case "-a" | "-b" | "-c":
                 command = vote(registry, bare[1], rejection="no certificate")
             case "late-vote":
-                command = expire(registry, RolloutStage.VOTING)
+                command = expire(registry, RolloutState.VOTING)
             case "unconfirmed":
-                command = expire(registry, RolloutStage.UNCONFIRMED)
+                command = expire(registry, RolloutState.UNCONFIRMED)
             case _:
                 command = end(registry, bare)
         before = registry
         registry, reply = apply(registry, command, TERM)
         check(before, registry, reply)
         assert (reply.outcome is Outcome.REFUSED) == word.endswith("!"), (word, reply.refusal)
-        assert len([each for each in registry.rollouts if each.stage is RolloutStage.VOTING]) <= 1
+        assert len([each for each in registry.rollouts if each.state is RolloutState.VOTING]) <= 1
         assert len([each for each in registry.rollouts if each.is_active]) <= 1
     return registry
 
 
 @pytest.mark.parametrize(
-    ("script", "stage", "why"),
+    ("script", "state", "why"),
     [
-        ("offer a b", RolloutStage.VOTING, ""),
-        ("offer a b c", RolloutStage.ACTIVE, ""),
-        ("offer c b a", RolloutStage.ACTIVE, ""),  # The proposer may vote last.
-        ("offer a -b", RolloutStage.ABORTED, "b: no certificate"),
-        ("offer a -b c", RolloutStage.ABORTED, "b: no certificate"),  # One rejection aborts immediately.
-        ("offer a a a", RolloutStage.VOTING, ""),  # A repeated vote counts once.
-        ("offer a -a b c", RolloutStage.ACTIVE, ""),  # A member's first vote counts.
-        ("offer d! a b c", RolloutStage.ACTIVE, ""),  # d is not a participant.
-        ("offer a b late-vote", RolloutStage.ABORTED, "c did not validate the config within 20 s"),
-        ("offer a b late-vote c", RolloutStage.ABORTED, "c did not validate the config within 20 s"),
-        ("offer a b c late-vote", RolloutStage.ACTIVE, ""),  # The last vote arrived in time.
-        ("offer offer! a b c", RolloutStage.ACTIVE, ""),
-        ("offer rollback a b c", RolloutStage.ABORTED, "cancelled by an operator"),
-        ("offer confirm!", RolloutStage.VOTING, ""),
-        ("trial a b c", RolloutStage.UNCONFIRMED, ""),
-        ("trial a b c late-vote", RolloutStage.UNCONFIRMED, ""),  # The timeout was for an earlier stage.
-        ("trial a b c offer!", RolloutStage.UNCONFIRMED, ""),
-        ("trial a b c detach!", RolloutStage.UNCONFIRMED, ""),
-        ("trial a b c confirm confirm unconfirmed", RolloutStage.ACTIVE, ""),
-        ("trial a b c unconfirmed", RolloutStage.REVERTED, "the rollout was not confirmed within 60 s"),
+        ("offer a b", RolloutState.VOTING, ""),
+        ("offer a b c", RolloutState.ACTIVE, ""),
+        ("offer c b a", RolloutState.ACTIVE, ""),  # The proposer may vote last.
+        ("offer a -b", RolloutState.ABORTED, "b: no certificate"),
+        ("offer a -b c", RolloutState.ABORTED, "b: no certificate"),  # One rejection aborts immediately.
+        ("offer a a a", RolloutState.VOTING, ""),  # A repeated vote counts once.
+        ("offer a -a b c", RolloutState.ACTIVE, ""),  # A member's first vote counts.
+        ("offer d! a b c", RolloutState.ACTIVE, ""),  # d is not a participant.
+        ("offer a b late-vote", RolloutState.ABORTED, "c did not validate the config within 20 s"),
+        ("offer a b late-vote c", RolloutState.ABORTED, "c did not validate the config within 20 s"),
+        ("offer a b c late-vote", RolloutState.ACTIVE, ""),  # The last vote arrived in time.
+        ("offer offer! a b c", RolloutState.ACTIVE, ""),
+        ("offer rollback a b c", RolloutState.ABORTED, "cancelled by an operator"),
+        ("offer confirm!", RolloutState.VOTING, ""),
+        ("trial a b c", RolloutState.UNCONFIRMED, ""),
+        ("trial a b c late-vote", RolloutState.UNCONFIRMED, ""),  # The timeout was for an earlier state.
+        ("trial a b c offer!", RolloutState.UNCONFIRMED, ""),
+        ("trial a b c detach!", RolloutState.UNCONFIRMED, ""),
+        ("trial a b c confirm confirm unconfirmed", RolloutState.ACTIVE, ""),
+        ("trial a b c unconfirmed", RolloutState.REVERTED, "the rollout was not confirmed within 60 s"),
         (
             "trial a b c unconfirmed confirm!",
-            RolloutStage.REVERTED,
+            RolloutState.REVERTED,
             "the rollout was not confirmed within 60 s",
         ),
-        ("offer a b c rollback", RolloutStage.REVERTED, "rolled back by an operator"),
-        ("offer a b c rollback rollback!", RolloutStage.REVERTED, "rolled back by an operator"),
-        ("offer a b c detach", RolloutStage.DETACHED, ""),
-        ("offer a b c detach rollback!", RolloutStage.DETACHED, ""),
+        ("offer a b c rollback", RolloutState.REVERTED, "rolled back by an operator"),
+        ("offer a b c rollback rollback!", RolloutState.REVERTED, "rolled back by an operator"),
+        ("offer a b c detach", RolloutState.DETACHED, ""),
+        ("offer a b c detach rollback!", RolloutState.DETACHED, ""),
     ],
 )
-def test_vote_sequence_leads_to_the_expected_stage(script: str, stage: RolloutStage, why: str) -> None:
+def test_vote_sequence_leads_to_the_expected_stage(script: str, state: RolloutState, why: str) -> None:
     registry = play(with_backends(A), script)
     rollout = registry.rollouts[-1]
-    assert (rollout.stage, rollout.reason) == (stage, why)
-    assert (rollout.ended is None) == (rollout.is_active or stage is RolloutStage.VOTING)
-    kept = stage in (RolloutStage.VOTING, RolloutStage.UNCONFIRMED, RolloutStage.ACTIVE)
+    assert (rollout.state, rollout.reason) == (state, why)
+    assert (rollout.ended is None) == (rollout.is_active or state is RolloutState.VOTING)
+    kept = state in (RolloutState.VOTING, RolloutState.UNCONFIRMED, RolloutState.ACTIVE)
     assert bool(rollout.config) == kept, "a config that no instance uses is not stored"
 
 
@@ -168,7 +168,7 @@ def test_rollout_activates_and_updates_the_view_in_one_revision() -> None:
 def test_rollout_that_would_empty_an_upstream_is_aborted() -> None:
     start = apply_accepted(with_backends(A, B), patch(A, BackendFields(state=State.DISABLED)))
     registry = play(start, "offer a b c", says(A))
-    assert registry.rollouts[-1].stage is RolloutStage.ABORTED
+    assert registry.rollouts[-1].state is RolloutState.ABORTED
     assert registry.rollouts[-1].reason == "app would be left without an active backend"
     assert registry.upstreams == start.upstreams
     forced, _ = apply(start, offer(force=True))
@@ -246,7 +246,7 @@ def test_revert_is_limited_to_retained_rollouts() -> None:
     registry = play(with_backends(A), "offer a b c offer a b c offer a b c")
     first, second, third = registry.rollouts
     assert (first.config, second.config, third.config) == ("", CONFIG, CONFIG)
-    assert second.stage is RolloutStage.REPLACED
+    assert second.state is RolloutState.REPLACED
     registry = play(registry, "rollback")
     assert registry.active_rollout is not None
     assert registry.active_rollout.id == second.id
@@ -260,7 +260,7 @@ def test_revert_targets_the_rollout_active_at_commit_time() -> None:
     detach = EndRollout(rollout=first.id, action="detach", by=Actor("ops", "a"), at=1.0)
     registry = play(apply_accepted(registry, detach), "a b c unconfirmed")
     assert registry.rollouts[-1].id == second.id
-    assert registry.rollouts[-1].stage is RolloutStage.REVERTED
+    assert registry.rollouts[-1].state is RolloutState.REVERTED
     assert registry.active_rollout is None
 
 
@@ -272,7 +272,7 @@ def test_history_keeps_the_newest_rollouts_and_the_active_one() -> None:
 
 def test_timeout_from_a_former_leader_is_ignored() -> None:
     registry = play(with_backends(A), "trial a b c")
-    after, reply = apply(registry, expire(registry, RolloutStage.UNCONFIRMED, term=TERM - 1), TERM)
+    after, reply = apply(registry, expire(registry, RolloutState.UNCONFIRMED, term=TERM - 1), TERM)
     assert reply.outcome is Outcome.UNCHANGED
     assert after is registry
 
@@ -280,19 +280,19 @@ def test_timeout_from_a_former_leader_is_ignored() -> None:
 def test_timeouts_use_the_leaders_clock() -> None:
     clocks = LeaderTimers()
 
-    def due(registry: Registry, now: float) -> list[RolloutStage]:
+    def due(registry: Registry, now: float) -> list[RolloutState]:
         ends = clocks.expiry_commands(registry, now, "a", now)
-        return [each.stage for each in ends if isinstance(each, ExpireRollout)]
+        return [each.state for each in ends if isinstance(each, ExpireRollout)]
 
     clocks.update_term(TERM, with_backends(A), 0.0, 0.0)
     voting = play(with_backends(A), "trial a b")
     assert due(voting, 100.0) == []
-    assert due(voting, 100.0 + VOTE_TIMEOUT_S) == [RolloutStage.VOTING]
+    assert due(voting, 100.0 + VOTE_TIMEOUT_S) == [RolloutState.VOTING]
     trial = play(voting, "c")
     assert due(trial, 130.0) == [], "another wait, another time"
     clocks.update_term(TERM + 1, trial, 185.0, 0.0)
     assert due(trial, 191.0) == [], "a new leader gives it all its time"
-    assert due(trial, 246.0) == [RolloutStage.UNCONFIRMED]
+    assert due(trial, 246.0) == [RolloutState.UNCONFIRMED]
     assert due(play(trial, "confirm"), 900.0) == []
 
 
@@ -320,7 +320,7 @@ def test_rollout_invariants_hold_in_any_order(words: list[str]) -> None:
 def assert_kept(registry: Registry, rollout: Rollout) -> None:
     assert rollout.config
     before = [each for each in registry.rollouts if each.id == rollout.replaces]
-    assert all(each.stage is not RolloutStage.ABORTED for each in before)
+    assert all(each.state is not RolloutState.ABORTED for each in before)
 
 
 def test_the_state_hash_covers_the_stage_of_a_rollout_but_not_the_wording_of_its_reason() -> None:
@@ -329,6 +329,6 @@ def test_the_state_hash_covers_the_stage_of_a_rollout_but_not_the_wording_of_its
     assert rollout.reason
 
     reworded = replace(registry, rollouts=(replace(rollout, reason="old wording"),))
-    reverted = replace(registry, rollouts=(replace(rollout, stage=RolloutStage.REVERTED),))
+    reverted = replace(registry, rollouts=(replace(rollout, state=RolloutState.REVERTED),))
 
     assert state_hash(reworded) == state_hash(registry) != state_hash(reverted)

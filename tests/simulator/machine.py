@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 import orjson
 
-from lb.raft.membership import MemberChange, decode_conf_change
+from lb.raft.membership import decode_conf_change
 from lb.raft.messages import ConfState, Entry, EntryKind
 from lb.registry import (
     Actor,
@@ -40,7 +40,6 @@ REGISTRY_ID = "5" * 32
 SHOP, SHOP_BACKEND = "shop", "10.8.0.2:80"
 UPSTREAM = "app"
 BY_SIMULATOR = Actor(source="simulator")
-WORDS = {MemberChange.ADD_LEARNER: "add", MemberChange.PROMOTE: "promote", MemberChange.REMOVE: "remove"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +111,7 @@ class Machine:
 
     def _change(self, data: bytes) -> None:
         change = decode_conf_change(data)
-        self._hold(apply_member_change(self.registry, WORDS[change.kind], change.member, change.context))
+        self._hold(apply_member_change(self.registry, change.kind.action, change.member, change.context))
 
     def apply(self, data: bytes, term: int) -> tuple[int, Answer] | None:
         """Apply one command; see `take`."""

@@ -419,7 +419,7 @@ MUTANTS = (
     Mutant(
         "the deadline of the vote ends what was voted for in time",
         f"{ROLLOUTS}:_expire_rollout",
-        ((" or rollout.stage is not command.stage", ""),),
+        ((" or rollout.state is not command.state", ""),),
         (ITS_TIME,),
         first=ROLLOUT_SEEDS[0],
     ),

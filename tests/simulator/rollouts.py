@@ -1,5 +1,5 @@
 """
-Simulation of config rollouts, with voting members, an operator, and crashes at every stage.
+Simulation of config rollouts, with voting members, an operator, and crashes at every state.
 
 The invariants, by the names under which they catch mutants:
 
@@ -9,7 +9,7 @@ The invariants, by the names under which they catch mutants:
 - `liveness`: at the end, no rollout is undecided and every instance uses the active config.
 
 In one run in three, the last vote arrives just before the leader would time out the vote. At each
-stage of a rollout, the leader or the proposer may be killed. `plan.ROLLOUT_SEEDS` determines which
+state of a rollout, the leader or the proposer may be killed. `plan.ROLLOUT_SEEDS` determines which
 runs have rollouts.
 """
 
@@ -33,7 +33,7 @@ from lb.registry import (
     ProposeRollout,
     Registry,
     Rollout,
-    RolloutStage,
+    RolloutState,
     VoteOnRollout,
     affected_rollout,
 )
@@ -56,7 +56,7 @@ def _saying(numbers: tuple[int, ...], weight: int) -> DeclaredBackends:
 
 
 SAYS = (_saying((1, 2), 3), _saying((2, 3), 5))
-KILLS = 0.25  # Fraction of rollout stages that trigger a kill.
+KILLS = 0.25  # Fraction of rollout states that trigger a kill.
 
 
 class Voter:
@@ -134,7 +134,7 @@ class Rollouts:
         self._world = world
         self._rng = world.chance("rollouts")
         self._voters: dict[int, Voter] = {}
-        self._since: dict[tuple[int, RolloutStage], int] = {}  # When each stage was first reached.
+        self._since: dict[tuple[int, RolloutState], int] = {}  # When each state was first reached.
         self._applied_to = 0
 
     def start(self) -> None:
@@ -182,7 +182,7 @@ class Rollouts:
                 by=by,
                 at=0.0,
             )
-        elif active is not None and active.stage is RolloutStage.UNCONFIRMED and self._rng.random() < 0.4:
+        elif active is not None and active.state is RolloutState.UNCONFIRMED and self._rng.random() < 0.4:
             command = EndRollout(rollout=active.id, action="confirm", by=by, at=0.0)
         elif active is not None and self._rng.random() < 0.2:
             how = self._rng.choice(("rollback", "detach"))
@@ -209,9 +209,9 @@ class Rollouts:
         if command is None or rollout is None:
             return
         self._check_states(index, before, registry)
-        now, stage = self._world.event_queue.now, rollout.stage
-        if self._since.setdefault((rollout.id, stage), now) == now:
-            self._world.tally.seen[f"rollouts {stage.value}"] += 1
+        now, state = self._world.event_queue.now, rollout.state
+        if self._since.setdefault((rollout.id, state), now) == now:
+            self._world.tally.seen[f"rollouts {state.value}"] += 1
         if rollout.is_active and set(rollout.votes) - self.agreed[rollout.id]:
             others = sorted(set(rollout.votes) - self.agreed[rollout.id])
             raise ViolationError("all or none", f"{rollout.id} without {others} at {index}")
@@ -230,10 +230,10 @@ class Rollouts:
     def _check_time(self, rollout: Rollout, now: int) -> None:
         if rollout.ended is None or rollout.ended.by.source != "rollout":
             return
-        waited = RolloutStage.VOTING if rollout.stage is RolloutStage.ABORTED else RolloutStage.UNCONFIRMED
-        seconds = VOTE_TIMEOUT_S if waited is RolloutStage.VOTING else rollout.confirm_within
+        waited = RolloutState.VOTING if rollout.state is RolloutState.ABORTED else RolloutState.UNCONFIRMED
+        seconds = VOTE_TIMEOUT_S if waited is RolloutState.VOTING else rollout.confirm_within
         since = self._since.get((rollout.id, waited), now)
-        confirmed = (rollout.id, RolloutStage.ACTIVE) in self._since
+        confirmed = (rollout.id, RolloutState.ACTIVE) in self._since
         if confirmed or now < since + int(seconds * self._world.plan.lease_second):
             raise ViolationError("a rollout has its time", f"{rollout.id}: {rollout.reason}")
 
@@ -249,7 +249,7 @@ class Rollouts:
         if victim is None or victim.gone or not victim.running:
             return
         votes = len(rollout.votes) - len(rollout.pending_voters)
-        step = f"{rollout.stage.value}, {'some' if votes else 'no'} votes"
+        step = f"{rollout.state.value}, {'some' if votes else 'no'} votes"
         self._world.tally.seen[f"{'leader' if by_leader else 'offerer'} killed: {step}"] += 1
         self._world.event_queue.after(0, victim.crash)
         length = int(self._world.plan.election * 4 * self._rng.random())
@@ -264,7 +264,7 @@ class Rollouts:
         active = registry.active_rollout
         if registry.voting_rollout is not None:
             return f"rollout {registry.voting_rollout.id} is not decided"
-        if active is not None and active.stage is RolloutStage.UNCONFIRMED:
+        if active is not None and active.state is RolloutState.UNCONFIRMED:
             return f"rollout {active.id} is neither confirmed nor taken back"
         wanted = active.id if active else 0
         staying = [each for each in self._world.members if not each.gone and not each.leaving]

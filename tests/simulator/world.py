@@ -196,7 +196,7 @@ class World:
         leaving = [m.number for m in self.members if m.leaving and m.number in inside]
         for what, numbers in (
             (MemberChange.REMOVE, gone),
-            (MemberChange.ADD_LEARNER, outside),
+            (MemberChange.ADD, outside),
             (MemberChange.PROMOTE, rising),
             (MemberChange.REMOVE, leaving),
         ):

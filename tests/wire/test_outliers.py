@@ -39,7 +39,7 @@ def times_out(proxy: Proxy) -> int:
 
     def count() -> int:
         ejection = proxy.backends[0].ejection
-        return 0 if ejection is None else ejection.times
+        return 0 if ejection is None else ejection.count
 
     return int(proxy.call(count))
 

@@ -7,14 +7,14 @@ from typing_extensions import TypedDict
 from lb.admin.json_schema import SchemaKeywords
 from lb.ipc.worker_reports import ClientTraffic
 from lb.model import REPORTED_HEALTHS, State
-from lb.registry import RolloutStage
+from lb.registry import values as _values
 from lb.support.json_types import JsonDict
 
 UnixTime = Annotated[float, "Unix time, in seconds."]
 Seconds = Annotated[float, "A duration, in seconds."]
 BackendState = Annotated[str, SchemaKeywords(enum=[each.value for each in State])]
 BackendHealth = Annotated[str, SchemaKeywords(enum=[each.value for each in REPORTED_HEALTHS])]
-RolloutState = Annotated[str, SchemaKeywords(enum=list(RolloutStage))]
+RolloutState = Annotated[str, SchemaKeywords(enum=list(_values.RolloutState))]
 Source = Annotated[str, SchemaKeywords(enum=["file", "api"])]
 
 
