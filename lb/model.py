@@ -25,6 +25,7 @@ TICKET_LIFETIME_S: Final = 7200.0  # OpenSSL's lifetime of a TLS session ticket,
 TCP: Final = "tcp"  # The `protocol` of a listener that relays connections without parsing them.
 DENIED: Final = "denied"  # The `refusal` of the route for a site's `deny`.
 NO_ROUTE: Final = "no_route"  # The `refusal` of a site's route that has no destination.
+NO_RESPONSE: Final = 444  # As in nginx, a local reply with this status is logged but not sent.
 AGENT_LABEL: Final = "agent"  # The backend label that names the agent which registered it.
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
 _HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
@@ -146,6 +147,7 @@ class ListenerTls:
         client_auth: `none`, `request` or `require`.
         client_ca: The digest of the CA bundle for client certificates, or "".
         pass_client_cert: Send a verified client certificate to backends in Client-Cert.
+        tls_ciphers: The entries of an OpenSSL cipher list for TLS 1.2. Empty means the default.
     """
 
     certificates: tuple[CertificateRef, ...]
@@ -154,6 +156,7 @@ class ListenerTls:
     client_ca: str = ""
     pass_client_cert: bool = True
     has_default: bool = True
+    tls_ciphers: tuple[str, ...] = ()
 
     @property
     def sets_client_cert(self) -> bool:
@@ -318,6 +321,7 @@ class Route:
         cookies: Pairs of a cookie name and a pattern.
         query: Pairs of a decoded query parameter name and a pattern.
         split: Pairs of an upstream and its fraction, in config order. The fractions sum to 1.
+        response_timeout: Seconds that replace the upstream's `response_header` and `stall` timeouts.
         internal_files: The files of an internal route, which only X-Accel-Redirect can reach. To
             clients, such a route is a fixed 404 response without `files`.
         x_accel_redirect: The names of the internal routes to which backends may redirect.
@@ -344,6 +348,7 @@ class Route:
     respond: Respond | None = None
     body_max: int | None = None
     timeout: float = 0.0
+    response_timeout: float | None = None
     upgrade: tuple[str, ...] = UPGRADE
     plugins: tuple[PluginUse, ...] = ()
     files: Files | None = None

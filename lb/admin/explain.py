@@ -26,7 +26,19 @@ from lb.http1.start_lines import encode_non_ascii
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.ipc.worker_messages import CacheQuery, SimulatedRequest
 from lb.ipc.worker_reports import RequestChanges
-from lb.model import TCP, UPGRADE, Endpoint, Health, Listener, PluginUse, Route, State, Upstream, WorkerConfig
+from lb.model import (
+    NO_RESPONSE,
+    TCP,
+    UPGRADE,
+    Endpoint,
+    Health,
+    Listener,
+    PluginUse,
+    Route,
+    State,
+    Upstream,
+    WorkerConfig,
+)
 from lb.plugin import Networks
 from lb.support.wall_clock import wall_time
 
@@ -248,6 +260,9 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
             assert route is not None
             assert route.respond is not None
             reason = f"route {route.name} returns a fixed response"
+            if route.respond.status == NO_RESPONSE:
+                reason = f"route {route.name} closes the connection (HTTP/2: the stream) without a response"
+                return named | {"action": "refuse", "status": NO_RESPONSE, "reason": reason}
             return named | {"action": "respond", "status": route.respond.status, "reason": reason}
         case MatchKind.METHOD_NOT_ALLOWED:
             reason = f"a route matches the path but not the method; allowed: {', '.join(match.allow)}"

@@ -28,6 +28,7 @@ from lb.config.value_types import (
 )
 from lb.errors import ClientError
 from lb.http.routing import normalise_path_pattern
+from lb.model import NO_RESPONSE
 from lb.net.ip import unmap_ipv4_network
 
 # Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
@@ -383,6 +384,8 @@ class ErrorStatus(ValueType):
             raise value_error(
                 f"{quote_value(text)} is not an error status code", "it must be between 400 and 599"
             )
+        if int(text) == NO_RESPONSE:
+            raise value_error(f"status {text} sends no response, so it cannot have a page", "remove it")
         return text
 
     def schema(self) -> dict[str, Any]:

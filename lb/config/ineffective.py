@@ -198,7 +198,8 @@ def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
     if not upstreams:
         # With one upstream, `split_by` applies to the splits that `lb split set` creates.
         for key in (
-            non_default_keys(route, "split_by", "body_max", "replace_errors") + ["upgrade"] * has_upgrades
+            non_default_keys(route, "split_by", "body_max", "replace_errors", "response_timeout")
+            + ["upgrade"] * has_upgrades
         ):
             yield no_effect_finding(key, "on a route without an upstream")
     elif has_upgrades and all(each.protocol == "h2" for each in upstreams):

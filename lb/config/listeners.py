@@ -11,6 +11,7 @@ from pydantic import (
 )
 
 from lb.config.acme import Certificate
+from lb.config.ciphers import CipherList, check_cipher_selection
 from lb.config.http_types import (
     ErrorStatus,
     Network,
@@ -127,6 +128,13 @@ class Listener(SectionWithInternalFields):
         {"acme": ["example.com"]},
     )
     tls_min: Annotated[str, Choice(("1.2", "1.3"))] = setting("1.2", "Minimum TLS version.")
+    tls_ciphers: OneOrMany[Annotated[str, CipherList()]] = setting(
+        [],
+        "Cipher suites for TLS 1.2, in order of preference and in OpenSSL's syntax. By default, only"
+        " suites with ECDHE and either AES-GCM or ChaCha20 are enabled, so CBC suites are not. TLS 1.3"
+        " is not affected.",
+        ["ECDHE+AESGCM", "ECDHE+CHACHA20", "ECDHE-RSA-AES128-SHA256"],
+    )
     client_auth: Annotated[str, Choice(("none", "request", "require"))] = setting(
         "none",
         'Client certificate authentication (mTLS): "none" disables it, "request" makes a'
@@ -214,6 +222,12 @@ class Listener(SectionWithInternalFields):
         return self
 
     @model_validator(mode="after")
+    def _check_ciphers(self) -> Listener:
+        if self.tls_ciphers:
+            check_cipher_selection(self.tls_ciphers, self.tls_min)
+        return self
+
+    @model_validator(mode="after")
     def _check_proxy_protocol(self) -> Listener:
         if self.proxy_protocol and not self.trusted_proxies:
             raise value_error(
@@ -226,7 +240,7 @@ class Listener(SectionWithInternalFields):
     @model_validator(mode="after")
     def _check_tls(self) -> Listener:
         if not self.tls:
-            for key in ("tls_min", "client_auth", "client_ca", "pass_client_cert"):
+            for key in ("tls_min", "tls_ciphers", "client_auth", "client_ca", "pass_client_cert"):
                 if key in self.model_fields_set and getattr(self, key) != (
                     type(self).model_fields[key].default
                 ):

@@ -33,6 +33,7 @@ from lb.config.section import (
     File,
     NameStr,
     OneOrMany,
+    PositiveSeconds,
     Seconds,
     Section,
     internal_field,
@@ -47,6 +48,7 @@ from lb.config.value_types import (
     quote_value,
     value_error,
 )
+from lb.model import NO_RESPONSE
 
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
@@ -113,7 +115,9 @@ class Respond(Section):
 
     noun = "a fixed response"
 
-    status: Annotated[int, Integer(200, 599)] = setting(..., "HTTP status code of the response.", 308)
+    status: Annotated[int, Integer(200, 599)] = setting(
+        ..., "HTTP status code of the response. With 444, the connection is closed without a response.", 308
+    )
     location: Annotated[str, Location()] | None = setting(
         None, "Redirect target, sent in the Location header.", "https://example.com/"
     )
@@ -127,6 +131,11 @@ class Respond(Section):
             raise value_error(f"a {self.status} response requires a location", 'add location = "https://..."')
         if self.status in BODILESS and self.body:
             raise value_error(f"a {self.status} response must not have a body", "remove body", at=("body",))
+        if self.status == NO_RESPONSE and (self.body or self.location):
+            key = "body" if self.body else "location"
+            raise value_error(
+                f"{key} has no effect, because status {NO_RESPONSE} sends no response", "remove it", at=(key,)
+            )
         return self
 
 
@@ -250,6 +259,12 @@ class RouteHandling(Section):
     )
     timeout: Seconds = setting(
         0.0, 'Timeout for the entire request and response, including retries. "0s" means no timeout.'
+    )
+    response_timeout: PositiveSeconds | None = setting(
+        None,
+        "How long to wait for a backend's response headers, and for each further part of its response."
+        " For this route, it replaces the upstream's timeouts.response_header and timeouts.stall.",
+        "5m",
     )
     upgrade: OneOrMany[Annotated[str, UpgradeProtocolName()]] = setting(
         ["websocket"],

@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import Final
 
 from lb.http.message import RequestHead, header_values
+from lb.model import NO_RESPONSE
 
 REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 RETRY_AFTER_S: Final = 1
@@ -110,7 +111,7 @@ def render_reply(reply: Reply, *, name: bytes, date: bytes, close: bool, method:
 
 def has_body(reply: Reply, method: bytes) -> bool:
     """Whether the response is sent with its body (RFC 9110 9.3.2, 15.3.5, 15.4.5)."""
-    return method != b"HEAD" and reply.status not in BODILESS
+    return method != b"HEAD" and reply.status not in BODILESS and reply.status != NO_RESPONSE
 
 
 def reply_body(reply: Reply) -> bytes:

@@ -214,6 +214,7 @@ def _build_listener_tls(
         has_default=named_only.isdisjoint(served[:1]),
         certificates=tuple(pairs[pair] for pair in served),
         tls_min=listener.tls_min,
+        tls_ciphers=tuple(listener.tls_ciphers),
         client_auth=listener.client_auth,
         client_ca=certificates.ca_digest(listener.client_ca),
         pass_client_cert=listener.pass_client_cert,

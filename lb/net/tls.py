@@ -13,6 +13,8 @@ from lb.support.linux import create_memfd
 
 HTTP2: Final = "h2"
 ALPN: Final = ["http/1.1"]
+# The default TLS 1.2 cipher suites of a server: forward secrecy and AEAD only, so no CBC (RFC 9325 4.2).
+SERVER_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 _SPECIAL: Final = frozenset(',+"\\<>;=')
 _SHORT_NAMES: Final = {  # RFC 4514 3
     "commonName": "CN",
@@ -71,7 +73,32 @@ def new_context(side: int) -> ssl.SSLContext:
     context = ssl.SSLContext(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if side == ssl.PROTOCOL_TLS_SERVER:
+        context.set_ciphers(SERVER_CIPHERS)
     return context
+
+
+def set_server_ciphers(context: ssl.SSLContext, entries: Iterable[str]) -> None:
+    """
+    Select the TLS 1.2 cipher suites with the entries of an OpenSSL cipher list.
+
+    Suites without encryption or without a server certificate are never selected.
+
+    Raises:
+        ssl.SSLError: The entries select no cipher suite.
+    """
+    context.set_ciphers(":".join((*entries, "!aNULL", "!eNULL")))
+
+
+def usable_server_ciphers(entries: Iterable[str]) -> list[str]:
+    """Return the TLS 1.2 cipher suites that a listener could negotiate with this cipher list."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        set_server_ciphers(context, entries)
+    except ssl.SSLError:
+        return []
+    # The other key exchanges need DH parameters, a pre-shared key or a password.
+    return [each["name"] for each in context.get_ciphers() if each["kea"] in ("kx-ecdhe", "kx-rsa")]
 
 
 def client_context(

@@ -420,7 +420,8 @@ def reply(
 
     If `body` is None, an error response gets a short text that describes its status. `outcome` is
     written to the access log, and can be "ok", "denied", "rate_limited" or "resource_limited". It
-    defaults to "denied" for a status of 400 or more, and to "ok" otherwise.
+    defaults to "denied" for a status of 400 or more, and to "ok" otherwise. Status 444 closes the
+    connection, or resets the HTTP/2 stream, without sending a response.
 
     Raises ValueError if the status, a header or the outcome is invalid.
     """

@@ -180,6 +180,7 @@ class Exchange(FilterExchange):
         self.route_name = route.name
         self.upstream_name = route.upstream
         self.upstream = upstream
+        self.response_timeout = route.response_timeout
         wants_upgrade = fields.upgrade and fields.upgrade in route.upgrade and head.minor
         self.upgrade = fields.upgrade if wants_upgrade else b""
         self.hooks: PluginHooks | None = None

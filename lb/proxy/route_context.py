@@ -52,6 +52,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         "has_files_or_cache",
         "name",
         "requests_client_cert",
+        "response_timeout",
         "site",
         "timeout",
         "upgrade",
@@ -82,6 +83,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         upgrade = route.upgrade if route is not None else UPGRADE
         self.upgrade = frozenset(token.encode() for token in upgrade)
         self.timeout = route.timeout if route is not None else 0.0
+        self.response_timeout = (route.response_timeout or 0.0) if route is not None else 0.0
         labels = {"listener": listener, "route": self.name}
         codes = _StatusCounters(
             lambda key: meters.counter(

@@ -18,7 +18,7 @@ from lb.http.target import split_absolute_target
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
-from lb.model import DENIED, NO_ROUTE, Listener
+from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener
 from lb.net.ip import UNIX, client_network
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
@@ -527,6 +527,8 @@ def _local_reply_for(match: Match) -> Reply:
     if match.route is not None and match.route.refusal:
         return Reply(404, NO_ROUTE, "the site has no destination for this request")
     if respond is not None:
+        if respond.status == NO_RESPONSE:
+            return Reply(NO_RESPONSE, DENIED)
         location = (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
         return Reply(respond.status, "ok", headers=location, body=respond.body)
     if match.kind is MatchKind.NOT_FOUND:

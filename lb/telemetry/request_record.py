@@ -40,7 +40,8 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "denied": (
         "The client is blocked, is not in `allow` or lacks a required certificate, a site's `deny` or a "
-        "plugin rejected the request, or a static file is not readable (usually 401 or 403)."
+        "plugin rejected the request, or a static file is not readable (usually 401 or 403). With status "
+        "444, no response was sent."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend (503).",
@@ -60,7 +61,8 @@ OUTCOME_DESCRIPTIONS: Final = {
     "backend_reset_stream": "An HTTP/2 backend reset the request's stream (502).",
     "backend_unprocessed": "An HTTP/2 backend reported that it did not process the request.",
     "backend_timeout": (
-        "The backend exceeded `timeouts.response_header`, `timeouts.stall` or the route's `timeout` (504)."
+        "The backend exceeded `timeouts.response_header`, `timeouts.stall`, or the route's "
+        "`response_timeout` or `timeout` (504)."
     ),
     "backend_bad_response": "The backend's response was not valid HTTP (502).",
     "backend_stale": (

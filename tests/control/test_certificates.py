@@ -347,6 +347,17 @@ async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptu
         ('TLS\nclient_auth = "require"', "", "client_auth requires client_ca to verify client certificates"),
         ('TLS\nclient_ca = "ca.pem"', "", 'client_ca has no effect while client_auth is "none"'),
         ('TLS\ntls_min = "1.1"', "", "1.1"),
+        ('tls_ciphers = "HIGH"', "", "tls_ciphers has no effect without tls"),
+        ('TLS\ntls_min = "1.3"\ntls_ciphers = "HIGH"', "", 'no effect while tls_min is "1.3"'),
+        ('TLS\ntls_ciphers = "HIGH:ECDHE+AESGMC"', "", 'AESGMC" matches no cipher suite'),
+        ('TLS\ntls_ciphers = ["HIGH", "aNULL"]', "", "matches no cipher suite"),
+        ('TLS\ntls_ciphers = "HIGH:DHE-RSA-AES128-GCM-SHA256"', "", "finite-field Diffie-Hellman"),
+        ('TLS\ntls_ciphers = "HIGH:!TLS_AES_128_GCM_SHA256"', "", "TLS 1.3 cipher suites cannot"),
+        ('TLS\ntls_ciphers = "HIGH:@SECLEVEL=0"', "", "security level is fixed"),
+        ('TLS\ntls_ciphers = "HIGH@SECLEVEL=0"', "", "is not a valid entry"),
+        ('TLS\ntls_ciphers = ""', "", "is not a valid entry"),
+        ('TLS\ntls_ciphers = "!RC4"', "", "leaves no cipher suite enabled"),
+        ('TLS\ntls_ciphers = ["AESGCM", "!AES"]', "", "leaves no cipher suite enabled"),
         ("", 'tls = { cert = "a.pem" }', "cert requires key"),
         ("", 'tls = { ca = "none.pem" }', "none.pem: no such file"),
         ("", 'tls = { ca = "ca.pem", verify = false }', "ca has no effect when verify is false"),
@@ -356,7 +367,7 @@ async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptu
 def test_invalid_tls_config_is_an_error(
     files: Files, tmp_path: Path, listener: str, upstream: str, words: str
 ) -> None:
-    listener = listener.replace("TLS", 'tls = { cert = "a.pem", key = "a.key" }')
+    listener = listener.replace("TLS\n", 'tls = { cert = "a.pem", key = "a.key" }\n')
     text = f'[listener.web]\naddress = ":1"\n{listener}\n[upstream.app]\nbackends = []\n{upstream}\n'
     (tmp_path / "lb.toml").write_text(text)
     with pytest.raises(Exception, match="nothing was changed") as raised:

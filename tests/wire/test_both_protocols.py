@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from lb.http2.codes import ErrorCode
 from lb.model import Endpoint, ListenerLimits, Respond, Retries, Route, Upstream, UpstreamTimeouts
 from wire.harness import DEADLINE_S, LISTENER, Proxy, until
-from wire.peers import LONG_TIMEOUTS, ProtocolPair, ReceivedRequest, pairs, reset_connection
+from wire.peers import LONG_TIMEOUTS, Http1Client, ProtocolPair, ReceivedRequest, pairs, reset_connection
 from wire.plugin_harness import plugin, proxy_with_hooks
 
 pytestmark = pairs
@@ -286,7 +288,74 @@ def test_unresponsive_backend_causes_504(ends: ProtocolPair) -> None:
         given_up.set()
 
 
+@pytest.mark.parametrize("has_begun", [False, True], ids=["headers", "body"])
+def test_route_response_timeout_replaces_the_upstreams(ends: ProtocolPair, has_begun: bool) -> None:
+    go_on = threading.Event()
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.2, stall=0.2))
+    routes = [
+        Route("patient", path="/patient", upstream="app", response_timeout=60.0),
+        Route("strict", path="/strict", upstream="app", response_timeout=0.6),
+    ]
+
+    def handle(asked: ReceivedRequest) -> None:
+        if has_begun and asked.path == b"/patient":
+            asked.begin(200)
+        go_on.wait(DEADLINE_S)
+        if asked.path == b"/patient":
+            if not has_begun:
+                asked.begin(200)
+            asked.write(b"late")
+            asked.finish()
+
+    with (
+        ends.run_proxy(handle, upstream=upstream, routes=routes) as between,
+        between.client() as first,
+        between.client() as second,
+        ThreadPoolExecutor() as pool,
+    ):
+        patient = pool.submit(first.ask, b"/patient")
+        until(lambda: between.asked, "the first request")
+        strict = second.ask(b"/strict")  # This outlasts the upstream's timeouts.
+        go_on.set()
+
+        assert (patient.result().status, patient.result().body) == (200, b"late")
+    assert strict.status == 504
+    assert b"route.strict.response_timeout expired" in strict.body
+
+
 # --- Routes, limits and plugins -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("body", [None, b"x" * 30_000], ids=["GET", "POST"])
+def test_status_444_sends_nothing(ends: ProtocolPair, body: bytes | None, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    routes = [Route("scanners", path="/wp-admin/", respond=Respond(444))]
+    with ends.run_proxy(routes=routes, log=str(log)) as between, between.client() as client:
+        assert client.ask().status == 200
+        answer = client.ask(b"/wp-admin/a", method=b"POST" if body else b"GET", body=body)
+
+        assert (answer.status, answer.interim, answer.body, answer.ended) == (0, [], b"", False)
+        if not isinstance(client, Http1Client):
+            assert answer.reset == ErrorCode.CANCEL
+            assert client.ask().status == 200
+        lines = until(lambda: log.exists() and log.read_text().splitlines()[1:], "the log line")
+        logged = json.loads(lines[0])
+        assert (logged["status"], logged["outcome"], logged["bytes_out"]) == (444, "denied", 0)
+        assert logged["route"] == "scanners"
+
+
+def test_status_444_ends_a_pipeline_and_protects_other_spellings(ends: ProtocolPair) -> None:
+    routes = [Route("scanners", path="/wp-admin/", respond=Respond(444))]
+    request = b"GET %b HTTP/1.1\r\nHost: a\r\n\r\n"
+    with ends.run_proxy(routes=routes) as between:
+        received = between.proxy.talk(request % b"/first" + request % b"/wp-admin/" + request % b"/last")
+        for path in (b"/a/../wp-admin/", b"//wp-admin/", b"/wp-admin;a/", b"/wp-admin%2Fa"):
+            with between.client() as client:
+                assert client.ask(path).status in (0, 400)
+
+    assert received.count(b"HTTP/1.1 ") == 1
+    assert received.endswith(b"ok")
+    assert [each.path for each in between.asked] == [b"/first"]
 
 
 def test_responses_generated_by_routes_and_limits(ends: ProtocolPair) -> None:

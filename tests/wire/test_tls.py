@@ -94,6 +94,34 @@ def test_an_old_version_is_refused_with_an_alert(name: str | None) -> None:
         assert ask(sock)[1] == b"ok"
 
 
+def tls12_context(ciphers: str) -> ssl.SSLContext:
+    context = trusting_context()
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers(ciphers)
+    return context
+
+
+@pytest.mark.parametrize("name", ["a.example", "x.wild.example", None])
+@pytest.mark.parametrize(
+    ("configured", "accepted", "refused"),
+    [
+        ((), "AESGCM", "ALL:!AESGCM:!CHACHA20"),
+        (("ECDHE+SHA256:!RC4",), "ECDHE+SHA256", "AESGCM:CHACHA20"),
+    ],
+)
+def test_only_the_listeners_cipher_suites_are_accepted(
+    name: str | None, configured: tuple[str, ...], accepted: str, refused: str
+) -> None:
+    with serving(replace(TLS, tls_ciphers=configured)) as (proxy, _):
+        with connected(proxy, name, tls12_context(accepted)) as sock:
+            assert ask(sock)[1] == b"ok"
+        with (
+            pytest.raises(ssl.SSLError, match="HANDSHAKE_FAILURE"),
+            connected(proxy, name, tls12_context(refused)),
+        ):
+            pass
+
+
 def test_returning_client_resumes_its_session() -> None:
     with serving() as (proxy, _):
         context = trusting_context()

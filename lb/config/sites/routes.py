@@ -27,6 +27,7 @@ INHERITED_KEYS: Final = {
     "body_max": ("upstream",),
     "upgrade": ("upstream",),
     "replace_errors": ("upstream",),
+    "response_timeout": ("upstream",),
     "timeout": ("upstream", "files"),
     "access_log": DESTINATIONS,
     "client_auth": DESTINATIONS,

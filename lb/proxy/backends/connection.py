@@ -40,7 +40,9 @@ DEFAULT_KEY: Final = PoolKey()
 class BackendExchange(ClientExchange):
     """An in-flight request, as seen by a connection pool and by the source of its response."""
 
-    __slots__ = ()
+    __slots__ = ("response_timeout",)
+
+    response_timeout: float  # The route's `response_timeout` in seconds, or 0 to use the upstream's timeouts.
 
     # Called by the connection pool.
 
@@ -131,6 +133,13 @@ class BackendExchange(ClientExchange):
     @abstractmethod
     def pin_connection(self, connection: BackendStream, now: float) -> None:
         """Pin a connection that carried NTLM or Negotiate authentication to this client."""
+
+
+def describe_expired_timeout(exchange: BackendExchange, *, has_response: bool) -> str:
+    """Name the setting that limited the wait for the response headers, or for more of the body."""
+    if exchange.response_timeout:
+        return f"route.{exchange.route_name}.response_timeout expired"
+    return f"the upstream's timeouts.{'stall' if has_response else 'response_header'} expired"
 
 
 def grant_streaming_extension(exchange: BackendExchange, head: ResponseHead | None, pause: float) -> float:

@@ -35,6 +35,7 @@ from lb.proxy.backends.connection import (
     BackendExchange,
     BackendStream,
     PoolKey,
+    describe_expired_timeout,
     grant_streaming_extension,
 )
 from lb.proxy.backends.idle_estimator import REUSE_DELAY_S
@@ -92,6 +93,7 @@ class BackendConnection(BackendStream):
         "_phase",
         "_poll",
         "_request_done",
+        "_response_s",
         "_splice",
         "_stall_s",
         "_transport",
@@ -121,6 +123,7 @@ class BackendConnection(BackendStream):
         self._head: ResponseHead | None = None
         self._poll = select.poll()
         self._splice: Splice | None = None  # active while the kernel relays the response body
+        self._response_s = 0.0  # the response header timeout of the current request
         self._stall_s = 0.0  # the stall timeout of the current response body
         self._unacked = 0  # unacknowledged request bytes at the last check
         self._interim_bytes = 0  # bytes of 1xx responses to the current request
@@ -280,7 +283,7 @@ class BackendConnection(BackendStream):
             unacked = unacked_bytes(self._transport)
             if has_progressed(self._unacked, unacked):
                 self._unacked = unacked
-                self.deadline = now + self.pool.response_timeout
+                self.deadline = now + self._response_s
                 return
         if extension := self._extend_timeout_if_streaming(self._head if phase is _BODY else None):
             self.deadline = now + extension
@@ -288,8 +291,8 @@ class BackendConnection(BackendStream):
         self.deadline = NEVER
         self.close()
         if exchange is not None:
-            timeout_name = "response_header" if phase is _HEAD else "stall"
-            exchange.on_backend_failure(Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired")
+            detail = describe_expired_timeout(exchange, has_response=phase is not _HEAD)
+            exchange.on_backend_failure(Failure.TIMEOUT, detail)
 
     def _extend_timeout_if_streaming(self, head: ResponseHead | None) -> float:
         """Return the seconds by which to extend the timeout of an event stream or long poll."""
@@ -326,12 +329,13 @@ class BackendConnection(BackendStream):
             self.pinned = True
         self._request_done = complete
         self._written_at = now
-        self._stall_s = self.pool.stall_timeout
+        self._response_s = exchange.response_timeout or self.pool.response_timeout
+        self._stall_s = exchange.response_timeout or self.pool.stall_timeout
         self._exchange = exchange
         self._phase = _HEAD
         self._unacked = self._interim_bytes = 0
         self.request_count += 1
-        self.deadline = now + self.pool.response_timeout if complete else NEVER
+        self.deadline = now + self._response_s if complete else NEVER
         if len(payload) > COPIED_BYTES_MAX:
             self._unacked = UNKNOWN  # The timeout restarts while the backend keeps reading.
             self._reset_response_timer()
@@ -380,9 +384,10 @@ class BackendConnection(BackendStream):
     def half_close(self) -> None:
         self.expires = 0.0
         if self._phase is _HEAD and self.deadline != NEVER:
-            self.deadline = min(self.deadline, monotonic() + self.pool.response_timeout)
+            self.deadline = min(self.deadline, monotonic() + self._response_s)
         if self._phase is _BODY and self._stall_s != NEVER:  # NEVER means a tunnel.
-            self._stall_s = self.pool.stall_timeout
+            route_timeout = 0.0 if self._exchange is None else self._exchange.response_timeout
+            self._stall_s = route_timeout or self.pool.stall_timeout
             if not self._paused:
                 self.deadline = min(self.deadline, monotonic() + self._stall_s)
         if not self._transport.is_closing() and self._transport.can_write_eof():
@@ -417,7 +422,7 @@ class BackendConnection(BackendStream):
         """Restart or suspend the response header timeout, if headers are expected."""
         if self._phase is _HEAD:
             due = (self._request_done or self.write_paused) and not self._paused
-            wait = self.pool.response_timeout
+            wait = self._response_s
             if self._unacked:
                 wait = min(wait, FIRST_CHECK_S)
             self.deadline = monotonic() + wait if due else NEVER

@@ -43,6 +43,7 @@ from lb.proxy.backends.connection import (
     INTERIM_BYTES_MAX,
     BackendExchange,
     BackendStream,
+    describe_expired_timeout,
     grant_streaming_extension,
 )
 from lb.proxy.sockets.deadlines import NEVER
@@ -458,6 +459,8 @@ class Http2BackendStream(BackendStream):
         block = build_request_headers(head, host=host, client=exchange.client_info, via=via)
         fields = [(b":method", head.method), (b":scheme", connection.scheme), (b":path", head.target),
                   (b":authority", host), (b"x-request-id", exchange.request_id)]  # fmt: skip
+        self._response_s = exchange.response_timeout or self._response_s
+        self._stall_s = exchange.response_timeout or self._stall_s
         self._is_rpc = grpc.may_be_streaming_rpc(head.fields.forwarded)
         if self._is_rpc:
             fields += _underscore_metadata(head, fields, block, exchange)
@@ -546,7 +549,8 @@ class Http2BackendStream(BackendStream):
     def half_close(self) -> None:
         # The request is complete, so the stream is already half-closed.
         self._connection.arm_presumed_dead_timer()
-        self._stall_s = min(self._stall_s, self._connection.stall_timeout)
+        route_timeout = 0.0 if self._exchange is None else self._exchange.response_timeout
+        self._stall_s = min(self._stall_s, route_timeout or self._connection.stall_timeout)
         if self.deadline != NEVER:
             timeout = self._stall_s if self.has_response else self._response_s
             self.deadline = min(self.deadline, monotonic() + timeout)
@@ -713,7 +717,7 @@ class Http2BackendStream(BackendStream):
 
     def on_deadline(self, now: float) -> None:
         """Time out the wait for the response headers or body, unless it may be extended."""
-        timeout_name = "response_header" if self._body is None else "stall"
+        has_response = self._body is not None
         exchange = self._exchange
         extension = (
             0.0 if exchange is None else grant_streaming_extension(exchange, self._head, self._stall_s)
@@ -726,7 +730,9 @@ class Http2BackendStream(BackendStream):
         self.close()
         self.deadline = NEVER
         if exchange is not None:
-            exchange.on_backend_failure(Failure.TIMEOUT, f"the upstream's timeouts.{timeout_name} expired")
+            exchange.on_backend_failure(
+                Failure.TIMEOUT, describe_expired_timeout(exchange, has_response=has_response)
+            )
 
     def fail_invalid_response(self, reason: str) -> None:
         """Cancel the stream because its response is invalid."""

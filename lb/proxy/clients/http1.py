@@ -53,7 +53,7 @@ from lb.http1.framing import (
 from lb.http1.parser import END_OF_HEAD, HEAD_CACHED_MAX
 from lb.http1.start_lines import validate_partial_request
 from lb.http2.sender import PREFACE
-from lb.model import Listener
+from lb.model import NO_RESPONSE, Listener
 from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
 from lb.net.tls import HTTP2
@@ -435,6 +435,9 @@ class ClientConnection(Client):
         return len(data)
 
     def send_reply(self, reply: Reply, method: bytes) -> int:
+        if reply.status == NO_RESPONSE:
+            self._last_request = True  # Unlike `abort`, this lets earlier responses reach the client.
+            return 0
         close = self._last_request = not self.can_keep_alive
         data = self._worker.render_reply(reply, close=close, method=method)
         self.write(data)

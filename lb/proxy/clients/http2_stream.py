@@ -26,6 +26,7 @@ from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.sender import OBJECT_BYTES, H2ClosedError
 from lb.http2.stream import QUEUED_MAX
 from lb.http2.translate import HTTP2, lines_to_fields, response_to_h2, trailers_to_fields, trailers_to_lines
+from lb.model import NO_RESPONSE
 from lb.proxy.clients.client import Client
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.http2_socket import BRIEF_PAUSE_S, QUEUE_LOW, RPC_IDLE_S
@@ -370,6 +371,10 @@ class Http2Stream(Client):
         return len(lines)
 
     def send_reply(self, reply: Reply, method: bytes) -> int:
+        if reply.status == NO_RESPONSE:
+            # Other streams may be for other hosts. After REFUSED_STREAM, clients would retry.
+            self._send_rst_stream(ErrorCode.CANCEL)
+            return 0
         connection = self._connection
         data = connection.worker.render_reply(reply, close=False, method=method)
         head, _, body = data.partition(b"\r\n\r\n")

@@ -3,8 +3,8 @@ SSL contexts for listeners: certificates, SNI, CAs, TLS versions and client auth
 
 Each listener has a base context, which alone determines the client certificate requirement, the TLS
 versions and the session ticket keys. From the context selected by SNI, OpenSSL takes only the
-server certificate and the client CAs, which are the same in every context. So no server name can
-bypass `client_auth`.
+server certificate, and the client CAs and cipher suites, which are the same in every context. So no
+server name can bypass `client_auth`.
 
 A certificate's context takes about a millisecond to build, so it is built when a client first asks
 for it, and is kept until the certificate or the settings change. A change applies to new connections.
@@ -24,7 +24,15 @@ from typing import Any, Final, NamedTuple
 from lb.http.client_info import ClientCertificate
 from lb.http.local_reply import Reply
 from lb.model import TCP, Listener, ListenerTls
-from lb.net.tls import ALPN, HTTP2, format_sans, format_subject_dn, load_cert_and_key, new_context
+from lb.net.tls import (
+    ALPN,
+    HTTP2,
+    format_sans,
+    format_subject_dn,
+    load_cert_and_key,
+    new_context,
+    set_server_ciphers,
+)
 from lb.plugin import Table
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
@@ -61,6 +69,7 @@ class _Settings(NamedTuple):
     client_auth: str
     client_ca: str
     alpn: tuple[str, ...]
+    ciphers: tuple[str, ...]
 
 
 class _Contexts:
@@ -92,6 +101,8 @@ class _Contexts:
         settings = self.settings
         context = new_context(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = _VERSIONS[settings.minimum]
+        if settings.ciphers:
+            set_server_ciphers(context, settings.ciphers)
         context.verify_mode = _CLIENT_AUTH[settings.client_auth]
         if settings.client_ca in self.pem_data:
             context.load_verify_locations(cadata=self.pem_data[settings.client_ca].decode())
@@ -127,7 +138,7 @@ class ServerTls:
         self._revocations = revocations
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._policy: ListenerTls | None = None
-        self._contexts = _Contexts(_Settings("", "", "", ()))
+        self._contexts = _Contexts(_Settings("", "", "", (), ()))
         self._base: ssl.SSLContext
         self._base_inputs: object = None  # What `_base` was built from.
         self._tickets: TicketKeys
@@ -145,7 +156,13 @@ class ServerTls:
     ) -> None:
         """Apply the listener's TLS settings (`policy`) and certificates to new connections."""
         self.handshake_s = listener.timeouts.header
-        settings = _Settings(policy.tls_min, policy.client_auth, policy.client_ca, _alpn_protocols(listener))
+        settings = _Settings(
+            policy.tls_min,
+            policy.client_auth,
+            policy.client_ca,
+            _alpn_protocols(listener),
+            policy.tls_ciphers,
+        )
         previous = self._contexts
         if settings != previous.settings:
             self._contexts = _Contexts(settings)
@@ -189,8 +206,9 @@ class ServerTls:
             base, settings = contexts.build(()), contexts.settings
             base.sni_callback = partial(self._select_certificate, contexts)
             # A resumed handshake skips the client certificate check, so a ticket must be valid only
-            # where the check is the same.
-            scope = (self._listener, settings.minimum, settings.client_auth, settings.client_ca, revoked)
+            # where the check is the same. It also keeps its cipher suite, even if that was since removed.
+            checks = (settings.minimum, settings.ciphers, settings.client_auth, settings.client_ca)
+            scope = (self._listener, *checks, revoked)
             self._base, self._tickets = base, TicketKeys(base, None if missed else secrets, repr(scope))
             self._base_inputs = inputs
         return self._base
