@@ -26,6 +26,7 @@ TCP: Final = "tcp"  # The `protocol` of a listener that relays connections witho
 DENIED: Final = "denied"  # The `refusal` of the route for a site's `deny`.
 NO_ROUTE: Final = "no_route"  # The `refusal` of a site's route that has no destination.
 NO_RESPONSE: Final = 444  # As in nginx, a local reply with this status is logged but not sent.
+MAINTENANCE: Final = "maintenance"  # The name of maintenance mode, in `skip` and as an outcome.
 AGENT_LABEL: Final = "agent"  # The backend label that names the agent which registered it.
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
 _HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
@@ -334,6 +335,7 @@ class Route:
         error_pages: Pairs of a status and the digest of a page, which override the listener's.
         replace_errors: Overrides the listener's setting, unless it is None.
         requires_client_cert: Requests without a verified client certificate get a 403 response.
+        skips_maintenance: The route stays available while its site is in maintenance mode.
     """
 
     name: str
@@ -366,6 +368,7 @@ class Route:
     error_pages: tuple[tuple[int, str], ...] = ()
     replace_errors: tuple[int, ...] | None = None
     requires_client_cert: bool = False
+    skips_maintenance: bool = False
 
     @property
     def mount_path(self) -> str | None:
@@ -545,4 +548,6 @@ class WorkerConfig:
     protected: tuple[str, ...] = ()  # Paths that plugins must not read under a rollout.
     public_only: tuple[str, ...] = ()  # Files that plugins serve under a rollout.
     control_addresses: tuple[str, ...] = ()  # Listen addresses that no relayed connection may reach.
+    # The sites in maintenance mode, each with the networks that it still serves.
+    maintenance: tuple[tuple[str, tuple[str, ...]], ...] = ()
     cache_memory: int = 0  # Cache size in bytes, for all workers together.

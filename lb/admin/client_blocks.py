@@ -135,7 +135,7 @@ def parse_client_network(text: str) -> str:
         raise ApiProblem(
             "bad-request",
             f"{text} would block every client",
-            "to reject all requests, use the maintenance plugin",
+            "to reject all requests to a site, run `lb maintenance on SITE`",
         )
     if network.version == 6 and "/" not in text:
         network = network.supernet(new_prefix=V6_CLIENT_BITS)

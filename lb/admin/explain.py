@@ -17,9 +17,19 @@ from lb.admin.problem_details import ApiProblem
 from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import Ejected
 from lb.config.addresses import BadAddressError, parse_listen_address
+from lb.config.schema import Config
 from lb.errors import ClientError
+from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
-from lb.http.routing import Match, MatchKind, Router, host_matches, normalise_host, pick_split_upstream
+from lb.http.routing import (
+    Match,
+    MatchExplanation,
+    MatchKind,
+    Router,
+    host_matches,
+    normalise_host,
+    pick_split_upstream,
+)
 from lb.http.sni_routing import SniRouter, build_sni_routers
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.start_lines import encode_non_ascii
@@ -27,6 +37,7 @@ from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler
 from lb.ipc.worker_messages import CacheQuery, SimulatedRequest
 from lb.ipc.worker_reports import RequestChanges
 from lb.model import (
+    DENIED,
     NO_RESPONSE,
     TCP,
     UPGRADE,
@@ -121,6 +132,7 @@ def explain_request(
         "host": host,
         "path": path,
         "listener": listener.name,
+        "site": None,
         "routes": [],
         "route": None,
         "upstream": None,
@@ -206,25 +218,61 @@ def _explain_http_request(
 
     if request.client in decoded.blocked:
         return result | {"action": "refuse", "status": 403, "reason": BLOCKED_REASON}
+    return _explain_routing(request, result, listener, decoded)
 
+
+def _explain_routing(
+    request: ExplainRequest, result: dict[str, Any], listener: Listener, decoded: DecodedSnapshot
+) -> dict[str, Any]:
+    """Explain a request that reaches the router. `result` has its host and its normalised path."""
+    config, host, path = decoded.config, result["host"], result["path"]
     values = request.values().get
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
     try:
         path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
         route_args = (listener.name, host, path, request.method, values)
-        result["routes"] = [
-            {"name": reason.route, "matches": reason.matches, "reason": reason.reason}
-            for reason in router.explain(*route_args)
-        ]
+        result |= _explain_routes_of_site(router.find(*route_args).route, router.explain(*route_args), config)
         match = router.route_request(listener.name, host, path, request.method, request.values())
     except ClientError as error:
         return result | {"action": "refuse", "status": error.status, "reason": error.message}
     result |= _explain_match(match, listener)
     if match.kind is MatchKind.FORWARD:
         result["reason"] += _stripped_upgrade_note(match.route, values("upgrade"))
-    uses = (*config.plugins, *listener.plugins, *(match.route.plugins if match.route else ()))
-    result["plugins"] = [{"name": use.plugin, "config_path": use.config_path} for use in uses]
-    return _with_upstream(result, match.route, match.upstream, request, decoded)
+    route, uses = match.route, (*config.plugins, *listener.plugins)
+    if route is not None and SitesInMaintenance(config.maintenance).refuses(route, request.client):
+        reason = f"site {route.site} is in maintenance mode; see `lb status`"
+        return result | {"action": "refuse", "status": 503, "reason": reason, "plugins": _list_plugins(uses)}
+    if route is not None and route.requires_client_cert:
+        result["reason"] += "; a client without a verified certificate gets a 403 response"
+    result["plugins"] = _list_plugins((*uses, *(route.plugins if route else ())))
+    return _with_upstream(result, route, match.upstream, request, decoded)
+
+
+def _list_plugins(uses: Sequence[PluginUse]) -> list[dict[str, str]]:
+    return [{"name": use.plugin, "config_path": use.config_path} for use in uses]
+
+
+def _explain_routes_of_site(
+    winner: Route | None, explanations: Sequence[MatchExplanation], config: WorkerConfig
+) -> dict[str, Any]:
+    """List the routes of the winning route's site or, if it has none, the routes outside all sites."""
+    site = winner.site if winner is not None else ""
+    names = {each.name for each in config.routes if each.site == site}
+    routes = [
+        {"name": each.route, "matches": each.matches, "reason": each.reason}
+        for each in explanations
+        if each.route in names
+    ]
+    return {"site": site or None, "routes": routes}
+
+
+def describe_inheritance(name: str | None, config: Config) -> dict[str, Any]:
+    """Return the settings that a nested route inherits from its site, and what it skips."""
+    route = config.route.get(name or "")
+    if route is None or not route.site or name == route.site:
+        return {}
+    inherited = route.model_dump(mode="json", include=set(route.inherited))
+    return {"inherited": inherited, "skipped": list(route.skipped)}
 
 
 def _with_upstream(
@@ -258,12 +306,7 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
     match match.kind:
         case MatchKind.RESPOND:
             assert route is not None
-            assert route.respond is not None
-            reason = f"route {route.name} returns a fixed response"
-            if route.respond.status == NO_RESPONSE:
-                reason = f"route {route.name} closes the connection (HTTP/2: the stream) without a response"
-                return named | {"action": "refuse", "status": NO_RESPONSE, "reason": reason}
-            return named | {"action": "respond", "status": route.respond.status, "reason": reason}
+            return named | _explain_fixed_response(route)
         case MatchKind.METHOD_NOT_ALLOWED:
             reason = f"a route matches the path but not the method; allowed: {', '.join(match.allow)}"
             return named | {"action": "refuse", "status": 405, "reason": reason}
@@ -278,6 +321,20 @@ def _explain_match(match: Match, listener: Listener) -> dict[str, Any]:
             else:
                 reason = "the config has one upstream and no routes"
             return named | {"action": "forward", "status": None, "reason": reason}
+
+
+def _explain_fixed_response(route: Route) -> dict[str, Any]:
+    assert route.respond is not None, "internal error: the route has no fixed response"
+    status, action = route.respond.status, "refuse"
+    if route.refusal == DENIED:
+        reason = f"the path is in site.{route.site}.deny, which takes precedence over all routes"
+    elif route.refusal:
+        reason = f"site {route.site} has no destination for this request on this listener"
+    elif status == NO_RESPONSE:
+        reason = f"route {route.name} closes the connection (HTTP/2: the stream) without a response"
+    else:
+        action, reason = "respond", f"route {route.name} returns a fixed response"
+    return {"action": action, "status": status, "reason": reason}
 
 
 def _stripped_upgrade_note(route: Route | None, upgrades: Sequence[str]) -> str:

@@ -27,10 +27,10 @@ async def add_static_file_explanation(
     route = next((each for each in routes if path_matches(each.path, result["path"])), None)
     if route is not None and route.internal_files is not None:
         return result | {"reason": f"route {route.name} is internal, so only X-Accel-Redirect can reach it"}
-    if route is None or route.files is None:
+    if route is None or route.files is None or result["action"] != "forward":
         return result
     table = await asyncio.to_thread(FileGuardFactory, config.routes, config.plugins, config.listeners)
-    mount = Mount(route.path, route.files, table.plugins_of(result["listener"], route))
+    mount = Mount(route.mount_path, route.files, table.plugins_of(result["listener"], route))
     name = mount.file_name(result["path"].encode(), mount.rewrite(result["path"]).encode())
     try:
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):

@@ -17,6 +17,7 @@ from lb.admin.explain import (
     add_plugin_results,
     build_worker_cache_queries,
     decode_snapshot,
+    describe_inheritance,
     explain_request,
     parse_explain_request,
     plugin_uses_in_explanation,
@@ -82,6 +83,7 @@ class ActionHandlers:
         # `explain` builds a router from every route, so run it in a thread.
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
         result = await add_static_file_explanation(result, decoded.config, query.values().get)
+        result |= describe_inheritance(result["route"], self._instance.config)
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
             code = self._instance.config.plugins.code

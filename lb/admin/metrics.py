@@ -43,6 +43,7 @@ def controller_metrics(instance: ControllerApi, cluster: ClusterStatus) -> Itera
     status = instance.status()
     yield from build_and_process_metrics(__version__)
     yield from _config_metrics(status)
+    yield from _site_metrics(instance)
     yield from _worker_metrics(status)
     yield from _certificate_metrics(status)
     yield from _cluster_metrics(cluster)
@@ -62,6 +63,17 @@ def _config_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
         "lb_config_reloads_total", [({"result": result}, count) for result, count in status.reloads.items()]
     )
     yield make_family("lb_config_on_disk", [({"state": state}, state == on_disk) for state in ON_DISK])
+
+
+def _site_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
+    config, maintenance = instance.config, instance.store.registry.maintenance
+    yield make_family(
+        "lb_route_info",
+        [({"route": name, "site": route.site}, 1) for name, route in config.route.items() if route.site],
+    )
+    yield make_family(
+        "lb_site_maintenance", [({"site": site}, site in maintenance) for site in config.site_names()]
+    )
 
 
 def _worker_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:

@@ -21,7 +21,7 @@ TYPES = ChainMap(*map(vars, (cluster, dashboard, instance, registry, request_bod
 # Each tag, with the first path segments (after `/v1`) of its operations. The rest are `instance`.
 TAGS = {
     "upstreams": ("upstreams", "agents"),
-    "traffic": ("splits", "clients", "cache", "explain", "requests"),
+    "traffic": ("sites", "splits", "clients", "cache", "explain", "requests"),
     "config": ("config", "rollouts", "plugins"),
     "cluster": ("cluster", "store"),
     "locks": ("locks",),

@@ -417,7 +417,7 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
         codes.setdefault((name, "" if name else upstream), {})[key] = rate
     cached = cache_hits_per_second(span)
     config, splits = instance.config, instance.store.registry.splits  # A reload may replace them.
-    known = config.route
+    known, maintenance = config.route, instance.store.registry.maintenance
     unrouted = sorted(upstream for name, upstream in codes if not name)
     rows = [(name, "") for name in known] + [("", upstream) for upstream in unrouted]
     for name, upstream in rows:
@@ -429,6 +429,8 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
         )
         yield {
             "name": name,
+            "site": (route and route.site) or None,
+            "in_maintenance": route is not None and route.site in maintenance and not route.skips_maintenance,
             "to": to if split is None else list(split["shares"]),
             "match": [] if route is None else describe_route_conditions(route),
             "plugins": [] if route is None else [each.use for each in route.plugins],

@@ -372,7 +372,22 @@ def instance_status_dict(instance: ControllerApi, cluster: ClusterStatus) -> api
             for route, split in instance.store.registry.splits.items()
             if route in instance.config.route
         ],
+        "maintenance": _sites_in_maintenance(instance),
     }
+
+
+def _sites_in_maintenance(instance: ControllerApi) -> list[api.SiteMaintenance]:
+    rows = instance.store.registry.maintenance
+    sites = set(instance.config.site_names() if rows else ())
+    return [
+        {
+            "site": site,
+            "allow": list(row.allow),
+            "configured": site in sites,
+            "changed": to_full_dict(row.changed),
+        }
+        for site, row in rows.items()
+    ]
 
 
 def cluster_summary_dict(cluster: ClusterStatus) -> api.ClusterSummary:

@@ -30,6 +30,7 @@ from lb.admin.dashboard import Dashboard
 from lb.admin.events import EventHandlers
 from lb.admin.instance_actions import ActionHandlers
 from lb.admin.locks import LockHandlers
+from lb.admin.maintenance import MaintenanceHandlers
 from lb.admin.metrics import ProbeAndMetricsHandlers
 from lb.admin.middleware import (
     BODY_BYTES_MAX,
@@ -132,7 +133,11 @@ class AdminServer(Server):
         handlers = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),
             *(reads, writes, ActionHandlers(instance), PluginHandlers(instance), BlockHandlers(writes)),
-            *(CacheHandlers(instance, writes), AgentHandlers(instance)),
+            *(
+                CacheHandlers(instance, writes),
+                AgentHandlers(instance),
+                MaintenanceHandlers(instance, writes),
+            ),
             *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
             *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),
         )

@@ -59,8 +59,14 @@ def _fetch_route_names(instance: AdminClient, _: click.Context) -> Iterable[str]
     return [each["name"] for each in routes if each["name"] and each["to"]]
 
 
+def _fetch_site_names(instance: AdminClient, _: click.Context) -> Iterable[str]:
+    routes = _fetch(instance, api.Overview, "/v1/overview", limit="0")["routes"]
+    return sorted({each["site"] for each in routes if each["site"]})
+
+
 upstream_names = _make_completer(_fetch_upstream_names)
 backend_names = _make_completer(_fetch_backend_names)
 member_names = _make_completer(_fetch_member_names)
 lock_names = _make_completer(_fetch_lock_names)
 route_names = _make_completer(_fetch_route_names)
+site_names = _make_completer(_fetch_site_names)

@@ -13,14 +13,15 @@ from lb.cli.lifecycle import print_config_diff, print_reload_result
 from lb.cli.options import CONFIG_HELP, admin_options, get_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, echo_text, print_json, print_result, wants_json
 from lb.cli.root import SuggestingCommandGroup
+from lb.config import toml_writer
 from lb.config.diff import diff as compare
 from lb.config.drift import find_backend_drift
 from lb.config.key_docs import describe_key, dump_without_secrets, json_schema
-from lb.config.key_docs import render_config as as_toml
 from lb.config.load import ConfigErrors, LoadedConfig, find_config, load
 from lb.config.sample_config import read_sample_config
 from lb.config.schema import Config
 from lb.config.secrets import ALLOW_REDACTED
+from lb.config.sites.display import EXPANDED_NOTE, with_written_sites
 from lb.config.sources import CandidateFile
 from lb.config.static_files import unreadable_file_warnings
 from lb.errors import ExistsError, ExitCode, OperatorError
@@ -139,19 +140,30 @@ def config() -> None:
 
 @config.command()
 @click.option("-c", "--config", "path", metavar="FILE", help=CONFIG_HELP)
+@click.option(
+    "--expanded", is_flag=True, help="Print the listeners, routes and upstreams that the sites expand into."
+)
 @output_option
-def show(path: str | None) -> None:
+def show(path: str | None, *, expanded: bool) -> None:
     """Print the config file with all defaults filled in.
 
-    Secrets are shown as ***.
+    Secrets are shown as ***. Sites are printed as they were written, unless you give --expanded.
 
     \b
     Examples:
       lb config show -c /etc/lb/lb.toml
+      lb config show --expanded
     """
-    loaded = load(find_config(path, os.environ), os.environ)
+    path = find_config(path, os.environ)
+    loaded = load(path, os.environ)
     _print_warnings(loaded)
-    print_result(dump_without_secrets(loaded.config), lambda: echo_text(as_toml(loaded.config)))
+    data, note = dump_without_secrets(loaded.config), ""
+    if loaded.config.site_names():
+        if expanded:
+            note = EXPANDED_NOTE
+        else:
+            data = with_written_sites(data, loaded.config, path, os.environ)
+    print_result(data, lambda: echo_text(note + toml_writer.dumps(data)))
 
 
 @config.command()

@@ -9,6 +9,7 @@ from lb.cli.admin_client import api_path, resolve_admin_client
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import echo, echo_err, print_result, print_table
 from lb.cli.param_types import HEADER
+from lb.config.toml_writer import format_value
 from lb.errors import UsageError
 from lb.ipc.worker_reports import WorkerCacheState
 
@@ -30,7 +31,9 @@ from lb.ipc.worker_reports import WorkerCacheState
     help="Listener that receives the request. By default, the URL's port selects it.",
 )
 @click.option(
-    "--client", metavar="ADDRESS", help="Client IP address to assume for traffic splits and plugins."
+    "--client",
+    metavar="ADDRESS",
+    help="Client IP address to assume for traffic splits, maintenance mode and plugins.",
 )
 @click.argument("method", metavar="METHOD|URL|ID")
 @click.argument("url", required=False)
@@ -44,6 +47,7 @@ def explain(
     """Explain how a request would be routed, or how a recent request was handled.
 
     Given a URL, shows the listener, route, plugins and backends that would handle the request.
+    For a site, only its own routes are listed, with the settings that the route inherits or skips.
     METHOD defaults to GET. No request is sent to a backend. For a TCP listener or a passthrough
     route, use tcp://HOST:PORT, where HOST is the TLS server name.
 
@@ -82,8 +86,14 @@ def explain(
 def _print_routing(data: api.Explanation) -> None:
     echo(f"{data['method']} {data['host'] or '(no host)'}{data['path']}")
     echo(f"listener  {data['listener']}")
+    if data["site"]:
+        echo(f"site      {data['site']}")
     for route in data["routes"]:
         echo(f"route     {route['name']}: {route['reason']}")
+    for key, value in data.get("inherited", {}).items():
+        echo(f"inherits  {key} = {format_value(value)}")
+    if skipped := data.get("skipped"):
+        echo(f"skips     {', '.join(skipped)}")
     for plugin in data["plugins"]:
         echo(f"plugin    {plugin['name']} ({plugin['config_path']}) {plugin['message']}")
     status = f"{data['status']}: " if data["status"] else ""

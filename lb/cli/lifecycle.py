@@ -277,6 +277,7 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     _print_cluster(data)
     _print_traffic(data["traffic"])
     warnings = [each["text"] for each in data["alarms"]]
+    warnings += map(_format_maintenance, data["maintenance"])
     warnings += map(_format_split, data["splits"])
     failing = [each for each in data["certificates"] if each["problem"]]
     # Issued certificates come first, then failed orders, and then pending orders.
@@ -339,6 +340,14 @@ def _print_cluster(data: api.Status) -> None:
         echo(f"  {line}")
     if len(peer_problems) > PEER_LINES_MAX:
         echo(f"  and {len(peer_problems) - PEER_LINES_MAX} more; see `lb cluster status`")
+
+
+def _format_maintenance(entry: api.SiteMaintenance) -> str:
+    site = entry["site"]
+    exceptions = f" (except for {', '.join(entry['allow'])})" if entry["allow"] else ""
+    since = format_admin_state(f"in maintenance mode{exceptions}", entry["changed"])
+    subject = f"site {site}" if entry["configured"] else f"site {site}, which is not in this config,"
+    return f"{subject} is {since}; to end it, run `lb maintenance off {site}`"
 
 
 def _format_split(split: api.SplitOverride) -> str:

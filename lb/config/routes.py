@@ -48,7 +48,7 @@ from lb.config.value_types import (
     quote_value,
     value_error,
 )
-from lb.model import NO_RESPONSE
+from lb.model import MAINTENANCE, NO_RESPONSE
 
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
@@ -359,6 +359,11 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
                     at=("upstream",),
                 )
         return self
+
+    @property
+    def skips_maintenance(self) -> bool:
+        """Whether the route stays available while its site is in maintenance mode."""
+        return MAINTENANCE in self.skipped
 
     def conditions(self) -> dict[str, Any]:
         """Return the match conditions other than the path, as arguments for `lb.model.Route`."""

@@ -279,6 +279,10 @@ class Config(Section):
         {"balance": "least_requests", "health": {"path": "/healthz"}},
     )
 
+    def site_names(self) -> list[str]:
+        """Return the names of the sites that the routes were generated from."""
+        return list(dict.fromkeys(route.site for route in self.route.values() if route.site))
+
     def relays_tcp(self, route: Route) -> bool:
         """Whether a route handles whole connections instead of HTTP requests."""
         listeners = (self.listener.get(name) for name in route.listener)

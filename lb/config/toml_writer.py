@@ -45,9 +45,17 @@ def _document_lines(tree: Mapping[str, Any]) -> Iterator[str]:
             continue
         if item and all(isinstance(inner, Mapping) for inner in item.values()):
             for inner_name, inner in item.items():
-                yield from ("", f"[{format_key(name)}.{format_key(inner_name)}]", *_table_lines(inner))
+                yield from _named_table_lines(f"{format_key(name)}.{format_key(inner_name)}", inner)
         elif item:
             yield from ("", f"[{format_key(name)}]", *_table_lines(item))
+
+
+def _named_table_lines(header: str, table: Mapping[str, Any]) -> Iterator[str]:
+    """Render a table such as `[upstream.NAME]`. The routes of a site follow it as tables of their own."""
+    routes = table.get("route") if header.startswith("site.") else None
+    yield from ("", f"[{header}]", *_table_lines({**table, "route": None} if routes else table))
+    for name, route in (routes or {}).items():
+        yield from ("", f"[{header}.route.{format_key(name)}]", *_table_lines(route))
 
 
 def _table_lines(table: Mapping[str, Any]) -> Iterator[str]:

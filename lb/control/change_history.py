@@ -40,6 +40,7 @@ from lb.registry import (
     to_full_dict,
 )
 from lb.registry.describe import summarize_changes
+from lb.registry.maintenance import SetMaintenance
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.json_bytes import dumps_to_keep
@@ -287,6 +288,12 @@ def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     if isinstance(command, SetSplits):
         splits = {route: _split_percentages(before, route) for route, _ in command.splits}
         return "PATCH", "/v1/splits", {"splits": splits}
+    if isinstance(command, SetMaintenance):
+        path, row = (
+            f"/v1/sites/{quote(command.site, safe='')}/maintenance",
+            before.maintenance.get(command.site),
+        )
+        return ("DELETE", path, None) if row is None else ("PUT", path, {"allow": list(row.allow)})
     if isinstance(command, BlockClient) and command.duration_s:
         return "DELETE", f"/v1/clients/{quote(command.client, safe='')}/block", None
     return None if command is None else _backend_undo_request(command, applied.reply, before)

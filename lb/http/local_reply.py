@@ -31,6 +31,7 @@ PROXY_ERRORS: Final = {
     "backend_bad_response": "http_protocol_error",
     "backend_unprocessed": "connection_limit_reached",
     "no_backend": "destination_unavailable",
+    "maintenance": "destination_unavailable",
     "queue_timeout": "connection_limit_reached",
     "resource_limited": "connection_limit_reached",
     "rate_limited": "http_request_denied",

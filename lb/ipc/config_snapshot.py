@@ -252,7 +252,14 @@ class SnapshotBuilder:
         config, registry = sources.config, sources.registry
         # Only plugins use the instance count. Without them, membership changes need no new part.
         count = sources.instances if config.plugins.code else 1
-        inputs = sources.certificates, count, registry.splits, sources.isolated, sources.control_addresses
+        inputs = (
+            sources.certificates,
+            count,
+            registry.splits,
+            registry.maintenance,
+            sources.isolated,
+            sources.control_addresses,
+        )
         last, body = self._config
         if any(map(is_not, last, (config, *inputs))):
             routes = self._routes.encode(route_inputs(config, registry.splits))
@@ -261,7 +268,8 @@ class SnapshotBuilder:
                 config, self._node, self._via, sources.certificates, count, isolated=sources.isolated
             )
             rest = replace(rest, control_addresses=sources.control_addresses)
-            body = _encode_config(rest, routes, upstreams)
+            maintenance = tuple((site, row.allow) for site, row in registry.maintenance.items())
+            body = _encode_config(replace(rest, maintenance=maintenance), routes, upstreams)
             self._config = (config, *inputs), body
         return body
 

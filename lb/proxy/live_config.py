@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
+from lb.http.maintenance import SitesInMaintenance
 from lb.http.routing import MatchKind, Router
 from lb.http2.grpc import HEALTH_WATCH
 from lb.ipc.config_snapshot import SnapshotDelta
@@ -95,6 +96,7 @@ class LiveConfig:
         self.isolated = False  # No backend is usable from this instance, so readiness fails.
         self.removed_upstreams: list[LiveUpstream] = []  # removed, but with in-flight requests
         self.blocks = Blocklist()
+        self.maintenance = SitesInMaintenance(())
         self.purges = PurgeLog()
         self.ejections = EjectionReporter(worker.worker, worker.rng)
         self._static_roots = StaticRoots(worker.loop, worker.meters)
@@ -289,6 +291,7 @@ class LiveConfig:
         self._tables = tables
         self._worker.via = config.via.encode()
         self.isolated = config.isolated
+        self.maintenance = SitesInMaintenance(config.maintenance)
         self.acme_hosts, self.acme_thumbprint = frozenset(config.acme_hosts), config.acme_thumbprint
         names = {upstream.name for upstream in config.upstreams}
         self._install_listeners(config.listeners, names)
@@ -381,8 +384,8 @@ class LiveConfig:
             if listener.name in self.tcp_routes.routers:
                 continue  # Requests for its passthrough hosts must be refused.
             route, name = match.route, match.upstream
-            if route is not None and route.requires_client_cert:
-                continue  # Each request must be checked.
+            if route is not None and self._checks_each_client(route):
+                continue
             if name is not None or (route is not None and route.files and not route.split):
                 context = self.route_context(listener.name, route, name or "")
                 upstream = self.upstreams[name] if name is not None else None
@@ -391,6 +394,10 @@ class LiveConfig:
                     listener.name,
                     ResolvedRoute(context, upstream, listener.ready_path, trusts_proxies=trusts_proxies),
                 )
+
+    def _checks_each_client(self, route: Route) -> bool:
+        """Whether the route admits only some clients, so that no request may take a precomputed result."""
+        return route.requires_client_cert or self.maintenance.applies_to(route)
 
     def memoise_route_match(
         self,
@@ -404,7 +411,7 @@ class LiveConfig:
         _, host, method, path = route_key
         if not path or len(host or b"") + len(method) + len(path) > ROUTE_KEY_BYTES_MAX:
             return
-        if route is not None and (route.split or route.requires_client_cert):
+        if route is not None and (route.split or self._checks_each_client(route)):
             return
         if len(self.route_cache) >= ROUTE_CACHE_MAX:
             self.route_cache.clear()

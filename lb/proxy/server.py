@@ -11,6 +11,7 @@ from typing import Final
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo, forwarded_client
 from lb.http.local_reply import Reply
+from lb.http.maintenance import MAINTENANCE_REPLY
 from lb.http.message import RequestFields, RequestHead, cookie_value, header_values
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
 from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstream
@@ -18,7 +19,7 @@ from lb.http.target import split_absolute_target
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
-from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener
+from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener, Respond, Route
 from lb.net.ip import UNIX, client_network
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
@@ -344,11 +345,7 @@ class ProxyServer(AdmissionServer):
         )
         route, name = match.route, match.upstream
         if route is not None and route.split:
-            key = b""
-            if route.split_by != "request":
-                # If the request lacks the cookie or header, split by client address instead.
-                key = self._hash_key(route.split_by, info, path, fields) or _client_address_hash_key(info)
-            name = pick_split_upstream(route, key or self.worker.rng.randbytes(4))
+            name = self._pick_split_upstream(route, info, path, fields)
         upstream = self.config.upstreams.get(name) if name else None
         context = self.config.route_context(listener.name, route, name or "")
         key, reply, chain = b"", None, context.chain
@@ -356,6 +353,9 @@ class ProxyServer(AdmissionServer):
             upstream, reply, chain = None, self._readiness_reply(), None
         elif route is not None and route.requires_client_cert and client.info.certificate is None:
             upstream, reply, chain = None, _NO_CLIENT_CERT, None
+        elif route is not None and self.config.maintenance.refuses(route, info.address):
+            # Only the global and listener plugins run.
+            upstream, reply, chain = None, MAINTENANCE_REPLY, self._no_route_context(client).chain
         elif upstream is not None:
             source = hash_key_setting(upstream.policy)
             key = self._hash_key(source, info, path, fields) if source else b""
@@ -365,6 +365,15 @@ class ProxyServer(AdmissionServer):
             self.config.memoise_route_match(route_key, listener, route, context, upstream)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
         _start_exchange(exchange, chain, key, reply)
+
+    def _pick_split_upstream(
+        self, route: Route, info: ClientInfo, target: bytes, fields: RequestFields
+    ) -> str:
+        key = b""
+        if route.split_by != "request":
+            # If the request lacks the cookie or header, split by client address instead.
+            key = self._hash_key(route.split_by, info, target, fields) or _client_address_hash_key(info)
+        return pick_split_upstream(route, key or self.worker.rng.randbytes(4))
 
     def _client_info(self, client: Client, fields: RequestFields) -> ClientInfo:
         trust = self.config.trusted_proxies.get(client.listener.name)
@@ -517,6 +526,13 @@ def _is_readiness_probe(client: Client, head: RequestHead) -> bool:
     return ready is not None and head.target == ready.encode()
 
 
+def _fixed_reply(respond: Respond) -> Reply:
+    if respond.status == NO_RESPONSE:
+        return Reply(NO_RESPONSE, DENIED)
+    location = (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
+    return Reply(respond.status, "ok", headers=location, body=respond.body)
+
+
 def _local_reply_for(match: Match) -> Reply:
     respond = match.route.respond if match.route is not None else None
     if match.kind is MatchKind.METHOD_NOT_ALLOWED:
@@ -527,10 +543,7 @@ def _local_reply_for(match: Match) -> Reply:
     if match.route is not None and match.route.refusal:
         return Reply(404, NO_ROUTE, "the site has no destination for this request")
     if respond is not None:
-        if respond.status == NO_RESPONSE:
-            return Reply(NO_RESPONSE, DENIED)
-        location = (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
-        return Reply(respond.status, "ok", headers=location, body=respond.body)
+        return _fixed_reply(respond)
     if match.kind is MatchKind.NOT_FOUND:
         return Reply(404, "no_route", "no route matches, and the listener has no upstream")
     return Reply(503, "no_backend", "the route's upstream is not available on this instance yet")

@@ -247,6 +247,10 @@ FAMILIES: dict[str, MetricFamily] = {
         "Plain HTTP requests from clients outside trusted_proxies, sampled once per second per "
         "worker. The proto label is https if X-Forwarded-Proto claims HTTPS, otherwise `none`.",
     ),
+    "lb_route_info": _gauge(
+        "route site", "Always 1, for each route of a site. Join on the route label to group a metric by site."
+    ),
+    "lb_site_maintenance": _gauge("site", "1 while the site is in maintenance mode."),
     "lb_alarm": _gauge(
         "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."
     ),

@@ -45,6 +45,7 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend (503).",
+    "maintenance": "The site is in maintenance mode (503).",
     "queue_timeout": (
         "The request timed out in the queue while all backends were at `limits.requests_per_backend` (503)."
     ),

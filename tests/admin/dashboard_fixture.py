@@ -177,6 +177,8 @@ def route(name: str, total: float, p50_ms: float, p99_ms: float, *match: str, **
     """One route, which leads to the upstream of the same name unless `more` overrides that."""
     plain = {
         "name": name,
+        "site": None,
+        "in_maintenance": False,
         "to": [name],
         "match": match,
         "plugins": [],
@@ -228,6 +230,7 @@ def standing() -> JsonDict:
             {"slot": slot, "pid": 820 + slot, "up": True, "snapshot": 207, "restarts": 0} for slot in range(4)
         ],
         "forced": [],
+        "maintenance": [],
         "certificates": [
             certificate(71, "shop.example", "www.shop.example"),
             certificate(12, "api.shop.example"),

@@ -257,6 +257,22 @@ def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: S
     assert view.errors == []
 
 
+def test_site_in_maintenance_mode_is_shown(view: View, fake: SampleAdmin) -> None:
+    now = dashboard_fixture.overview()
+    changed = {"by": {"token": "ops", "note": "new schema"}}
+    now["maintenance"] = [{"site": "blog", "allow": [], "configured": True, "changed": changed}]
+    now["routes"] = [dashboard_fixture.route("blog.feed", 1.0, 1.0, 1.0, site="blog", in_maintenance=True)]
+    fake.says("GET /v1/overview", now)
+    view.open()
+
+    link = view.tab.get_by_role("link", name="Site blog is in maintenance mode, enabled by ops: new schema")
+    link.click(timeout=WAIT_TIMEOUT_MS)
+
+    view.expect_text(view.row("blog.feed"), "in maintenance mode (503)")
+    view.expect_text(view.row("blog.feed"), "site blog")
+    assert view.errors == []
+
+
 def test_changes_are_listed_and_can_be_undone(view: View, fake: SampleAdmin) -> None:
     fake.says("POST /v1/config/reload", {"changed": []})
     view.open("changes")

@@ -39,6 +39,7 @@ def test_explain_reflects_the_contents_of_the_directory(
     plans = WorkerConfig("a", "lb", (Listener("web", ()),), (route, guard), ())
     plain = {
         "route": "site",
+        "action": "forward",
         "listener": "web",
         "host": "a",
         "path": path,

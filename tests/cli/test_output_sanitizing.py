@@ -45,6 +45,8 @@ TYPED = {
     "cluster restore": "backup.json --yes",
     "split set": "posts app=50%",
     "split reset": "posts",
+    "maintenance on": "shop",
+    "maintenance off": "shop",
     "cache purge": "--tag sale",
     "client block": "192.0.2.1",
     "client unblock": "192.0.2.1",

@@ -57,6 +57,7 @@ from lb.registry import (
 )
 from lb.registry.codec import encode_command
 from lb.registry.commands import COMMANDS
+from lb.registry.maintenance import SetMaintenance
 from lb.telemetry.daemon_log import FIELDS, MultiLineMessage
 from registry.harness import intents_due
 
@@ -127,6 +128,10 @@ def _without_backends(log: Log) -> dict[str, str]:
     lines["retry-hosts"] = log.write(RetryHosts(site="s", names=names, by=OPS, at=AT))
     lines["remove-hosts"] = log.write(RemoveHosts(site="s", names=names, by=OPS, at=AT))
     lines["block-client"] = log.write(BlockClient(client="192.0.2.1", duration_s=60, by=OPS, at=AT))
+    lines["set-maintenance"] = log.write(
+        SetMaintenance(site="shop", enabled=True, allow=("::1",), by=OPS, at=AT)
+    )
+    assert "site shop is in maintenance mode, except for ::1" in lines["set-maintenance"]
     purge = PurgeCache(tags=("a", "b"), path="/x", route="shop", by=OPS, at=AT)
     lines["purge-cache"] = log.write(purge)
     return lines

@@ -29,6 +29,7 @@ from lb.registry import (
     UpstreamEntry,
     apply,
 )
+from lb.registry.maintenance import SetMaintenance
 
 OPS = Actor(token="ops", member="a", note="new kernel")
 AT = 1_800_000_000.0
@@ -101,6 +102,15 @@ def test_undo_of_several_splits_lasts_until_one_of_them_changes(group: RegistryW
         None,
         ["PATCH", "/v1/splits", {"splits": {"u": {"new": "100%"}}}],
     ]
+
+
+def test_undo_of_maintenance_mode_restores_the_allowed_networks(group: RegistryWithHistory) -> None:
+    path = "/v1/sites/shop/maintenance"
+    group.do(SetMaintenance(site="shop", enabled=True, allow=("::1",), by=OPS, at=AT))
+    assert [each["undo"] for each in group.told()] == [["DELETE", path, None]]
+
+    group.do(SetMaintenance(site="shop", enabled=False, by=OPS, at=AT))
+    assert [each["undo"] for each in group.told()] == [None, ["PUT", path, {"allow": ["::1"]}]]
 
 
 def test_undo_restores_the_previous_value(group: RegistryWithHistory) -> None:

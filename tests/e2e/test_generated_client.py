@@ -54,6 +54,11 @@ plugins = [{ use = "headers", response = { set = { X-Test = "yes" } } }]
 [route.broken]
 path = "/broken"
 upstream = "other"
+[site.blog]
+host = "blog.example"
+tls = false
+upstream = "app"
+route.feed.path = "/feed"
 [upstream.app]
 backends = ["BACKEND"]
 health = { path = "/" }
@@ -179,6 +184,11 @@ def change_traffic(call: GeneratedClient) -> None:
     assert call("post_cache_purges", body={"tag": ["a", "b"]}).revision
     call("delete_clients_client_block", "203.0.113.0/24")
     call("delete_splits_name", "shop")
+    call("put_sites_name_maintenance", "blog", body={"allow": ["10.0.0.0/8"]})
+    assert call("get_status").maintenance[0].site == "blog"
+    feed = call("post_explain", body={"method": "GET", "url": "http://blog.example/feed"})
+    assert (feed.site, feed.status, feed.inherited["upstream"]) == ("blog", 503, "app")
+    call("delete_sites_name_maintenance", "blog")
 
 
 def use_locks(call: GeneratedClient) -> None:

@@ -36,6 +36,7 @@ from lb.registry import (
 )
 from lb.registry.commands import COMMANDS
 from lb.registry.idempotency import IdempotencyCache, RecordedResult
+from lb.registry.maintenance import SetMaintenance
 from registry.harness import A, B, first_file, json_round_trip, patch, put, remove
 
 FILE = Path(__file__).with_name("recorded.json")
@@ -48,6 +49,7 @@ COURSE: tuple[Command, ...] = (
     remove(A),
     SetSplits(splits=(("r", (("app", 0.25), ("next", 0.75))),), **ABOUT),
     BlockClient(client="203.0.113.7", duration_s=600.0, **ABOUT),
+    SetMaintenance(site="shop", enabled=True, allow=("10.0.0.0/8",), **ABOUT),
     AcquireLock(lock="x", owner="o", ttl=30.0, idempotency_key="l", **ABOUT),
 )
 

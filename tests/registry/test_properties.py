@@ -56,6 +56,7 @@ from lb.registry import (
     state_hash,
     to_dict,
 )
+from lb.registry.maintenance import SetMaintenance
 from registry.harness import BASE, A, B, C, check, json_round_trip, put, with_backends
 
 KEYS = st.sampled_from([A, B, C, "blue", "green", "nowhere", ""])
@@ -155,6 +156,13 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         splits=st.lists(
             st.tuples(st.sampled_from("rst"), st.sampled_from([(), (("a", 1.0),), (("a", 0.5),)])), max_size=3
         ).map(tuple),
+        **ABOUT_NONE,
+    ),
+    st.builds(
+        SetMaintenance,
+        site=st.sampled_from(["shop", "blog", ".."]),
+        enabled=st.booleans(),
+        allow=st.sampled_from([(), ("10.0.0.0/8", "unix"), ("x",)]),
         **ABOUT_NONE,
     ),
     st.builds(

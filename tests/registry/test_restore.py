@@ -40,6 +40,7 @@ from lb.registry import (
     to_dict,
 )
 from lb.registry.idempotency import RESULTS_MAX, UNUSED_MAX, IdempotencyCache, RecordedResult
+from lb.registry.maintenance import SetMaintenance
 from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.values import PAST_VIEWS_MAX, Vote
 from registry.harness import (
@@ -192,10 +193,25 @@ def full() -> Registry:
         put(B, BackendFields(ttl=15.0), idempotency_key="k"),
         SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0),
         BlockClient(client="203.0.113.7", duration_s=7_200.0, by=BY, at=2_000.0),
+        SetMaintenance(site="shop", enabled=True, allow=("10.0.0.0/8",), by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
         PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),
         AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
         MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
+    )
+
+
+def test_a_restore_never_ends_maintenance_mode() -> None:
+    def enable(site: str, *allow: str) -> SetMaintenance:
+        return SetMaintenance(site=site, enabled=True, allow=allow, by=BY, at=2_000.0)
+
+    saved = apply_accepted(with_backends(A), enable("blog"), enable("shop", "10.0.0.0/8"))
+    later = apply_accepted(replace(saved, maintenance={}), enable("shop"), enable("wiki"))
+
+    restored = apply_accepted(later, restore(backup(saved)))
+
+    assert {site: row.allow for site, row in restored.maintenance.items()} == dict.fromkeys(
+        ("blog", "shop", "wiki"), ()
     )
 
 
@@ -337,6 +353,7 @@ def spoilt(path: str, value: Any) -> Any:
         spoilt("upstreams/app/last_applied/past_digests", ["x"] * (PAST_VIEWS_MAX + 1)),
         spoilt("upstreams/app/last_applied/serial", "2"),
         spoilt("splits", {"r": {"shares": [["app", 0.5]], "changed": CHANGED}}),
+        spoilt("maintenance", {"shop": {"allow": ["all"], "changed": CHANGED}}),
         spoilt("blocks", {"all": {"until": 9.0, "changed": CHANGED}}),
     ],
 )

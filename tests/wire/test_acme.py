@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from lb.http.maintenance import SitesInMaintenance
+from lb.model import Route
 from wire.harness import Origin, Proxy, response, response_script
 
 TOKEN = 43 * b"a"
@@ -39,3 +41,17 @@ def test_only_challenges_for_acme_hosts_are_handled(
         )
         assert reply.endswith(b"\r\n\r\n" + (TOKEN + b".print" if ours else b"its own"))
         assert len(origin.requests) == (not ours)
+
+
+def test_challenges_are_handled_while_their_site_is_in_maintenance_mode() -> None:
+    request = b"GET %b HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
+    with Proxy([], routes=[Route("shop", hosts=("a.example",), upstream="app", site="shop")]) as proxy:
+
+        def order() -> None:
+            config = proxy.server.config
+            config.acme_hosts, config.acme_thumbprint = frozenset({"a.example"}), "print"
+            config.maintenance = SitesInMaintenance([("shop", ())])
+
+        proxy.call(order)
+        assert b"down for maintenance" in proxy.talk(request % b"/")
+        assert proxy.talk(request % (b"/.well-known/acme-challenge/" + TOKEN)).endswith(TOKEN + b".print")

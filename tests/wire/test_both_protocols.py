@@ -17,6 +17,7 @@ import pytest
 
 from lb.http2.codes import ErrorCode
 from lb.model import Endpoint, ListenerLimits, Respond, Retries, Route, Upstream, UpstreamTimeouts
+from lb.proxy.clients.http2 import Http2Connection
 from wire.harness import DEADLINE_S, LISTENER, Proxy, until
 from wire.peers import LONG_TIMEOUTS, Http1Client, ProtocolPair, ReceivedRequest, pairs, reset_connection
 from wire.plugin_harness import plugin, proxy_with_hooks
@@ -338,6 +339,9 @@ def test_status_444_sends_nothing(ends: ProtocolPair, body: bytes | None, tmp_pa
         if not isinstance(client, Http1Client):
             assert answer.reset == ErrorCode.CANCEL
             assert client.ask().status == 200
+            [connection] = between.proxy.http_clients
+            assert isinstance(connection, Http2Connection)
+            until(lambda: not connection.streams and not connection.lagging, "the streams to be released")
         lines = until(lambda: log.exists() and log.read_text().splitlines()[1:], "the log line")
         logged = json.loads(lines[0])
         assert (logged["status"], logged["outcome"], logged["bytes_out"]) == (444, "denied", 0)

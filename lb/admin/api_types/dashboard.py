@@ -72,9 +72,12 @@ class RouteRow(StatusRates, Percentiles):
     A route and its traffic.
 
     `to` lists the upstreams that receive its requests now, and `match` describes its conditions.
+    `in_maintenance` is true if the maintenance mode of its `site` applies to it now.
     """
 
     name: str
+    site: str | None
+    in_maintenance: bool
     to: list[str]
     match: list[str]
     plugins: list[str]

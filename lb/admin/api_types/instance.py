@@ -99,6 +99,15 @@ class SplitOverride(TypedDict):
     changed: ChangeStamp
 
 
+class SiteMaintenance(TypedDict):
+    """A site in maintenance mode. `configured` is false if this instance's config has no such site."""
+
+    site: str
+    allow: list[str]
+    configured: bool
+    changed: ChangeStamp
+
+
 class TrafficProblems(TypedDict):
     """Problems of about the last 30 seconds that health checks do not reveal."""
 
@@ -149,6 +158,7 @@ class InstanceSummary(TypedDict):
     forced: list[ForcedBackend]
     certificates: list[Certificate]
     splits: list[SplitOverride]
+    maintenance: list[SiteMaintenance]
 
 
 class Status(InstanceSummary):

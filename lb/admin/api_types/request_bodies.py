@@ -51,6 +51,12 @@ class SplitsPatch(TypedDict):
     splits: dict[str, dict[str, str] | None]
 
 
+class MaintenanceRequest(TypedDict, total=False):
+    """The clients that a site still serves in maintenance mode: IP addresses, networks or `unix`."""
+
+    allow: list[str]
+
+
 class LockRequest(TypedDict, total=False):
     """An `owner` and a `ttl` to acquire a lock, or the fencing `token` to renew it."""
 

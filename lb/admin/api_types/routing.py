@@ -6,6 +6,7 @@ from typing_extensions import TypedDict
 
 from lb.admin.api_types.registry import BackendHealth, BackendState
 from lb.ipc.worker_reports import AccessRecord, WorkerCacheState
+from lb.support.json_types import JsonDict
 
 
 class RouteMatch(TypedDict):
@@ -53,12 +54,19 @@ class Routing(TypedDict, total=False):
 
 
 class Explanation(Routing):
-    """How a request would be handled. `action` is `forward`, `respond` or `refuse`."""
+    """
+    How a request would be handled. `action` is `forward`, `respond` or `refuse`.
+
+    For a nested route, `inherited` has the settings that come from its `site`, and `skipped` its `skip`.
+    """
 
     method: str
     host: str
     path: str
     listener: str
+    site: str | None
+    inherited: NotRequired[JsonDict]
+    skipped: NotRequired[list[str]]
     route: str | None
     upstream: str | None
     split: dict[str, float] | None

@@ -8,11 +8,15 @@ const LINES_MAX = 12;
 
 let drawn = "";
 
-function* alarms({ alarms: also, certificates, config, member_problems: memberProblems, cluster, traffic, upstreams, workers }) {
+function* alarms({ alarms: also, certificates, config, maintenance, member_problems: memberProblems, cluster, traffic, upstreams, workers }) {
   for (const each of upstreams) {
     if (!each.configured || (each.usable && !each.panic)) continue;
     yield [`upstreams/${encodeURIComponent(each.name)}`,
       `${each.name}: ${each.usable} of ${each.total} backends usable${each.panic ? ", so health is ignored" : ""}`];
+  }
+  for (const { site, configured, changed: { by } } of maintenance) {
+    const author = by.token || by.source;
+    if (configured) yield ["traffic", `Site ${site} is in maintenance mode${author ? `, enabled by ${author}` : ""}${by.note ? `: ${by.note}` : ""}`];
   }
   if (traffic.failures) yield ["requests", traffic.failures];
   for (const { upstream, backend, reason: why } of traffic.problem_backends) {

@@ -58,10 +58,16 @@ const listeners = new Table("Listeners", [
   { title: "Over limit", number: true, show: (each) => count(each.limited) },
 ], (each) => each.name, "No listener in the config.");
 
-function destinationOf({ name, to, split }) {
+function destinationOf({ name, to, split, in_maintenance: inMaintenance }) {
+  if (inMaintenance) return "in maintenance mode (503)";
   if (!split) return to.length ? `to ${to.join(", ")}` : name ? "served by Accord" : "not found";
   const shares = Object.entries(split.shares).map(([upstream, share]) => `${upstream} ${share}`);
   return `to ${shares.join(", ")} (split by ${split.by}${split.source === "api" ? ", set at runtime" : ""})`;
+}
+
+function matchLines({ name, site, match }) {
+  if (site) return [`site ${site}`, ...match];
+  return name && !match.length ? ["all requests"] : match;
 }
 
 const routes = new Table("Routes", [
@@ -73,7 +79,7 @@ const routes = new Table("Routes", [
       destinationOf(each),
     ]),
   },
-  { title: "Match", className: "list", fill: listCell((each) => (each.name && !each.match.length ? ["all requests"] : each.match)) },
+  { title: "Match", className: "list", fill: listCell(matchLines) },
   { title: "Plugins", className: "list", hint: "The route's plugins, in the order in which they run", fill: listCell((each) => each.plugins) },
   ...CLASSES,
   { title: "Cache hits", number: true, less: true, hint: "Percentage of requests served from the cache", show: (each) => shareOf(each.cache_hits_per_s, sumOf(each)) },

@@ -12,6 +12,7 @@ from lb.config.sites.plugins import entries_named
 from lb.config.sites.schema import SiteRoute
 from lb.config.toml_positions import Path
 from lb.config.value_types import did_you_mean, quote_value
+from lb.model import MAINTENANCE
 
 
 def check_nested_route(expansion: Expansion, site: PlacedSite, name: str) -> list[PluginEntry]:
@@ -68,8 +69,8 @@ def _resolve_skip(
     """Return the entries of the site or of sibling routes that a name in `skip` refers to."""
     candidates = [*site.settings.plugins, *of_siblings]
     found = entries_named(name, candidates)
-    if not found:
-        known = sorted({each.id or each.use for each in candidates})
+    if not found and name != MAINTENANCE:
+        known = sorted({MAINTENANCE, *(each.id or each.use for each in candidates)})
         hint = did_you_mean(name, known) or "remove it; global and listener plugins cannot be skipped"
         expansion.fail(path, f"{quote_value(name)} is not a plugin of site {quote_value(site.name)}", hint)
     elif len(found) > 1 and found[0] in site.settings.plugins:

@@ -12,7 +12,7 @@ from lb.config.sites.plugins import inherited_plugins, site_plugins
 from lb.config.sites.protection import check_nested_route
 from lb.config.sites.schema import SiteRoute
 from lb.config.toml_positions import Path
-from lb.model import DENIED, NO_ROUTE
+from lb.model import DENIED, MAINTENANCE, NO_ROUTE
 
 DESTINATIONS: Final = ("upstream", "files", "respond")
 # A nested route inherits these together, and only if it has no destination.
@@ -35,6 +35,7 @@ INHERITED_KEYS: Final = {
 _UPSTREAM_KEYS: Final = ("backends", "health")
 _NOT_COPIED: Final = (*_UPSTREAM_KEYS, "plugins", "skip")
 NOT_FOUND: Final = {"respond": {"status": 404}}
+_BEFORE_MAINTENANCE: Final = internal_keys(skipped=[MAINTENANCE])  # For refusals and redirects.
 
 
 class SiteRoutes:
@@ -62,7 +63,7 @@ class SiteRoutes:
         others = [each for each in http_listeners if each not in site.listeners]
         if others and self._hosts:
             # Without this route, a wildcard or a default upstream would get the site's requests.
-            table = {"listener": others, "host": site.settings.names} | NOT_FOUND
+            table = {"listener": others, "host": site.settings.names} | NOT_FOUND | _BEFORE_MAINTENANCE
             self._add(f"{site.name}._closed", table | internal_keys(refusal=NO_ROUTE), written.path)
 
     def _add_upstream(self, name: str, written: Written) -> Table:
@@ -131,6 +132,7 @@ class SiteRoutes:
     def _add_deny(self) -> None:
         name, paths = f"{self._site.name}._deny", self._written.get("deny")
         table = {"path": paths.value, "respond": {"status": 403}} | internal_keys(refusal=DENIED)
+        table |= _BEFORE_MAINTENANCE
         self._expansion.origins.add(("route", name, "path"), paths.path)
         self._add(name, self._with_error_pages(name, table), paths.path, self._headers_entries())
 
@@ -146,7 +148,8 @@ class SiteRoutes:
             ("route", name, "plugins", len(plugins), "to"), site.written_names()[0][1]
         )
         redirect = Written({"use": "redirect", "to": url + "{path}?{query}"}, origin)
-        self._add(name, {"host": site.settings.redirect_from} | NOT_FOUND, origin, [*plugins, redirect])
+        table = {"host": site.settings.redirect_from} | NOT_FOUND | _BEFORE_MAINTENANCE
+        self._add(name, table, origin, [*plugins, redirect])
 
     def _headers_entries(self) -> list[Written]:
         return [written for entry, written in self._plugins if entry.use == "headers"]

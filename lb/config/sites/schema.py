@@ -79,7 +79,8 @@ class SiteRoute(SiteHandling, RouteMatch):
     skip: OneOrMany[NameStr] = setting(
         [],
         "Plugins of the site that do not run on this route, by name or by id. It also confirms that this"
-        " route may take requests from another route of the site without that route's plugin.",
+        " route may take requests from another route of the site without that route's plugin. With"
+        ' "maintenance", the route stays available during `lb maintenance on`.',
         "basic_auth",
     )
 

@@ -1,0 +1,30 @@
+"""Decides which requests get the maintenance response of `lb maintenance on`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from lb.http.local_reply import Reply
+from lb.model import MAINTENANCE, Route
+from lb.net.cidr import Networks
+
+RETRY_AFTER_S: Final = 60
+MAINTENANCE_REPLY: Final = Reply(
+    503, MAINTENANCE, "this site is down for maintenance", (("Retry-After", str(RETRY_AFTER_S)),)
+)
+
+
+class SitesInMaintenance:
+    """The sites in maintenance mode. Each is given with the networks that it still serves."""
+
+    def __init__(self, sites: Iterable[tuple[str, Iterable[str]]]) -> None:
+        self._allowed = {site: Networks(networks) for site, networks in sites}
+
+    def applies_to(self, route: Route) -> bool:
+        """Whether the route is closed to all clients except the allowed ones."""
+        return route.site in self._allowed and not route.skips_maintenance
+
+    def refuses(self, route: Route, client: str) -> bool:
+        """Whether a request from the address `client` gets `MAINTENANCE_REPLY` on this route."""
+        return self.applies_to(route) and client not in self._allowed[route.site]
