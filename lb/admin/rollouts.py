@@ -26,7 +26,7 @@ from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import CHANGES_MAX
 from lb.admin.untrusted_writes import check_rollout
 from lb.admin.write_endpoints import request_actor
-from lb.config.rollout import strip_local_sections
+from lb.config.rollout import describe_toml_error, strip_local_sections
 from lb.config.toml_positions import ScanError
 from lb.registry import ProposeRollout, Rollout, RolloutState, to_full_dict
 from lb.support.wall_clock import wall_time
@@ -178,4 +178,4 @@ def _strip_instance_sections(config: object, name: str) -> tuple[str, list[str]]
         tomllib.loads(text)  # Stripping could turn an invalid file into a valid one.
         return strip_local_sections(text)
     except (ValueError, ScanError, RecursionError) as error:
-        raise ApiProblem("config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`") from None
+        raise ApiProblem("config-invalid", describe_toml_error(text, name, error), "see `lb check`") from None

@@ -41,7 +41,11 @@ SHARED_SECTIONS = (
 DIGEST_LENGTH = 16
 HEADER_PREFIX = "# Rolled out by `lb rollout`, which replaces this file: "
 
-_NON_NEWLINE = re.compile(r"[^\n]")
+INCLUDED_PREFIX = "# Included file: "  # Precedes the text of each included file in a rollout.
+
+_INCLUDED = re.compile(rf"^{INCLUDED_PREFIX}(.+)$", re.MULTILINE)
+_OTHER_LINES = re.compile(rf"^(?!{INCLUDED_PREFIX}).+$", re.MULTILINE)
+_TOML_ERROR_LINE = re.compile(r"(?<=\(at line )\d+(?=, column \d+\)$)")
 _BEGINS_WITH_TABLE = re.compile(r"(?:[ \t\n]|#[^\n]*)*(?:\[|\Z)")
 
 
@@ -127,10 +131,11 @@ def find_forbidden_sections(keys: Iterable[str]) -> Iterator[tuple[str, str, str
             yield key, f"unknown key {quote_value(key)} in the config file", hint
 
 
-def inline_includes(path: str, ancestors: tuple[str, ...] = ()) -> str:
+def inline_includes(path: str, ancestors: tuple[str, ...] = (), top: str = "") -> str:
     """
     Read a config file with its includes inlined, because a rollout is a single text.
 
+    `ancestors` are the files that include this one, and `top` is the directory of the first of them.
     Invalid TOML is returned unchanged, for validation to report. Raises OSError or ValueError.
     """
     text = Path(path).read_text(encoding="utf-8").replace("\r\n", "\n")
@@ -143,6 +148,7 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = ()) -> str:
     if not all(isinstance(pattern, str) for pattern in patterns):
         return text
     directory, real = os.path.dirname(path), os.path.realpath(path)
+    top = top or directory or "."
     if real in ancestors:
         raise ValueError(f"{path} includes itself")
     for pattern in patterns:
@@ -150,11 +156,31 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = ()) -> str:
         if glob.has_magic(pattern):
             names = sorted(glob.glob(pattern, root_dir=directory or "."))
         for name in names:
-            included = inline_includes(os.path.join(directory, name), (*ancestors, real))
+            included = inline_includes(os.path.join(directory, name), (*ancestors, real), top)
             if not _BEGINS_WITH_TABLE.match(included):
                 raise ValueError(f"{name} has keys before its first [table]: move them to {path}")
-            rest += f"\n# From {name}\n{included}"
+            shown = os.path.relpath(os.path.join(directory, name), top)
+            rest += f"\n{INCLUDED_PREFIX}{shown}\n{included}"
     return rest
+
+
+def original_line(text: str, name: str, line: int) -> tuple[str, int]:
+    """Given a line of a text that `inline_includes` made of the file `name`, return its file and line."""
+    before = "\n".join(text.split("\n", line - 1)[: line - 1])
+    markers = list(_INCLUDED.finditer(before))
+    if not markers:
+        return name, line
+    last = markers[-1]
+    return os.path.join(os.path.dirname(name), last[1]), before.count("\n", last.start()) + 1
+
+
+def describe_toml_error(text: str, name: str, error: Exception) -> str:
+    """Describe why a rollout's text is not valid TOML, with the file and line that were written."""
+    message = str(error)
+    if found := _TOML_ERROR_LINE.search(message):
+        name, line = original_line(text, name, int(found[0]))
+        message = _TOML_ERROR_LINE.sub(str(line), message)
+    return f"{name}: not valid TOML: {message}"
 
 
 def strip_local_sections(text: str) -> tuple[str, list[str]]:
@@ -166,7 +192,7 @@ def strip_sections(text: str, keys: Collection[str]) -> tuple[str, list[str]]:
     """
     Blank out the top-level `keys` of a TOML text; return the text and the keys found.
 
-    Line numbers are preserved, so that errors point to the right lines.
+    Line numbers and the names of included files are preserved, so that errors point to the right place.
     """
     statements = scan_positions(text).statements
     if not statements:
@@ -178,6 +204,6 @@ def strip_sections(text: str, keys: Collection[str]) -> tuple[str, list[str]]:
         piece = text[start:end]
         if key in keys:
             found[str(key)] = None
-            piece = _NON_NEWLINE.sub("", piece)
+            piece = _OTHER_LINES.sub("", piece)
         pieces.append(piece)
     return "".join(pieces), list(found)

@@ -24,7 +24,13 @@ from typing import Any, NamedTuple
 from lb.config import environment
 from lb.config.diagnostics import SOURCE_COLUMNS_MAX, Problem, trim_source_line
 from lb.config.redact import mask_values, value_if_safe_to_show
-from lb.config.rollout import LOCAL_SECTIONS, StoredRollout, find_forbidden_sections, shared_sections_digest
+from lb.config.rollout import (
+    LOCAL_SECTIONS,
+    StoredRollout,
+    find_forbidden_sections,
+    original_line,
+    shared_sections_digest,
+)
 from lb.config.secrets import redact_text
 from lb.config.section import Section
 from lb.config.sites.origins import Origins
@@ -65,6 +71,7 @@ class SourceFile:
     lines: list[str] = field(default_factory=list)  # computed on first use
     # The lines with values masked, computed on first use.
     masked_lines: list[str] = field(default_factory=list)
+    is_rollout: bool = False  # The text may consist of several files; see `rollout.inline_includes`.
     # The settings of the plugins that have been loaded, by name. They show which values are secrets.
     plugin_sections: Mapping[str, type[Section]] = field(default_factory=dict)
     # Positions are computed on first use, because scanning is the slowest step.
@@ -96,9 +103,10 @@ class SourceFile:
             value = redact_password(line[start:end], lambda password: "*" * len(password))
             masked = masked[:start] + value + masked[end:]
         source_line, at = trim_source_line(masked, position.column)
-        return Problem(
-            self.name, position.line, position.column, message, source_line, position.width, hint, at
-        )
+        name, number = self.name, position.line
+        if self.is_rollout:
+            name, number = original_line(self.text, name, number)
+        return Problem(name, number, position.column, message, source_line, position.width, hint, at)
 
     def line(self, number: int) -> str:
         """Return one line, counting from 1."""
@@ -195,7 +203,7 @@ class ConfigFiles:
         self.tree = {key: value for key, value in self.tree.items() if key in LOCAL_SECTIONS}
         self._owners = {path: each for path, each in self._owners.items() if path[0] in LOCAL_SECTIONS}
         self.add_to_digest(rollout.text.encode())
-        source = SourceFile(rollout.name, rollout.text)
+        source = SourceFile(rollout.name, rollout.text, is_rollout=True)
         self._sources.append(source)
         self._file_read_order(rollout.name)
         if not _parse_source(source, self.problems):

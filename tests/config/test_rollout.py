@@ -147,7 +147,7 @@ def test_file_and_its_includes_are_merged_into_one_text(workdir: ConfigDir) -> N
     workdir.write("# Ours\n[upstream.b]\nbackends = []", "conf.d/b.toml")
     workdir.write('[upstream.a]\nbackends = ["127.0.0.1:1"]', "conf.d/a.toml")
     text = inline_includes("lb.toml")
-    assert text.startswith('serial = 2\n\n\n[listener.web]\naddress = ":1"\n\n# From conf.d/a.toml')
+    assert text.startswith('serial = 2\n\n\n[listener.web]\naddress = ":1"\n\n# Included file: conf.d/a.toml')
     assert list(tomllib.loads(text)["upstream"]) == ["a", "b"]
     workdir.write("serial = 3\n[upstream.b]", "conf.d/b.toml")
     with pytest.raises(ValueError, match=r"b\.toml has keys before its first"):

@@ -12,7 +12,7 @@ import trustme
 from config.harness import ConfigDir
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.privileged_settings import find_settings_requiring_token
-from lb.config.rollout import StoredRollout
+from lb.config.rollout import StoredRollout, describe_toml_error, inline_includes, strip_local_sections
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 from lb.ipc.worker_config import build_worker_config
@@ -301,6 +301,39 @@ def roll_out(workdir: ConfigDir, text: str, environ: Mapping[str, str] | None = 
     workdir.write(SECRET, "ops.token")
     workdir.write(PLAIN + '[admin]\ntokens = { name = "ops", token_file = "ops.token", role = "admin" }\n')
     return load("lb.toml", environ or {}, rolled_out=lambda _: StoredRollout(1, "new.toml", dedent(text)))
+
+
+@pytest.mark.slow
+def test_a_rollout_of_many_files_has_errors_at_the_written_line(workdir: ConfigDir) -> None:
+    for each in range(1000):
+        workdir.write(
+            f'# A site.\n[site.s{each}]\nhost = "s{each}.example.com"\n', f"new/sites/{each:03}.toml"
+        )
+    workdir.write('include = "sites/*.toml"\n[node]\nworkers = 1\n', "new/lb.toml")
+
+    def merged() -> str:
+        return strip_local_sections(inline_includes("new/lb.toml"))[0]
+
+    assert len(roll_out(workdir, merged()).config.route) == 1001
+    workdir.write('[site.a]\nhost = "s700.example.com"\n', "new/sites/999.toml")
+    workdir.write('\n[site.b]\nhost = "b.com"\nupstream = "none"\n', "new/sites/000.toml")
+    with pytest.raises(ConfigErrors) as raised:
+        roll_out(workdir, merged())
+    places = [(each.file, each.line) for each in raised.value.problems]
+    assert places == [("sites/000.toml", 4), ("sites/999.toml", 2)]
+
+
+def test_a_site_in_two_files_of_a_rollout_is_reported_in_the_second(workdir: ConfigDir) -> None:
+    workdir.write('include = "more/all.toml"\n' + SHOP)
+    workdir.write('include = "b.toml"\n', "more/all.toml")
+    workdir.write("\n" + SHOP, "more/b.toml")
+    text = inline_includes("lb.toml")
+
+    with pytest.raises(tomllib.TOMLDecodeError) as raised:
+        tomllib.loads(text)
+    message = describe_toml_error(text, "etc/lb.toml", raised.value)
+    assert message.startswith("etc/more/b.toml: not valid TOML")
+    assert "(at line 2," in message
 
 
 FILE_SETTINGS = [

@@ -1,0 +1,39 @@
+"""The warnings for routes that take requests from a route that protects them."""
+
+from __future__ import annotations
+
+import pytest
+
+from config.harness import SMALLEST, ConfigDir
+
+OFFICE = 'upstream = "app", plugins = { use = "ip_filter", allow = "10.0.0.0/8" }'
+OPEN = 'upstream = "app"'
+FORBID = "respond.status = 403"
+TAKES = "route.b takes requests from route.a without its ip_filter"
+OUTRANKS = 'does not apply below "/b/", because the prefix of route.b'
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warning"),
+    [
+        (f'host = "a.com", {OFFICE}', f'host = "a.com", path = "/b/", {OPEN}', TAKES),
+        (f'host = "a.com", {OFFICE}', f'host = ["b.com", "a.com"], method = "PUT", {OPEN}', TAKES),
+        (f'path = "/a/", {OFFICE}', f'path = "/a/b/", {OPEN}', TAKES),
+        (f'method = "PUT", {OFFICE}', f'path = "~[.]txt$", {OPEN}', TAKES),
+        (f'path = "~/[.]git", {FORBID}', f'path = "/b/", {OPEN}', OUTRANKS),
+        (f'path = "~[.]php$", {OFFICE}', f'path = "/b/", {OPEN}', OUTRANKS),
+        (f'host = "a.com", {OFFICE}', f'host = "a.com", path = "=/healthz", {OPEN}', ""),
+        (f'host = "a.com", {OFFICE}', f'host = "a.com", path = "/b/", {OFFICE}', ""),
+        (f'host = "a.com", {OFFICE}', 'host = "a.com", path = "/b/", respond.status = 204', ""),
+        (f'host = "a.com", {OFFICE}', f'host = "b.com", path = "/b/", {OPEN}', ""),
+        (f'path = "/a/b/", {OFFICE}', f'path = "/a/", {OPEN}', ""),
+        (f'method = "PUT", {OFFICE}', f'path = "/b/", method = "GET", {OPEN}', ""),
+        (f'path = "/a/", {FORBID}', f'path = "/a/public/", {OPEN}', ""),
+        (f'path = "~^/a/.*[.]bak$", {FORBID}', f'path = "/b/", {OPEN}', ""),
+        (f'path = "~/[.]git", {FORBID}', f'path = "/", {OPEN}', ""),
+    ],
+)
+def test_lost_protection_causes_a_warning(workdir: ConfigDir, first: str, second: str, warning: str) -> None:
+    warnings = workdir.load(f"route.a = {{ {first} }}\nroute.b = {{ {second} }}\n{SMALLEST}").warnings
+
+    assert [warning in each for each in warnings] == [True] * bool(warning), warnings
