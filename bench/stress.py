@@ -57,6 +57,7 @@ ROWS = {
     "backend-down": Row("The backend refuses connections: µs per request", cost.measure_backend_down, 3.0),
     "add": Row("Reload that adds many upstreams: ms", cost.measure_added_upstreams, 12),
     "add-stall": Row("Longest pause of the worker in that reload: ms", cost.measure_added_upstreams, 50),
+    "change-one": Row("Reload after a change to one of many files: ms", cost.measure_changed_file, 3.3),
 }
 
 

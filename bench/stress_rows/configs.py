@@ -15,6 +15,7 @@ from pathlib import Path
 from edge_traffic.configs import Ports, accord_certificate, nginx_file
 
 BACKENDS_PER_UPSTREAM = 10
+UPSTREAMS_PER_FILE = 4
 _NGINX_LOG_FIELDS = (
     "time_iso8601 request_id remote_addr request_method host request_uri server_protocol status bytes_sent "
     "request_length request_time upstream_addr upstream_status upstream_response_time http_user_agent "
@@ -44,6 +45,8 @@ class Features:
     backends: int = 0  # These are spread over upstreams of `BACKENDS_PER_UPSTREAM`, with routes /g0, /g1...
     health_checks: bool = False
     upstreams: int = 0  # Each has one backend and one route.
+    included: bool = False  # Accord's `upstreams` are in included files of `UPSTREAMS_PER_FILE` each.
+    first_file_version: int = 0  # This changes the backends and routes of the first included file.
     https_upstreams: int = 0  # Their backends are verified with the system's CAs.
     nginx_backlog: int = 4096
 
@@ -155,8 +158,23 @@ def _accord_upstream(name: str, backends: list[str], settings: str = "") -> str:
     )
 
 
+def _write_included_upstreams(site: Site, features: Features) -> Path:
+    """Write those of Accord's included files that are new or differ. Return their directory."""
+    directory = Path(f"{site.stem}.d")
+    directory.mkdir(exist_ok=True)
+    for first in range(0, features.upstreams, UPSTREAMS_PER_FILE):
+        version, text = 0 if first else features.first_file_version, ""
+        for number in range(first, min(first + UPSTREAMS_PER_FILE, features.upstreams)):
+            text += _accord_upstream(f"u{number}", [f"{backend_ip(number + version)}:{site.backend_port}"])
+            text += f'timeout = "{60 + version}s"\n'
+        path = directory / f"{first}.toml"
+        if not path.exists() or path.read_text() != text:
+            path.write_text(text)
+    return directory
+
+
 def accord(site: Site, features: Features) -> str:
-    """Return Accord's config."""
+    """Return Accord's config. This also writes its included files."""
     health = 'health.path = "/health"' if features.health_checks else ""
     text = f"""
 [node]
@@ -192,7 +210,9 @@ tls = {accord_certificate(site.pem)}
         text += f"path = '~{_route_pattern(number)}'\n"
     for number in range(features.https_upstreams):
         text += _accord_upstream(f"s{number}", [f"https://{backend_ip(number)}:443"])
-    for number in range(features.upstreams):
+    if features.included:
+        text = f'include = "{_write_included_upstreams(site, features)}/*.toml"\n{text}'
+    for number in range(0 if features.included else features.upstreams):
         text += _accord_upstream(f"u{number}", [f"{backend_ip(number)}:{site.backend_port}"])
     addresses = [f"{backend_ip(number)}:{site.backend_port}" for number in range(features.backends)]
     for number, first in enumerate(range(0, len(addresses), BACKENDS_PER_UPSTREAM)):

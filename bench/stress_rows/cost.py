@@ -11,6 +11,7 @@ import ssl
 import subprocess
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from compare import fetch
@@ -32,6 +33,7 @@ from stress_rows.testbed import (
 Results = dict[str, Samples]  # The samples of each row.
 Workload = Callable[[Server], int]  # This returns the number of operations that it performed.
 
+_START_S = 5.0  # Time for the work that follows the start with a large config.
 _REGEX_ROUTES = 1000
 _HTTPS_UPSTREAMS = 20
 _DISTINCT_PATHS = 200
@@ -188,6 +190,11 @@ def _reload_accord(command: str, server: Server) -> float:
     return longest
 
 
+def _reload_nginx(server: Server) -> None:
+    os.kill(server.pid, signal.SIGHUP)
+    wait_until_idle(server)
+
+
 def measure_added_upstreams(testbed: StressTestbed) -> Results:
     """Reload a config to which many upstreams and their routes have been added."""
     results: Results = {"add": {}, "add-stall": {}}
@@ -198,10 +205,34 @@ def measure_added_upstreams(testbed: StressTestbed) -> Results:
             server.config.write_text(testbed.config_text(server.name, server.ports, larger))
             before = server.cpu_seconds()
             if server.name == "nginx":
-                os.kill(server.pid, signal.SIGHUP)
-                wait_until_idle(server)
+                _reload_nginx(server)
             else:
                 stall = _reload_accord(testbed.base.builds[server.name], server)
                 results["add-stall"][server.name] = [stall * 1000]
             results["add"][server.name] = [(server.cpu_seconds() - before) * 1000]
     return results
+
+
+def measure_changed_file(testbed: StressTestbed) -> Results:
+    """Reload a config with many upstreams in included files, after one of those files has changed."""
+    samples: dict[str, list[float]] = {}
+    features = Features(upstreams=testbed.options.size, included=True)
+    with testbed.proxies(["nginx"], features) as servers:
+        time.sleep(_START_S)  # An instance with this many files never becomes idle enough to wait for that.
+        for version in range(1, 1 + testbed.options.rounds):
+            for server in servers:
+                changed = replace(features, first_file_version=version)
+                server.config.write_text(testbed.config_text(server.name, server.ports, changed))
+                before = server.cpu_seconds()
+                if server.name == "nginx":
+                    _reload_nginx(server)
+                else:
+                    command = [
+                        *shlex.split(testbed.base.builds[server.name]),
+                        "reload",
+                        "-c",
+                        str(server.config),
+                    ]
+                    subprocess.run(command, check=True, capture_output=True)
+                samples.setdefault(server.name, []).append((server.cpu_seconds() - before) * 1000)
+    return {"change-one": samples}

@@ -63,6 +63,7 @@ class LoadCache:
 
     files: ParsedFiles = field(default_factory=dict)
     tables: TableCache = field(default_factory=TableCache)
+    sites: TableCache = field(default_factory=partial(TableCache, ["site"]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +135,8 @@ def read_and_validate(
     rollout = _apply_rollout(files, stored)
     # The plugins of a rollout run only once its policy has been checked, which needs a valid config.
     find_more = list if rollout or not run_plugins else partial(_find_plugin_errors, files, directory)
-    config = validate_config(files, directory, find_more, cache.tables if cache else None)
+    tables, sites = (cache.tables, cache.sites) if cache else (None, None)
+    config = validate_config(files, directory, find_more, tables, sites)
     config = _with_data_dir(config, data_dir)
     return ValidatedFiles(files, config, directory, rollout, replaced, collect_warnings(config))
 

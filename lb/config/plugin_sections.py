@@ -32,6 +32,9 @@ class GeneratedKey(str):
 
     __slots__ = ()
 
+    def __repr__(self) -> str:
+        return f"<{self}>"  # `fingerprint` must tell it from a key that was written.
+
 
 class SectionWithInternalFields(Section):
     """A section with internal fields, whose aliases begin with `INTERNAL_PREFIX`."""

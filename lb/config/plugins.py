@@ -17,7 +17,7 @@ import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import Any, Final
@@ -33,8 +33,10 @@ from lb.config.plugin_sections import PluginEntry, Plugins, iter_plugin_entries
 from lb.config.plugin_settings import build_settings_section
 from lb.config.schema import Config
 from lb.config.section import Section
+from lb.config.table_cache import fingerprint
 from lb.config.toml_positions import Path as KeyPath
 from lb.config.value_types import NAME, NAME_MAX, did_you_mean, quote_value
+from lb.plugin import Plugin
 from lb.plugin.loader import SOURCE_BYTES_MAX, PluginError, load_plugin_class, source_digest
 from lb.support.safe_open import (
     PluginFileRules,
@@ -45,6 +47,7 @@ from lb.support.safe_open import (
 )
 
 FILES_MAX: Final = 1000  # Maximum files in all plugin directories together.
+BUNDLED_FILES_MAX: Final = 64  # Parsed files of bundled plugins that are kept for the next reload.
 ENTRY_POINT_GROUP: Final = "accord_lb.plugins"  # the entry point group
 _PACKAGE = Path(__file__).parent.parent
 _BUNDLED_DIRS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")
@@ -143,6 +146,12 @@ def discover_plugins(
     return known
 
 
+def preload_bundled_plugins(config: Config) -> None:
+    """Parse the bundled plugins for later calls, if `config` has plugin entries. This runs none of them."""
+    if any(iter_plugin_entries(config.plugins, config.listener, config.route)):
+        discover_plugins([], [])
+
+
 def validate_plugins(
     config: Config, directory: str, substituted: Collection[KeyPath] | None = None
 ) -> PluginValidationResult:
@@ -214,14 +223,24 @@ def _validate_entries(
     result = PluginValidationResult(
         config, list(known.findings), list(known.problems), known.paths_read, warnings=known.warnings
     )
-    inherited: dict[str, KeyPath] = {}
+    inherited: dict[object, KeyPath] = {}
+    classes: dict[str, type[Plugin[Any]]] = {}
+    passed: dict[bytes, PluginEntry] = {}  # Entries without errors or warnings, by their settings.
     for key_path, use in uses:
+        settings = fingerprint((use.use, use.settings))
         # All routes of a site have a copy of its entries, which need to be checked only once.
-        first = inherited.setdefault(repr(use), key_path) if use.owner else key_path
+        first = (
+            inherited.setdefault((use.owner, use.id, use.on_error, settings), key_path)
+            if use.owner
+            else key_path
+        )
         if first in result.entries:
             result.entries[key_path] = result.entries[first]
             continue
-        code = known.get_load_spec("plugin", use.use)
+        if same := passed.get(settings):
+            result.entries[key_path] = use.model_copy(update={"values": same.values, "secrets": same.secrets})
+            continue
+        code = result.code.get(use.use) or known.get_load_spec("plugin", use.use)
         if code is None:
             if not known.may_be_in_broken_file(use.use):
                 result.findings.append(
@@ -230,7 +249,7 @@ def _validate_entries(
             continue
         result.code[use.use] = code
         try:
-            cls = load_plugin_class(code, use.use)
+            cls = classes[use.use] = classes.get(use.use) or load_plugin_class(code, use.use)
             check = EntryCheck(cls, code["file"], key_path, use, directory)
             checked = check.run(rollout)
         except PluginError as error:
@@ -244,6 +263,8 @@ def _validate_entries(
             result.findings += checked
         else:
             result.entries[key_path] = checked
+            if not check.warnings and rollout is None:  # A rollout's limits depend on the key path.
+                passed[settings] = checked
             result.private_files += (name for _, name in check.file_settings(checked.values, "file"))
             result.public_files += (name for _, name in check.file_settings(checked.values, "served_file"))
     return result
@@ -338,12 +359,22 @@ def read_plugin_file(
     try:
         validate = None if bundled else partial(_check_ownership, file, "file")
         source = read_regular_file(file, SOURCE_BYTES_MAX, validate, protected=protected)
-        if len(source) > SOURCE_BYTES_MAX:
-            raise PluginError(f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file)
-        source.decode()
-        tree = ast.parse(source, file)
     except OSError as error:
         raise PluginError(f"the plugin file cannot be read: {error.strerror}", file=file) from None
+    if len(source) > SOURCE_BYTES_MAX:
+        raise PluginError(f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file)
+    return (_parse_bundled_file if bundled else _parse_plugin_file)(file, source)
+
+
+@lru_cache(maxsize=BUNDLED_FILES_MAX)
+def _parse_bundled_file(file: str, source: bytes) -> PluginFile:
+    return _parse_plugin_file(file, source)
+
+
+def _parse_plugin_file(file: str, source: bytes) -> PluginFile:
+    try:
+        source.decode()
+        tree = ast.parse(source, file)
     except UnicodeDecodeError:
         raise PluginError("the plugin file contains invalid UTF-8", "save it as UTF-8", file) from None
     except (SyntaxError, ValueError) as error:

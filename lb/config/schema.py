@@ -285,8 +285,11 @@ class Config(Section):
 
     def relays_tcp(self, route: Route) -> bool:
         """Whether a route handles whole connections instead of HTTP requests."""
-        listeners = (self.listener.get(name) for name in route.listener)
-        return route.passthrough or any(each is not None and each.protocol == TCP for each in listeners)
+        for name in route.listener:
+            listener = self.listener.get(name)
+            if listener is not None and listener.protocol == TCP:
+                return True
+        return route.passthrough
 
     def implicit_upstream(self) -> str | None:
         """Return the upstream of listeners that name none: the only one, in a config without routes."""

@@ -174,6 +174,7 @@ class ConfigFiles:
         self._origins = Origins()
         self._environ = environ
         self._candidate = draft
+        self._real_directories: dict[str, str] = {}
         self._parsed = {} if parsed is None else parsed
         self._digest = sha256()
         self._bytes_left = BYTES_MAX
@@ -282,7 +283,7 @@ class ConfigFiles:
 
     def _add_file(self, name: str, ancestors: tuple[str, ...], on_error: ProblemFactory) -> None:
         """Read one file and its includes. `on_error` creates the error if it cannot be read."""
-        real = os.path.realpath(name)
+        real = self._real_path(name)
         reason = ""
         if real in ancestors:
             loop = " -> ".join([*(self._names_by_realpath[each] for each in ancestors), name])
@@ -309,6 +310,15 @@ class ConfigFiles:
         self._merge_source(source)
         for path, pattern in self._include_patterns(source, include):
             self._add_includes(source, path, pattern, (*ancestors, real))
+
+    def _real_path(self, name: str) -> str:
+        """Like `os.path.realpath`, but resolve a directory of many files only once."""
+        directory, base = os.path.split(name)
+        if base in ("", ".", "..") or os.path.islink(name):
+            return os.path.realpath(name)
+        if directory not in self._real_directories:
+            self._real_directories[directory] = os.path.join(os.path.realpath(directory), "")
+        return self._real_directories[directory] + base
 
     def _parse_unless_known(self, source: SourceFile) -> bytes | None:
         """Fill in `source.tree` and return it as a pickle, or record an error and return None."""

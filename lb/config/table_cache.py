@@ -8,7 +8,7 @@ An unchanged table remains the same object. Later steps rely on that to skip it 
 from __future__ import annotations
 
 import marshal
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ def fingerprint(value: Any) -> bytes:
     """Serialise plain values for comparison. Unlike `==`, this tells `1` from `true`, and sees key order."""
     try:
         return marshal.dumps(value, _MARSHAL_VERSION)
-    except ValueError:  # The value contains a date or a time.
+    except ValueError:  # The value contains a date, a time or a `GeneratedKey`.
         return ascii(value).encode()
 
 
@@ -37,9 +37,10 @@ class _KnownTables:
 
 
 class TableCache:
-    """The routes and upstreams of the last valid config. Calls may overlap in different threads."""
+    """The entries of `sections` in the last valid config. Calls may overlap in different threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, sections: Sequence[str] = LARGE_SECTIONS) -> None:
+        self._sections = sections
         self._known = _KnownTables()
 
     def __len__(self) -> int:
@@ -47,14 +48,14 @@ class TableCache:
 
     def validate(self, tree: Any, context: Mapping[str, str] | None = None) -> Config:
         """Return the same result as `Config.model_validate`, or raise the same ValidationError."""
-        if not all(isinstance(tree.get(kind, {}), dict) for kind in LARGE_SECTIONS):
+        if not all(isinstance(tree.get(kind, {}), dict) for kind in self._sections):
             return Config.model_validate(tree, context=context)
         shared = fingerprint((context, tree.get("upstream_defaults")))
         known = self._known
         if known.shared_input != shared:
             known = _KnownTables()
         inputs, changed = {}, {}
-        for kind in filter(tree.__contains__, LARGE_SECTIONS):
+        for kind in filter(tree.__contains__, self._sections):
             inputs[kind] = {name: fingerprint(table) for name, table in tree[kind].items()}
             before = known.inputs.get(kind, {})
             changed[kind] = {

@@ -6,7 +6,7 @@ Accord does not parse these connections as HTTP, so a setting that needs a reque
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from lb.config.addresses import parse_backend_address, parse_listen_address
@@ -35,12 +35,17 @@ def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
     for name, listener in config.listener.items():
         yield from _at(("listener", name), _check_listener(name, listener, config))
     for name, route in config.route.items():
-        yield from _at(("route", name), _check_route(route, config))
+        if config.relays_tcp(route):
+            yield from _at(("route", name), _check_route(route, config))
+        elif route.allow:
+            found = no_effect_finding("allow", "on an HTTP route", "use the ip_filter plugin instead")
+            yield from _at(("route", name), [found])
     tcp, http = config.upstreams_by_use()
     defaults = config.upstream_defaults or Upstream()
     for name, upstream in config.upstream.items():
-        found = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
-        yield from _at(("upstream", name), found)
+        if name in tcp or upstream.health is not None:
+            findings = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
+            yield from _at(("upstream", name), findings)
     yield from _check_hosts_taken_by_passthrough(config)
     yield from _check_loops(config)
 
@@ -67,7 +72,7 @@ def tcp_warnings(config: Config) -> Iterator[str]:
             )
 
 
-def _at(prefix: tuple[str, str], found: Iterator[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
+def _at(prefix: tuple[str, str], found: Iterable[IneffectiveSetting]) -> Iterator[IneffectiveSetting]:
     return (each._replace(path=(*prefix, *each.path)) for each in found)
 
 
@@ -100,10 +105,6 @@ def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[I
 
 
 def _check_route(route: Route, config: Config) -> Iterator[IneffectiveSetting]:
-    if not config.relays_tcp(route):
-        if route.allow:
-            yield no_effect_finding("allow", "on an HTTP route", "use the ip_filter plugin instead")
-        return
     kind = "a passthrough route" if route.passthrough else "a route of a TCP listener"
     reason = f"on {kind}, because its connections are not parsed as HTTP"
     defaults = Route(upstream="any")

@@ -43,16 +43,17 @@ def validate_config(
     directory: str,
     find_more: Callable[[], list[ConfigErrorAtKey]] = list,
     tables: TableCache | None = None,
+    sites: TableCache | None = None,
 ) -> Config:
     """
     Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
     Sites are expanded first, so `files.tree` is flat afterwards.
     Relative file names in the config are resolved against `directory`. If the config is invalid,
-    `find_more` adds the errors that the caller would otherwise find only in a later run. `tables` spares
-    validating the tables that an earlier call has validated.
+    `find_more` adds the errors that the caller would otherwise find only in a later run. `tables` and
+    `sites` spare validating what an earlier call has validated.
     """
-    expansion = _expand_sites(files, directory)
+    expansion = _expand_sites(files, directory, sites)
     findings = [*expansion.errors, *find_undefined_names(files.tree)]
     config: Config | None = None
     rest: Config | None = None
@@ -77,13 +78,14 @@ def validate_config(
     return config
 
 
-def _expand_sites(files: ConfigFiles, directory: str) -> Expansion:
+def _expand_sites(files: ConfigFiles, directory: str, cache: TableCache | None) -> Expansion:
     """Replace the sites in `files.tree` with flat tables. Raises ConfigErrors if a site is malformed."""
     if "site" not in files.tree:
         return Expansion(files.tree)
     context = {"folder": directory}
+    validate = Config.model_validate if cache is None else cache.validate
     try:
-        sites = Config.model_validate({"site": files.tree["site"]}, context=context).site
+        sites = validate({"site": files.tree["site"]}, context=context).site
     except ValidationError as error:
         details = error.errors(include_url=False, include_input=False)
     else:

@@ -22,7 +22,8 @@ from typing import Any
 
 from lb.admin import api_types as api
 from lb.cluster.registry_store import NoQuorum, RefusedError, RegistryStore, UnknownOutcome, WriteNotStored
-from lb.config.schema import Config
+from lb.config.schema import Config, Upstream
+from lb.config.section import cached_per_section
 from lb.errors import StartError, error_reason
 from lb.model import State
 from lb.registry import (
@@ -74,6 +75,7 @@ class LastAppliedStore:
     ) -> None:
         self._path = path
         self._upstreams = dict(upstreams)
+        self._encoded = {name: to_dict(each) for name, each in upstreams.items()}  # Encoding all is slow.
         self._disk = disk
         self._writing = threading.Lock()  # A cancelled caller's thread may still be writing.
         self.warning = warning
@@ -103,7 +105,9 @@ class LastAppliedStore:
 
     def last_applied(self, upstream: str, registry: Registry, member: str) -> FileBackends | None:
         """Return the backends that this member's file last applied to an upstream, or None."""
-        record = self._upstreams.get(upstream, AppliedRecord())
+        record = self._upstreams.get(upstream)
+        if record is None:
+            return None
         entry = registry.upstreams.get(upstream)
         if record.attempted is not None and entry is not None and entry.last_applied is not None:
             moved = entry.last_applied.changed
@@ -134,11 +138,12 @@ class LastAppliedStore:
             del upstreams[next(iter(upstreams))]
         if upstreams == self._upstreams:
             return
-        self._disk.replace(
-            self._path,
-            encode_checksummed(DATA_FORMAT, {name: to_dict(each) for name, each in upstreams.items()}),
-        )
-        self._upstreams = upstreams
+        encoded = {
+            name: to_dict(each) if name in updates else self._encoded[name]
+            for name, each in upstreams.items()
+        }
+        self._disk.replace(self._path, encode_checksummed(DATA_FORMAT, encoded))
+        self._upstreams, self._encoded = upstreams, encoded
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,18 +154,17 @@ class FileUpstreams(DeclaredBackends):
     def from_config(cls, config: Config) -> FileUpstreams:
         """Extract them from a validated config."""
         return cls(
-            upstreams={
-                name: None
-                if upstream.backends is None
-                else tuple(
-                    FileBackend(backend.address, backend.name, backend.weight, backend.backup)
-                    for backend in upstream.backends
-                )
-                for name, upstream in config.upstream.items()
-            },
+            upstreams={name: _file_backends(upstream) for name, upstream in config.upstream.items()},
             serial=config.serial or 0,
             active_min={name: upstream.active_min for name, upstream in config.upstream.items()},
         )
+
+
+@cached_per_section
+def _file_backends(upstream: Upstream) -> FileBackends | None:
+    if upstream.backends is None:
+        return None
+    return tuple(FileBackend(each.address, each.name, each.weight, each.backup) for each in upstream.backends)
 
 
 def runtime_change_warnings(before: Container[str], file: FileUpstreams, registry: Registry) -> Iterator[str]:
@@ -351,4 +355,4 @@ async def _save_record(note: Callable[[], None], outcome: FileSyncResult) -> Non
 
 
 def _same_backends(backends: FileBackends, last: FileBackends | None) -> bool:
-    return last is not None and backends_by_key(backends) == backends_by_key(last)
+    return last is not None and (backends == last or backends_by_key(backends) == backends_by_key(last))

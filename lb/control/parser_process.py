@@ -42,6 +42,7 @@ from lb.config.load import (
     load,
     read_and_validate,
 )
+from lb.config.plugins import preload_bundled_plugins
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 from lb.config.section import Section, cached_per_section
@@ -198,7 +199,9 @@ def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFil
             validated = read_and_validate(
                 request.path, os.environ, _rollout_source(request), cache=cache, run_plugins=False
             )
-            config_to_dict(validated.config)  # What the fork caches would be lost with it.
+            # What the fork caches is lost with it, so fill these caches here.
+            config_to_dict(validated.config)
+            preload_bundled_plugins(validated.config)
     except Exception:
         return None
     return validated

@@ -17,7 +17,6 @@ import ssl
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from operator import is_not
 from typing import TypedDict
 from weakref import WeakValueDictionary
 
@@ -131,29 +130,40 @@ class ProbeTargetCollector:
     """
     Lists the endpoints to probe: those of every upstream with an active health check.
 
-    The result is cached per upstream, because a write typically changes one upstream of thousands.
+    The result is cached per upstream, because a write or a reload usually changes one of thousands.
     """
 
     def __init__(self, context: Context | None = None) -> None:
         self._context = context  # Returns the TLS context for an upstream's https:// backends.
-        self._cache_key: tuple[object, ...] = ()
-        self._cache: dict[str, tuple[UpstreamEntry | None, list[ProbeTarget]]] = {}
+        self._last: SnapshotInputs | None = None
+        self._targets: dict[str, list[ProbeTarget]] = {}
 
     def collect(self, sources: SnapshotInputs) -> list[ProbeTarget]:
         """Return all subjects. `sources.certificates` must change whenever TLS contexts do."""
-        config, registry = sources.config, sources.registry
-        cache_key = (config, sources.resolved, sources.certificates, sources.admins)
-        if len(self._cache_key) != len(cache_key) or any(map(is_not, self._cache_key, cache_key)):
-            self._cache_key, self._cache = cache_key, {}
-        found: list[ProbeTarget] = []
-        for name in config.upstream:
-            entry = registry.upstreams.get(name)
-            known = self._cache.get(name)
-            if known is None or known[0] is not entry:
-                some = list(_upstream_targets(name, sources, entry, self._context))
-                known = self._cache[name] = entry, some
-            found += known[1]
-        return found
+        known, targets = self._still_valid_targets(sources), {}
+        for name, upstream in sources.config.upstream.items():
+            if name in known:
+                targets[name] = known[name]
+            elif upstream.health is not None:
+                entry = sources.registry.upstreams.get(name)
+                targets[name] = list(_upstream_targets(name, sources, entry, self._context))
+        self._last, self._targets = sources, targets
+        return [target for each in targets.values() for target in each]
+
+    def _still_valid_targets(self, new: SnapshotInputs) -> dict[str, list[ProbeTarget]]:
+        old = self._last
+        if old is None or old.resolved is not new.resolved or old.admins is not new.admins:
+            return {}
+        if old.config.plugins.code != new.config.plugins.code:
+            return {}
+        same_tls = old.certificates is new.certificates
+        return {
+            name: targets
+            for name, targets in self._targets.items()
+            if old.config.upstream[name] is new.config.upstream.get(name)
+            and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
+            and (same_tls or all(each.tls is None for each in targets))
+        }
 
 
 def _upstream_targets(

@@ -292,7 +292,7 @@ class SnapshotBuilder:
             and last.forced == forced
             and last.discovered_tls == upstream.tls.discovered
             and last.admins is sources.admins
-            and _dns_results(last.names, sources) == last.resolutions
+            and (not last.names or _dns_results(last.names, sources) == last.resolutions)
         ):
             return last
         rows = backend_rows(name, upstream, entry)

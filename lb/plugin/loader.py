@@ -308,10 +308,17 @@ async def await_catching_system_exit(work: Awaitable[Any]) -> Any:
 
 # --- Configs ----------------------------------------------------------------------------------
 
+_FIELD_TYPES = "__lb_field_types__"
+
 
 def field_types(cls: type) -> dict[str, Any]:
     """Return the types of a dataclass's fields, including `Annotated` metadata."""
-    return typing.get_type_hints(cls, include_extras=True)
+    # Resolving them is slow. A cache outside the class would keep an unloaded plugin in memory.
+    hints: dict[str, Any] | None = vars(cls).get(_FIELD_TYPES)
+    if hints is None:
+        hints = typing.get_type_hints(cls, include_extras=True)
+        setattr(cls, _FIELD_TYPES, hints)
+    return hints
 
 
 def build_config(cls: type[Plugin[Any]], values: dict[str, Any]) -> Any:

@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+FIRST_READ_BYTES = 16 * 1024
 _NONBLOCK_FLAGS: Final = os.O_NONBLOCK | os.O_NOCTTY  # The path may be a FIFO or a terminal.
 OUTPUTS: Final = ("/proc/self/fd/1", "/proc/self/fd/2")  # Logs may be redirected to a file.
 OPEN_ATTEMPTS_MAX: Final = 3  # A deploy may replace a file between opening and checking it.
@@ -169,7 +170,11 @@ def read_regular_file(
             validate(os.fstat(file.fileno()))
         if public:
             check_world_readable(file.fileno())
-        return file.read(bytes_max + 1)
+        # A read allocates the requested size, which is slow for thousands of small files.
+        content = file.read(min(bytes_max + 1, FIRST_READ_BYTES))
+        return (
+            content + file.read(bytes_max + 1 - len(content)) if len(content) == FIRST_READ_BYTES else content
+        )
 
 
 def check_world_readable(fd: int) -> None:

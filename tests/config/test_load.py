@@ -16,6 +16,7 @@ from lb.config.load import ConfigErrors, find_config, load
 from lb.config.schema import Config
 from lb.config.sources import CandidateFile
 from lb.errors import UsageError
+from lb.support.safe_open import FIRST_READ_BYTES, read_regular_file
 
 
 def test_the_smallest_file(workdir: ConfigDir) -> None:
@@ -484,3 +485,11 @@ def test_long_string_is_scanned_quickly(workdir: ConfigDir) -> None:
 
     # Takes 20 seconds if each quote is scanned to the end of the text.
     assert process_time() - began < 5
+
+
+@pytest.mark.parametrize("size", [FIRST_READ_BYTES - 1, FIRST_READ_BYTES, FIRST_READ_BYTES + 1])
+@pytest.mark.parametrize("limit", [FIRST_READ_BYTES - 2, FIRST_READ_BYTES - 1, FIRST_READ_BYTES, 1 << 20])
+def test_file_is_read_up_to_one_byte_beyond_the_limit(tmp_path: Path, size: int, limit: int) -> None:
+    (tmp_path / "file").write_bytes(b"x" * size)
+
+    assert len(read_regular_file(tmp_path / "file", limit)) == min(size, limit + 1)

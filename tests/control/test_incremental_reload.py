@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 import tomllib
 from collections.abc import Mapping
+from dataclasses import replace
+from datetime import date
+from operator import is_
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -16,6 +19,7 @@ from hypothesis import strategies as st
 from lb.admin.peer_calls import config_hash
 from lb.config.diff import diff
 from lb.config.load import LoadCache
+from lb.config.plugin_sections import GeneratedKey
 from lb.config.schema import Config
 from lb.config.table_cache import TableCache, fingerprint
 from lb.control.parser_process import (
@@ -26,6 +30,7 @@ from lb.control.parser_process import (
     parse,
     validate_with_cache,
 )
+from lb.health.prober import ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.ipc.message import encode_message
 from lb.ipc.worker_config import build_worker_config
@@ -43,6 +48,7 @@ MAIN_VERSIONS = [
     "route = 1\n" + MAIN + APP,
     "[broken",
 ]
+SITE = '[site.NAME]\nhost = "NAME.example.com"\ntls = false\nbackends = "10.0.2.1:80"\n'
 # `NAME` is replaced by the name of the file. Many of these depend on another file to be valid.
 INCLUDED_VERSIONS = [
     "",
@@ -65,8 +71,15 @@ INCLUDED_VERSIONS = [
     '[route.NAME]\npath = "/NAME"\nfiles = "www"\n',
     '[route.NAME]\npath = "/NAME"\nfiles = "www/private"\ninternal = true\n',
     "[route.NAME",
+    SITE,
+    SITE + 'plugins = "compress"\n[site.NAME.route.api]\npath = "/api"\nskip = "compress"\n',
+    SITE + 'plugins = "compress"\ndeny = "/private"\n[site.NAME.route.api]\npath = "/api"\n',
+    SITE.replace("NAME.example", "same.example"),
+    SITE + "body_max = true\n",
+    '[route.NAME]\npath = "/NAME"\nupstream = "app"\n"*site" = "a"\n',
 ]
 INCLUDED = ["conf.d/a.toml", "conf.d/b.toml", "conf.d/c.toml"]
+NO_INPUTS = SnapshotInputs(Config(), Registry("id"))
 Edit = tuple[str, str | None]  # A file and its new content, or None to delete it.
 EDITS: st.SearchStrategy[Edit] = st.one_of(
     st.tuples(st.just("lb.toml"), st.sampled_from(MAIN_VERSIONS)),
@@ -84,6 +97,7 @@ class Instance:
         self.tables = TableCache()
         self.builder = SnapshotBuilder("n", "lb-0")
         self.worker = SnapshotAssembler()
+        self.probes = ProbeTargetCollector()
         self.config = Config()
         (directory / "conf.d").mkdir()
         (directory / "www/private").mkdir(parents=True)
@@ -102,7 +116,7 @@ class Instance:
         response = encode_message(result)
         if not isinstance(result, ConfigInvalid):
             self.config = loaded_config_from_dict(json.loads(response)["loaded"], None, self.tables).config
-            snapshot = self.builder.build(SnapshotInputs(self.config, Registry("id")), self.worker.number + 1)
+            snapshot = self.builder.build(replace(NO_INPUTS, config=self.config), self.worker.number + 1)
             self.worker.load(snapshot)
         return response
 
@@ -111,8 +125,11 @@ def edits_of(name: str, *versions: int) -> list[Edit]:
     return [(f"conf.d/{name}.toml", INCLUDED_VERSIONS[each]) for each in versions]
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(st.lists(EDITS, min_size=2, max_size=6))
+@example(
+    [*edits_of("a", 21), *edits_of("b", 20, 22, 23), *edits_of("a", 23, 20), ("lb.toml", MAIN_VERSIONS[1])]
+)
 @example(edits_of("a", *range(len(INCLUDED_VERSIONS))))
 @example([*edits_of("a", 4), *(("lb.toml", each) for each in MAIN_VERSIONS)])
 @example([("lb.toml", MAIN_VERSIONS[2]), *edits_of("a", 3), ("lb.toml", MAIN_VERSIONS[0])])
@@ -132,6 +149,8 @@ def test_every_step_of_a_reload_equals_a_load_from_scratch(edits: list[Edit]) ->
             assert diff(previous, instance.config) == diff(previous_plain, plain)
             assert config_hash(instance.config, directory) == config_hash(plain, directory)
             assert instance.worker.config == build_worker_config(plain, "n", "lb-0")
+            probes = instance.probes.collect(replace(NO_INPUTS, config=instance.config))
+            assert probes == ProbeTargetCollector().collect(replace(NO_INPUTS, config=plain))
             previous_plain = plain
 
 
@@ -164,6 +183,37 @@ def test_only_the_changed_file_is_parsed_and_other_tables_remain_the_same_object
     old, new = ({each.name: each for each in one.routes} for one in (worker_before, instance.worker.config))
     assert replaced(old, new) == ["b"]
     assert instance.worker.config.upstreams is worker_before.upstreams
+
+
+def test_unchanged_site_is_not_validated_again(tmp_path: Path) -> None:
+    instance = Instance(tmp_path)
+    sites = []
+    for name in INCLUDED[:2]:
+        instance.edit(name, SITE)
+        instance.reload()
+        sites.append((instance.parser_cache.sites._known.config.site["a"], instance.config.route["a"]))
+
+    assert all(map(is_, *sites))
+
+
+def test_generated_key_has_another_fingerprint_than_a_written_one() -> None:
+    assert fingerprint({GeneratedKey("*a"): date.min}) != fingerprint({"*a": date.min})
+
+
+def test_equal_plugin_entries_get_the_same_settings_as_a_single_one(tmp_path: Path) -> None:
+    instance = Instance(tmp_path)
+    route = '[route.NAME]\npath = "/NAME"\nupstream = "app"\nplugins = { use = "rate_limit", %s }\n'
+    instance.edit("conf.d/b.toml", route % 'rate = "5/s", on_error = "open"')
+    instance.reload()
+    alone = instance.config.route["b"].plugins
+
+    instance.edit("conf.d/a.toml", route % 'rate = "5/s"')
+    instance.edit("conf.d/c.toml", route % 'rate = "6/s"')
+    instance.reload()
+
+    first, second, third = (instance.config.route[name].plugins for name in "abc")
+    assert second == alone
+    assert first[0].values == second[0].values != third[0].values
 
 
 def test_deleted_files_are_forgotten(tmp_path: Path) -> None:

@@ -102,7 +102,9 @@ def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> 
     [
         "scrape",
         pytest.param("overload-tls,overload-h1,overload-h2,https-start,https-memory", marks=pytest.mark.long),
-        pytest.param("gzip,regex-1000,health,cache-pass,backend-down,add,add-stall", marks=pytest.mark.long),
+        pytest.param(
+            "gzip,regex-1000,health,cache-pass,backend-down,add,add-stall,change-one", marks=pytest.mark.long
+        ),
     ],
 )
 def test_stress_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> None:

@@ -489,8 +489,10 @@ def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
 
 def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
     settings = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
-    config = Config.model_validate({"upstream": {"one": settings, "two": settings}})
-    subjects, changed = ProbeTargetCollector(), ChangeStamp(Actor(), 1, 0.0)
+    secure = settings | {"backends": ["https://10.0.0.1:80"]}
+    config = Config.model_validate({"upstream": {"one": secure, "two": settings}})
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    subjects, changed = ProbeTargetCollector(lambda *_: context), ChangeStamp(Actor(), 1, 0.0)
     resolved: dict[str, tuple[str, ...]] = {}
     before = subjects.collect(sources(config, Registry("r", 1, {}), resolved))
     written = UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})
@@ -498,10 +500,11 @@ def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
     after = subjects.collect(sources(config, Registry("r", 2, {"two": written}), resolved))
     renewed = subjects.collect(sources(config, Registry("r", 2, {"two": written}), resolved, renewed=True))
 
-    assert [each.address for each in after] == ["10.0.0.1:80", "10.0.0.9:80"]
+    assert [each.address for each in after] == ["https://10.0.0.1:80", "10.0.0.9:80"]
     assert after[0] is before[0]
     assert renewed == after
     assert renewed[0] is not after[0]
+    assert renewed[1] is after[1], "a check without TLS does not depend on certificates"
 
 
 def test_two_names_of_one_address_are_checked_separately() -> None:

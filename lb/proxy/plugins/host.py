@@ -166,6 +166,7 @@ class PluginHost:
         self._plugins: dict[PluginUse, LoadedPlugin] = {}
         self._contexts: dict[LoadedPlugin, WorkerContext] = {}
         self._code: dict[str, PluginCode] = {}
+        self._classes: dict[str, type[Plugin[Any]]] = {}  # Those of `_code` that have been loaded.
         self._sources: Mapping[str, bytes] = {}
         self._global_uses: tuple[PluginUse, ...] = ()
         self._chains: dict[tuple[str, str, str], PluginChain | None] = {}
@@ -190,6 +191,7 @@ class PluginHost:
         self.node = config.node
         self.instances = config.instances
         self._code = {each.name: each for each in config.code}
+        self._classes = {}
         self._sources = sources
         self._global_uses = config.plugins
         wanted: dict[PluginUse, LoadedPlugin] = {}
@@ -372,7 +374,9 @@ class PluginHost:
         plugin: Plugin[Any] | None = None
         began = monotonic()
         try:
-            cls = load_plugin_class(self._plugin_code_dict(code), use.plugin)
+            cls = self._classes.get(use.plugin)
+            if cls is None:
+                cls = self._classes[use.plugin] = load_plugin_class(self._plugin_code_dict(code), use.plugin)
             plugin = cls(build_config(cls, json.loads(use.settings)), context)
             call_raising_plugin_error(plugin.start, f"plugin {use.plugin}", code.file)
         except (PluginError, *PLUGIN_FAILURES) as error:
