@@ -334,7 +334,7 @@ def test_entry_points_do_not_import_each_other() -> None:
 def test_only_the_order_process_imports_the_acme_and_dns_provider_libraries() -> None:
     heavy = {"acme", "josepy", "requests", "lb.control.acme.dns_challenge"}
 
-    assert heavy <= closure("lb.control.acme.order").keys()
+    assert heavy <= closure("lb.control.acme.order_server").keys()
     assert not heavy & closure("lb.control.controller").keys()
 
 

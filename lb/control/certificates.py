@@ -262,6 +262,10 @@ class CertificateStore:
         """Check all files once, and load those that have changed and are valid."""
         await self._poll(self._entries)
 
+    async def poll_pair(self, key: Key) -> None:
+        """Check the files of one certificate, and load them if they have changed and are valid."""
+        await self._poll([key])
+
     async def _poll(self, keys: Iterable[Key]) -> None:
         changed, known = False, [(key, self._entries[key]) for key in keys if key in self._entries]
         # Use one thread call: with 1,000 hostnames, a call for each would cost a seventh of a core.

@@ -183,6 +183,7 @@ class Controller:
             lambda: not self.not_ready_reason(),
             wall_time,
         )
+        self._closers.append(self._acme.orders.close)
         if saved is not None:
             self._certificates.restore(saved.parts)
             self._tickets.restore(saved.parts)

@@ -27,7 +27,7 @@ from lb.control.acme.renewal import (
     GetCertificate,
     OrderFailure,
     SharedCertificate,
-    most_urgent_hostname,
+    hostnames_by_urgency,
 )
 from lb.control.acme.schedule import needs_renewal
 from lb.control.certificates import CertificateStore
@@ -67,18 +67,17 @@ def test_renewal_starts_with_a_third_or_half_of_the_lifetime_left(
     assert needs_renewal(pair, NOW) is due
 
 
-def test_missing_certificates_come_first_then_the_earliest_expiry() -> None:
+def test_renewals_come_first_then_missing_certificates_then_early_renewals() -> None:
     pairs = {"new.example": lasts(90), "a.example": lasts(20), "b.example": lasts(10)}
-    assert most_urgent_hostname(pairs, {}, NOW) == "b.example"
-    assert most_urgent_hostname({**pairs, "none.example": None}, {}, NOW) == "none.example"
-    assert most_urgent_hostname({"new.example": lasts(90)}, {}, NOW) is None
+    ordered = hostnames_by_urgency({**pairs, "none.example": None}, {}, NOW)
+    assert ordered == ["b.example", "a.example", "none.example", "new.example"]
 
 
 def test_failed_name_is_ordered_after_the_others() -> None:
     pairs = {"a.example": None, "b.example": lasts(10)}
     failures = {"a.example": OrderFailure("", 1, NOW - 59, "", refused=True)}
-    assert most_urgent_hostname(pairs, failures, NOW) == "b.example"
-    assert most_urgent_hostname({"a.example": None}, failures, NOW) == "a.example", "others may have it"
+    assert hostnames_by_urgency(pairs, failures, NOW)[0] == "b.example"
+    assert hostnames_by_urgency({"a.example": None}, failures, NOW)[0] == "a.example", "others may have it"
 
 
 def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
@@ -87,9 +86,9 @@ def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
     failures = {name: OrderFailure("", 9, NOW - 2 * DAY, "", refused=True) for name in dead}
     failures["0.example"] = OrderFailure("", 1, NOW - 2 * DAY, "", refused=True)
 
-    assert most_urgent_hostname({**dead, "good.example": lasts(10)}, failures, NOW) == "good.example"
-    assert most_urgent_hostname({**dead, "new.example": None}, failures, NOW) == "new.example"
-    assert most_urgent_hostname(dead, failures, NOW) == "0.example", (
+    assert hostnames_by_urgency({**dead, "good.example": lasts(10)}, failures, NOW)[0] == "good.example"
+    assert hostnames_by_urgency({**dead, "new.example": None}, failures, NOW)[0] == "new.example"
+    assert hostnames_by_urgency(dead, failures, NOW)[0] == "0.example", (
         "the name with the fewest failures is first"
     )
 
@@ -127,6 +126,8 @@ async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) 
         await asyncio.wait_for(async_until(lambda: bool(certificates.failed)), WAIT_TIMEOUT_S)
     finally:
         running.cancel()
+        await asyncio.wait([running])
+        await one.orders.close()
     assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
     assert (await one.share_certificate_with_peer(GetCertificate("a.example"))).refusal is None
 

@@ -22,7 +22,8 @@ from josepy.b64 import b64decode
 
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
-from lb.control.acme.order import RESPONSE_BYTES_MAX, _raise_timeout, order_certificate
+from lb.control.acme.order import RESPONSE_BYTES_MAX, order_certificate
+from lb.control.acme.order_server import _raise_timeout
 
 NAME = "shop.example"
 Said = tuple[int, dict[str, str], bytes]

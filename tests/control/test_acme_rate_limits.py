@@ -11,13 +11,13 @@ from control.test_acme import DAY, NOW, USES_DNS, Member, lasts
 from control.test_acme_invalid_responses import NAME, FaultyCa, Said, answer, faulty_ca, order_request
 from control.test_acme_renewal_info import ModernCa, Standalone, ca
 from control.test_acme_retries import STEPS, problem, require_a_challenge
-from lb.control.acme import holds, renewal
+from lb.control.acme import holds
 from lb.control.acme import order_messages as msg
 from lb.control.acme.holds import ACCOUNT, UNKNOWN, Hold, Holds, name_subject
 from lb.control.acme.order import run_order
 from lb.control.acme.order_process import RateLimitedError, RecordHandler
 from lb.control.acme.rate_limits import limit_scope, retry_after_s
-from lb.control.acme.renewal import most_urgent_hostname
+from lb.control.acme.renewal import hostnames_by_urgency
 
 __all__ = ["ca", "faulty_ca"]
 
@@ -202,8 +202,8 @@ async def test_limit_does_not_lengthen_the_backoff() -> None:
 def test_held_names_come_last_and_take_turns() -> None:
     pairs = {"a.example": None, "b.example": None, "c.example": lasts(10)}
     held = {"a.example": 2.0, "b.example": 1.0}
-    assert most_urgent_hostname(pairs, {}, NOW, held=held) == "c.example"
-    assert most_urgent_hostname(pairs, {}, NOW, held=held | {"c.example": 3.0}) == "b.example"
+    assert hostnames_by_urgency(pairs, {}, NOW, held=held)[0] == "c.example"
+    assert hostnames_by_urgency(pairs, {}, NOW, held=held | {"c.example": 3.0})[0] == "b.example"
 
 
 async def test_challenge_record_is_held_for_its_ttl_even_after_a_crash(
@@ -217,11 +217,11 @@ async def test_challenge_record_is_held_for_its_ttl_even_after_a_crash(
         await after_crash.load(str(tmp_path), NOW)
         return msg.Issued("")
 
-    monkeypatch.setattr(renewal, "run_order_process", validate)
-    await member.manager._holds.load(str(tmp_path), NOW)
+    monkeypatch.setattr(member.manager.orders, "run", validate)
+    await member.manager.holds.load(str(tmp_path), NOW)
     await member.manager._run_order(msg.OrderRequest(NAME, "", directory))
 
-    for known in (member.manager._holds, after_crash):
+    for known in (member.manager.holds, after_crash):
         assert [known.cached_records(directory, NOW + later) for later in (300, 400)] == [["record."], []]
 
 

@@ -213,7 +213,7 @@ class Standalone:
             assert "PRIVATE" not in str(chains)
             return check_result(await asyncio.to_thread(run_order, request))
 
-        monkeypatch.setattr(renewal, "run_order_process", run_in_thread)
+        monkeypatch.setattr(self.manager.orders, "run", run_in_thread)
         monkeypatch.setattr(renewal, "POLL_S", 0.01)
         monkeypatch.setattr(renewal, "RECHECK_S", 0.0)
 

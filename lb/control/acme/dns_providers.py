@@ -148,7 +148,7 @@ def _run_command(settings: DnsSettings, action: Action, record: TxtRecord) -> No
         result = subprocess.run(
             [settings["command"], action, record.name.to_text(), record.value],
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,  # The controller reads this process's stdout.
+            stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             timeout=COMMAND_TIMEOUT_S,
             check=False,

@@ -1,23 +1,19 @@
 """
-A subprocess that orders one certificate from an ACME CA (RFC 8555), or fetches renewal information.
+Orders one certificate from an ACME CA (RFC 8555), or fetches renewal information.
 
-The `acme` library blocks on I/O and is needed only here, so it runs in a short-lived process whose
-memory is freed on exit. The request arrives on stdin, and each event and the result are written as a
-line to stdout (see `lb.control.acme.order_messages`).
-This process publishes DNS-01 challenges, but does not serve HTTP-01 challenges: every worker in the
+The `acme` library is large and blocks on I/O, so only the order process (`order_server`) imports this
+module. It publishes DNS-01 challenges, but does not serve HTTP-01 challenges: every worker in the
 cluster can (see `lb.control.acme.account`).
 """
 
 from __future__ import annotations
 
-import json
-import signal
 import socket
 import ssl
-import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from datetime import datetime, timedelta
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -50,13 +46,13 @@ from lb.control.acme.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
 from lb.control.acme.rate_limits import limit_scope, retry_after_s
 from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S
 from lb.errors import error_reason
-from lb.ipc.message import Message, decode_message, encode_message
-from lb.support.linux import set_parent_death_signal
 
 ORDER_TIMEOUT_S: Final = 150
 RESPONSE_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
 REQUEST_TIMEOUT_S: Final = 15  # Inactivity timeout, after which the request is retried.
 POLL_MAX_S: Final = 3  # Between two polls of an order, whatever Retry-After says.
+FIRST_POLL_S: Final = 0.2  # An immediate poll would find the validation still pending.
+SESSION_MAX_S: Final = 600.0  # After this time, the directory and `acme.ca` are read again.
 RETRY_DELAYS_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
 # Once a certificate may have been issued, a new order would count against the CA's rate limits.
 FINALIZE_DELAYS_S: Final = (*RETRY_DELAYS_S, *[4.0] * 7)
@@ -116,6 +112,10 @@ class RetryingAcmeHttpClient(client.ClientNetwork):
     retried = False
     patience_s = LIMIT_WAIT_MAX_S
     last_wait_s: float | None = None
+
+    def reset(self) -> None:
+        """Restore the retry settings that an order changes."""
+        self.delays, self.patience_s = type(self).delays, type(self).patience_s
 
     def get(self, *args: Any, **kwargs: Any) -> Response:
         """Send a GET request."""
@@ -281,8 +281,57 @@ def _connect(request: msg.Request, signer: JWKEC | None = None) -> tuple[AcmeCli
     return AcmeClient(AcmeClient.get_directory(request.directory, net), net), net
 
 
+class CaSession:
+    """
+    A connection to the CA with a registered account, which consecutive orders share.
+
+    `registering` returns a context that is held during a registration. Some CAs fail if one new key is
+    registered several times concurrently.
+    """
+
+    def __init__(self, registering: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
+        self._registering = registering
+        self._settings: object = None
+        self._opened_at = 0.0
+        self._client: tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC] | None = None
+
+    def open(self, request: msg.OrderRequest) -> tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC]:
+        """Return a client that is ready for a new order, and the account key."""
+        settings = replace(request, name="", replaces=None, dns=None, dns_time_s=0.0, cached_records=())
+        if settings != self._settings or time.monotonic() - self._opened_at > SESSION_MAX_S:
+            self.close()
+        if self._client is None:
+            self._client = self._register(request)
+            self._settings, self._opened_at = settings, time.monotonic()
+        ca, net, _ = self._client
+        net.reset()
+        ca.replaces = ""
+        return self._client
+
+    def _register(self, request: msg.OrderRequest) -> tuple[AcmeClient, RetryingAcmeHttpClient, JWKEC]:
+        signer = JWKEC(key=load_pem_private_key(request.account_key.encode(), None))
+        try:
+            ca, net = _connect(request, signer)
+            profile, offered = request.profile, ca.directory.meta.profiles or {}
+            if profile and profile not in offered:
+                choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
+                raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
+            with self._registering():
+                _register_account(ca, signer, request)
+        except CaLimitError as error:
+            error.scope = ACCOUNT  # The CA has not seen the hostname yet.
+            raise
+        return ca, net, signer
+
+    def close(self) -> None:
+        """Close the connection, so that the next order fetches the directory and registers again."""
+        if self._client is not None:
+            self._client[1].session.close()
+        self._client = None
+
+
 def order_certificate(
-    request: msg.OrderRequest, report: Callable[[msg.Progress], None]
+    request: msg.OrderRequest, report: Callable[[msg.Progress], None], session: CaSession | None = None
 ) -> msg.Issued | msg.Deferred:
     """Place the order, unless the CA may have cached its challenge record. `report` receives events."""
     dns = None
@@ -290,23 +339,13 @@ def order_certificate(
         dns = DnsChallenge(request.dns, request.name, lambda text: report(msg.OrderWarning(text)), report)
         if dns.record_name in request.cached_records:
             return msg.Deferred(dns.record_name)
-    signer = JWKEC(key=load_pem_private_key(request.account_key.encode(), None))
-    try:
-        ca, net = _connect(request, signer)
-        profile, offered = request.profile, ca.directory.meta.profiles or {}
-        if profile and profile not in offered:
-            choices = f"choose one of {', '.join(sorted(offered))}" if offered else "remove acme.profile"
-            raise ValueError(f'the CA does not offer the profile "{profile}"; {choices}')
-        _register_account(ca, signer, request)
-    except CaLimitError as error:
-        error.scope = ACCOUNT  # The CA has not seen the hostname yet.
-        raise
+    ca, net, signer = (session or CaSession()).open(request)
     if request.replaces and hasattr(ca.directory, "renewalInfo"):
         ca.replaces = ari_identifier(request.replaces)
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
     )
-    placed = ca.new_order(make_csr(key, [request.name]), profile)
+    placed = ca.new_order(make_csr(key, [request.name]), request.profile)
     net.patience_s = ORDER_LIMIT_WAIT_MAX_S
     try:
         with ExitStack() as records:
@@ -316,6 +355,7 @@ def order_certificate(
                     records.enter_context(dns.published(value, shares_resolver=_is_private_ca(request)))
                 with _ignore_order_state_errors(net):
                     ca.answer_challenge(challenge, challenge.response(signer))
+                time.sleep(FIRST_POLL_S)
             until = datetime.now() + timedelta(seconds=ORDER_TIMEOUT_S)
             placed = ca.poll_authorizations(placed, until)
         net.delays = FINALIZE_DELAYS_S
@@ -470,49 +510,20 @@ def _challenge_errors(error: errors.ValidationError) -> list[messages.Error]:
 
 
 def run_order(
-    request: msg.Request, report: Callable[[msg.Progress], None] = lambda _: None
+    request: msg.Request,
+    report: Callable[[msg.Progress], None] = lambda _: None,
+    session: CaSession | None = None,
 ) -> msg.Success | msg.Failure:
     """Place an order or fetch renewal information. Return the result, or the reason for the failure."""
     try:
         if isinstance(request, msg.RenewalInfoRequest):
             return fetch_renewal_info(request)
-        return order_certificate(request, report)
+        return order_certificate(request, report, session)
     except CaLimitError as error:
         name = request.name if isinstance(request, msg.OrderRequest) else ""
         return msg.RateLimited(str(error), error.wait_s, error.scope or limit_scope(str(error), name))
     except (errors.Error, DnsChallengeError, DeserializationError, ValueError, OSError) as error:
-        if is_transient(error):
+        # If the CA has lost the account of a reused session, the next attempt registers it again.
+        if is_transient(error) or (isinstance(error, messages.Error) and error.code == "accountDoesNotExist"):
             return msg.OrderFailed("transient", format_error(error))
         return msg.OrderFailed("refused" if isinstance(error, errors.Error) else "error", format_error(error))
-
-
-def _raise_timeout(*_: object) -> None:
-    raise errors.TimeoutError
-
-
-def _exit_after_cleanup(*_: object) -> None:
-    signal.signal(signal.SIGTERM, lambda *_: None)  # A second signal must not interrupt the cleanup.
-    sys.exit("terminated")
-
-
-def _send(message: Message) -> None:
-    if isinstance(message, msg.CacheWait):
-        signal.alarm(signal.alarm(0) + int(message.wait_s) + 1)
-    print(encode_message(message).decode(), flush=True)  # noqa: T201  # The controller reads stdout.
-
-
-def main() -> int:
-    """Read one request from stdin, run the order, and print the outcome."""
-    signal.signal(signal.SIGALRM, _raise_timeout)
-    # If the controller stops or crashes, the certificate would be lost, so remove the challenge record.
-    signal.signal(signal.SIGTERM, _exit_after_cleanup)
-    set_parent_death_signal(signal.SIGTERM)
-    request: msg.Request = decode_message(json.load(sys.stdin), msg.Request)
-    dns_time_s = request.dns_time_s if isinstance(request, msg.OrderRequest) else 0
-    signal.alarm(ORDER_TIMEOUT_S + 10 + int(dns_time_s))  # Some CAs stall for hours.
-    _send(run_order(request, _send))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

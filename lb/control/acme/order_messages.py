@@ -1,8 +1,8 @@
 """
 The messages between the controller and the order process.
 
-The controller sends one `Request`. The process replies with any number of `Progress` events, and then
-one `Success` or `Failure`.
+Each connection carries one `Request` at a time. The process replies with any number of `Progress`
+events, and then one `Success` or `Failure`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,18 @@
-"""Runs `lb.control.acme.order` as a subprocess of the controller, and interprets its output."""
+"""Runs `lb.control.acme.order_server` as a subprocess of the controller, and interprets its output."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import logging
+import os
+import signal
+import socket
 import sys
-from asyncio.subprocess import PIPE
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from lb.control.acme import order_messages as msg
 from lb.errors import OperatorError, error_reason
@@ -19,6 +22,10 @@ log = logging.getLogger(__name__)
 
 ORDER_TIMEOUT_S: Final = 180.0
 CLEANUP_S: Final = 2.0  # How long a cancelled order may take to remove its DNS-01 record.
+IDLE_S: Final = 30.0
+ORDERS_MAX: Final = 4  # Concurrent orders for the config file's names, and as many for runtime names.
+REQUESTS_MAX: Final = 2 * (ORDERS_MAX + 1)  # Each kind of name also has a query for renewal information.
+STDERR_BYTES_MAX: Final = 4096
 LINE_BYTES_MAX: Final = 16 << 20  # Of the output. A result may quote a response of the CA.
 
 RecordHandler = Callable[[msg.RecordInUse], Awaitable[None]]
@@ -42,52 +49,150 @@ class RateLimitedError(CaRefusedError):
         self.scope = scope
 
 
-async def run_order_process(request: msg.Request, on_record: RecordHandler | None = None) -> msg.Success:
-    """
-    Run a request in a subprocess, and return its result; see `order.run_order` and `check_result`.
+class _Connection(NamedTuple):
+    """The connection to one fork of the order process."""
 
-    `on_record` is called when the CA is about to look up a challenge record.
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+
+class OrderProcess:
     """
-    timeout_s = ORDER_TIMEOUT_S + (request.dns_time_s if isinstance(request, msg.OrderRequest) else 0.0)
-    argv = sys.executable, "-m", "lb.control.acme.order"
-    try:
-        process = await asyncio.create_subprocess_exec(
-            *argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, limit=LINE_BYTES_MAX
-        )
-    except OSError as error:
-        raise OperatorError(f"cannot start the ACME client process: {error_reason(error)}") from None
-    assert process.stderr is not None
-    stderr = asyncio.get_running_loop().create_task(process.stderr.read())
-    try:
-        async with asyncio.timeout(timeout_s) as time_limit:
-            result = await _exchange(process, request, time_limit, on_record)
-            last_error = (await stderr).decode(errors="replace").strip().rpartition("\n")[2]
+    Runs requests concurrently in the order process, which exists only while there is work.
+
+    Its imports take a second of CPU time, and a new connection to the CA costs as much as an order, so
+    both are reused. The process exits `IDLE_S` after the last request, which frees its memory.
+    """
+
+    def __init__(self) -> None:
+        self._process: asyncio.subprocess.Process | None = None
+        self._control: socket.socket | None = None  # Passes new connections to the process.
+        self._stderr: asyncio.Task[str] | None = None
+        self._starting = asyncio.Lock()
+        self._slots = asyncio.Semaphore(REQUESTS_MAX)
+        self._idle: list[_Connection] = []
+        self._running = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+
+    async def run(self, request: msg.Request, on_record: RecordHandler | None = None) -> msg.Success:
+        """
+        Run a request, and return its result; see `order.run_order` and `check_result`.
+
+        `on_record` is called when the CA is about to look up a challenge record.
+        """
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._running += 1
+        try:
+            async with self._slots:
+                return check_result(await self._run_on_connection(request, on_record))
+        finally:
+            self._running -= 1
+            if not self._running:
+                self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S, self._disconnect)
+
+    async def close(self) -> None:
+        """Kill the process and its forks. Cancel the requests first, so that they can clean up."""
+        process = self._process
+        self._disconnect()
+        if process is not None and process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
-    except TimeoutError:
-        raise TransientError(f"the CA did not respond within {timeout_s:.0f} s") from None
-    finally:
-        stderr.cancel()
-        if process.returncode is None:
-            await _stop_process(process)
-    if result is None:
-        raise OperatorError(f"the ACME client process died: {last_error or process.returncode}")
-    return check_result(result)
+
+    async def _run_on_connection(
+        self, request: msg.Request, on_record: RecordHandler | None
+    ) -> msg.Success | msg.Failure:
+        timeout_s = ORDER_TIMEOUT_S + (request.dns_time_s if isinstance(request, msg.OrderRequest) else 0.0)
+        try:
+            connection = await self._connect()
+        except OSError as error:
+            raise OperatorError(f"cannot start the ACME client process: {error_reason(error)}") from None
+        result = None
+        try:
+            async with asyncio.timeout(timeout_s) as time_limit:
+                result = await _exchange(connection, request, time_limit, on_record)
+        except TimeoutError:
+            raise TransientError(f"the CA did not respond within {timeout_s:.0f} s") from None
+        finally:
+            if result is None:
+                await _abort(connection)
+        if result is None:
+            raise OperatorError(f"the ACME client process died: {await self._last_error()}")
+        self._idle.append(connection)
+        return result
+
+    async def _connect(self) -> _Connection:
+        """Return an idle connection, or a new one. The process is started if necessary."""
+        while self._idle:
+            connection = self._idle.pop()
+            if not connection.reader.at_eof():
+                return connection
+            connection.writer.close()
+        async with self._starting:
+            if self._control is None or self._process is None or self._process.returncode is not None:
+                await self._start()
+        assert self._control is not None
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                socket.send_fds(self._control, [b"\0"], [theirs.fileno()])
+            except OSError:
+                ours.close()
+                raise
+        return _Connection(*await asyncio.open_unix_connection(sock=ours, limit=LINE_BYTES_MAX))
+
+    async def _start(self) -> None:
+        self._disconnect()
+        self._control, theirs = socket.socketpair()
+        self._control.setblocking(False)
+        self._process = None
+        with theirs:
+            self._process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-m", "lb.control.acme.order_server"),
+                stdin=theirs.fileno(),
+                stdout=DEVNULL,
+                stderr=PIPE,
+                start_new_session=True,  # So that `close` can kill the forks too.
+            )
+        assert self._process.stderr is not None
+        self._stderr = asyncio.get_running_loop().create_task(_last_line(self._process.stderr))
+
+    def _disconnect(self) -> None:
+        """Close the idle connections and the control socket, which makes the process exit."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        while self._idle:
+            self._idle.pop().writer.close()
+        if self._control is not None:
+            self._control.close()
+        self._control = None
+
+    async def _last_error(self) -> str:
+        """Return why a connection has closed, as far as that is known."""
+        assert self._stderr is not None
+        done, _ = await asyncio.wait([self._stderr], timeout=CLEANUP_S)
+        return (done and done.pop().result()) or "it was killed, possibly for lack of memory"
+
+
+async def _last_line(stream: asyncio.StreamReader) -> str:
+    tail = b""
+    while data := await stream.read(STDERR_BYTES_MAX):
+        tail = (tail + data)[-STDERR_BYTES_MAX:]
+    return tail.decode(errors="replace").strip().rpartition("\n")[2]
 
 
 async def _exchange(
-    process: asyncio.subprocess.Process,
+    connection: _Connection,
     request: msg.Request,
     time_limit: asyncio.Timeout,
     on_record: RecordHandler | None,
 ) -> msg.Success | msg.Failure | None:
     """Send the request and handle the events. Return the result, or None if the process sent none."""
-    assert process.stdin is not None
-    assert process.stdout is not None
     with suppress(OSError, RuntimeError):  # If the process has died already, the caller reports why.
-        process.stdin.write(encode_message(request))
-    process.stdin.close()
+        connection.writer.write(encode_message(request) + b"\n")
     name = request.name if isinstance(request, msg.OrderRequest) else request.directory
-    while (line := await process.stdout.readline()).endswith(b"\n"):
+    while (line := await _read_line(connection)).endswith(b"\n"):
         message: _Output = decode_message(json.loads(line), _Output)
         match message:
             case msg.OrderWarning():
@@ -116,12 +221,18 @@ def check_result(result: msg.Success | msg.Failure) -> msg.Success:
     return result
 
 
-async def _stop_process(process: asyncio.subprocess.Process) -> None:
-    """Stop the order process, after giving it a moment to remove its DNS-01 record."""
+async def _read_line(connection: _Connection) -> bytes:
     try:
-        process.terminate()
-        await asyncio.wait_for(process.wait(), CLEANUP_S)
-    except (TimeoutError, ProcessLookupError):
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        return await connection.reader.readline()
+    except OSError:  # The process died before it had read the request.
+        return b""
+
+
+async def _abort(connection: _Connection) -> None:
+    """End a connection's request, and give its fork a moment to remove its DNS-01 record."""
+    try:
+        with suppress(OSError, RuntimeError, TimeoutError):
+            connection.writer.write_eof()
+            await asyncio.wait_for(connection.reader.read(), CLEANUP_S)
+    finally:
+        connection.writer.close()

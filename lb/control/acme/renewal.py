@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -47,10 +47,11 @@ from lb.control.acme.holds import (
 )
 from lb.control.acme.order_process import (
     ORDER_TIMEOUT_S,
+    ORDERS_MAX,
     CaRefusedError,
+    OrderProcess,
     RateLimitedError,
     TransientError,
-    run_order_process,
 )
 from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo, needs_renewal
 from lb.control.certificates import CertificateStore
@@ -72,6 +73,8 @@ HTTP_01: Final = "http-01"
 DNS_01: Final = "dns-01"
 POLL_S: Final = 1.0
 NAMES_PER_POLL: Final = 256  # With more hostnames, an idle instance checks them less often.
+DUE_LIST_MAX_S: Final = 5.0  # How long the list of due hostnames is used before it is built again.
+RETRIES_MAX: Final = ORDERS_MAX // 2  # Concurrent orders for hostnames whose last order has failed.
 RECHECK_S: Final = 5.0  # Interval between attempts that do not involve the CA.
 BACKOFF_RECHECK_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
 PEER_TIMEOUT_S: Final = 3.0
@@ -165,34 +168,32 @@ class GetCertificate(Call[SharedCertificate], method="certificate"):
     hostname: str
 
 
-def most_urgent_hostname(
+def hostnames_by_urgency(
     pairs: Mapping[str, CertKeyPair | None],
     failures: Mapping[str, OrderFailure],
     now: float,
-    early: Container[str] = (),
     held: Mapping[str, float] | None = None,
-) -> str | None:
+) -> list[str]:
     """
-    Return the hostname whose certificate to obtain next, or None if none is due.
+    Return the hostnames of `pairs` in the order in which to obtain their certificates.
 
-    Missing certificates come first, then those that expire soonest. Hostnames that have failed come
-    after all others, in order of failure count: an order can take minutes, and hundreds of
-    hostnames may point elsewhere by now. `now` is Unix time. The hostnames in `early` are due
-    regardless of their remaining lifetime. Those in `held` can only be copied from another member,
-    so they come last, and take turns: `held` has the time of each one's last turn.
+    Certificates that are about to expire come first, so that many new names cannot use up the CA's rate
+    limit before them. Missing certificates come next, then early renewals. Hostnames that have failed
+    come after all others, in order of failure count: an order can take minutes, and hundreds of
+    hostnames may point elsewhere by now. `now` is Unix time. Those in `held` can only be copied from
+    another member, so they come last, and take turns: `held` has the time of each one's last turn.
     """
 
-    def priority(name: str) -> tuple[int, float, float]:
+    def priority(name: str) -> tuple[int, float, int, float]:
         failure, pair = failures.get(name), pairs[name]
-        ends = pair.not_after if pair else 0.0
+        urgency = (1, 0.0) if pair is None else (0 if needs_renewal(pair, now) else 2, pair.not_after)
         if held and name in held:
-            return 2, held[name], ends
+            return 2, held[name], *urgency
         if failure is None:
-            return 0, 0, ends
-        return int(failure.in_backoff(now, pair)), failure.count + failure.transient, ends
+            return 0, 0, *urgency
+        return int(failure.in_backoff(now, pair)), failure.count + failure.transient, *urgency
 
-    due = (name for name, pair in pairs.items() if name in early or needs_renewal(pair, now))
-    return min(due, key=priority, default=None)
+    return sorted(pairs, key=priority)
 
 
 def is_newer_certificate(response: SharedCertificate, ours: CertKeyPair | None, now: float) -> bool:
@@ -222,6 +223,7 @@ class AcmeManager:
     Obtains and renews the ACME certificates of one instance.
 
     `ready` returns whether the workers can serve the CA's challenges. `wall` returns Unix time.
+    The orders for runtime host names share `orders` and `holds`.
     """
 
     def __init__(
@@ -241,7 +243,8 @@ class AcmeManager:
         self._files_config: Config | None = None
         self._files_cache: dict[str, tuple[str, str]] = {}
         self._failures: dict[str, OrderFailure] = {}
-        self._holds = Holds()
+        self.holds = Holds()
+        self.orders = OrderProcess()
         self._deferred: dict[str, str] = {}  # The challenge record that each hostname has had to wait for.
         self._last_check: dict[str, float] = {}  # When each hostname was last checked (loop clock).
         self._next_check: dict[str, float] = {}  # When to check each hostname again (loop clock).
@@ -299,48 +302,70 @@ class AcmeManager:
             not_before=pair.not_before if pair else 0.0,
             not_after=pair.not_after if pair else 0.0,
             encrypted_pem=account.encrypt(pair.pem, name) if pair else "",
-            holds=self._holds.for_peer(name),
+            holds=self.holds.for_peer(name),
         )
 
     async def run(self) -> None:
-        """Process due certificates one at a time, until cancelled."""
-        idle = False
-        while True:
-            await (self._pause_while_idle(POLL_S) if idle else sleep_aligned(POLL_S))
-            await self._load_holds()
-            now = self._clock()
-            self._next_check = {name: until for name, until in self._next_check.items() if until > now}
-            name = self._next_hostname()
-            idle = name is None
-            if name is not None and self._certificates.account is not None:
-                self._next_check[name] = now + self._next_check_delay(name)
-                self._last_check[name] = now
-                ca = self._config().acme.directory
-                try:
-                    await self._obtain_certificate(name, self._certificates.account)
-                except WRITE_ERRORS as error:
-                    self._record_failure(name, ca, error)
-                await self._holds.save()
+        """Process due certificates, up to `ORDERS_MAX` at a time, until cancelled."""
+        running: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await self.load_holds()
+                now = self._clock()
+                self._next_check = {name: until for name, until in self._next_check.items() if until > now}
+                due = self._due_hostnames()
+                # With thousands of names, the list is too expensive to build again for each order.
+                for name in due[:NAMES_PER_POLL]:
+                    while len(running) >= ORDERS_MAX:
+                        await asyncio.wait(running.values(), return_when=asyncio.FIRST_COMPLETED)
+                    if self._clock() - now > DUE_LIST_MAX_S:
+                        break
+                    if self._can_start(name, running):
+                        running[name] = tasks.create_task(self._process_hostname(name, running))
+                await (sleep_aligned(POLL_S) if due or running else self._pause_while_idle(POLL_S))
 
-    def _next_hostname(self) -> str | None:
-        """Return the most urgent hostname that has not been checked recently, or None if none is due."""
-        now = self._wall_clock()
+    def _can_start(self, name: str, running: Collection[str]) -> bool:
+        """Return whether a hostname can be processed at the same time as those that are `running`."""
+        if name in running or name not in self._cert_paths():
+            return False
+        if self._challenge_type(name) == DNS_01 and DNS_01 in map(self._challenge_type, running):
+            return False  # Any two hostnames may turn out to have the same challenge record.
+        # Hostnames that point elsewhere can take long to fail, so they must leave room for the others.
+        return name not in self._failures or sum(each in self._failures for each in running) < RETRIES_MAX
+
+    async def _process_hostname(self, name: str, running: dict[str, asyncio.Task[None]]) -> None:
+        ca, account = self._config().acme.directory, self._certificates.account
+        self._last_check[name] = self._clock()
+        self._next_check[name] = self._clock() + self._next_check_delay(name)
+        try:
+            if account is not None and self._is_due(name, self._usable_cert(name)):
+                await self._obtain_certificate(name, account)
+        except WRITE_ERRORS as error:
+            self._record_failure(name, ca, error)
+        finally:
+            del running[name]
+        await self.holds.save()
+
+    def _due_hostnames(self) -> list[str]:
+        """Return the due hostnames that have not been checked recently, the most urgent first."""
         pairs = {name: self._usable_cert(name) for name in self._cert_paths() if name not in self._next_check}
-        early = {name for name, pair in pairs.items() if pair and self._is_due_early(name, pair)}
-        due = {name: pair for name, pair in pairs.items() if name in early or needs_renewal(pair, now)}
+        due = {name: pair for name, pair in pairs.items() if self._is_due(name, pair)}
         failures = {name: known for name in due if (known := self._last_failure(name))}
         held = {name: self._last_check.get(name, 0.0) for name in due if self._hold_on(name)}
-        return most_urgent_hostname(due, failures, now, early, held)
+        return hostnames_by_urgency(due, failures, self._wall_clock(), held)
 
-    async def _load_holds(self) -> None:
+    def _is_due(self, name: str, pair: CertKeyPair | None) -> bool:
+        return pair is None or needs_renewal(pair, self._wall_clock()) or self._is_due_early(name, pair)
+
+    async def load_holds(self) -> None:
         """Read the holds of the previous process, once the config has an ACME hostname."""
         if files := next(iter(self._cert_paths().values()), None):
-            await self._holds.load(os.path.dirname(files[0]), self._wall_clock())
+            await self.holds.load(os.path.dirname(files[0]), self._wall_clock())
 
     def _hold_on(self, name: str) -> Hold | None:
         """Return the hold that prevents an order for the hostname, if any."""
         subjects = ACCOUNT, name_subject(name), record_subject(self._deferred.get(name, ""))
-        return self._holds.longest(self._config().acme.directory, subjects, self._wall_clock())
+        return self.holds.longest(self._config().acme.directory, subjects, self._wall_clock())
 
     async def poll_renewal_info(self) -> None:
         """Ask the CA when to renew each certificate (ARI, RFC 9773), until cancelled."""
@@ -359,9 +384,9 @@ class AcmeManager:
 
     async def _refresh_renewal_info(self) -> bool:
         """If any advice is missing or stale, fetch it with all that is nearly stale, and return True."""
-        await self._load_holds()
+        await self.load_holds()
         now = self._wall_clock()
-        if self._holds.longest(self._config().acme.directory, [RENEWAL_INFO], now):
+        if self.holds.longest(self._config().acme.directory, [RENEWAL_INFO], now):
             return False
         pairs = {
             name: pair
@@ -377,7 +402,7 @@ class AcmeManager:
         chains = {name: _chain_text(pairs[name]) for name in names[:ARI_BATCH_MAX]}
         acme = self._config().acme
         try:
-            outcome = await run_order_process(msg.RenewalInfoRequest(acme.directory, acme.ca, chains))
+            outcome = await self.orders.run(msg.RenewalInfoRequest(acme.directory, acme.ca, chains))
             assert isinstance(outcome, msg.RenewalAdvice)
             results, wait_s = outcome.by_name, outcome.wait_s
         except OperatorError as error:
@@ -385,8 +410,8 @@ class AcmeManager:
             wait_s = error.wait_s if isinstance(error, RateLimitedError) else None
         if wait_s:
             now = self._wall_clock()
-            self._holds.add([Hold(acme.directory, RENEWAL_INFO, now, wait_s)], now)
-            await self._holds.save()
+            self.holds.add([Hold(acme.directory, RENEWAL_INFO, now, wait_s)], now)
+            await self.holds.save()
         for name, result in results.items():
             window, interval_s = (
                 result.window,
@@ -522,7 +547,7 @@ class AcmeManager:
         """
         responses = (await self._cluster.call_all_members(GetCertificate(name), PEER_TIMEOUT_S)).received
         for response in responses.values():
-            self._holds.add(response.holds, self._wall_clock())
+            self.holds.add(response.holds, self._wall_clock())
         for member, response in responses.items():
             if is_newer_certificate(response, self._served_cert(name), self._wall_clock()):
                 pem = account.decrypt(response.encrypted_pem, name)
@@ -601,7 +626,7 @@ class AcmeManager:
             replaces=_chain_text(current) if current else None,
             dns=dns,
             dns_time_s=_dns_time_s(dns) if dns else 0.0,
-            cached_records=tuple(self._holds.cached_records(acme.directory, self._wall_clock())),
+            cached_records=tuple(self.holds.cached_records(acme.directory, self._wall_clock())),
         )
         try:
             await asyncio.to_thread(_reserve_disk_space, *files)
@@ -637,16 +662,16 @@ class AcmeManager:
             now, ca = self._wall_clock(), request.directory
             for each in used:
                 wait_s = min(each.ttl_s, CACHE_WAIT_MAX_S) + margin_s
-                self._holds.add([Hold(ca, record_subject(each.record), now, wait_s)], now)
+                self.holds.add([Hold(ca, record_subject(each.record), now, wait_s)], now)
 
         async def on_record(event: msg.RecordInUse) -> None:
             used.append(event)
             hold_records(VALIDATION_S)  # In case this process does not live to see the end.
-            await self._holds.save()
+            await self.holds.save()
 
         margin_s = VALIDATION_S  # After an error, the CA may not have looked the record up yet.
         try:
-            result = await run_order_process(request, on_record)
+            result = await self.orders.run(request, on_record)
             margin_s = CACHE_MARGIN_S
             return result
         finally:
@@ -674,7 +699,7 @@ class AcmeManager:
         pause_s = failure.backoff_s(self._usable_cert(name))
         if isinstance(error, RateLimitedError):
             wait_s = min(pause_s, UNTIMED_LIMIT_MAX_S) if error.wait_s is None else error.wait_s
-            self._holds.add_rate_limit(Hold(ca, name_subject(name), failure.at, wait_s, detail, error.scope))
+            self.holds.add_rate_limit(Hold(ca, name_subject(name), failure.at, wait_s, detail, error.scope))
             pause_s = max(pause_s, wait_s)
         log.error("%s; next attempt at %s", reason, format_utc_minute(failure.at + pause_s))
 
@@ -689,7 +714,7 @@ class AcmeManager:
             return False
         previous = self._served_cert(name)
         await asyncio.to_thread(_write_cert_and_key, *files, pem)
-        await self._certificates.poll_files()
+        await self._certificates.poll_pair(files)
         loaded = self._usable_cert(name)
         # A certificate that is not valid yet does not replace a valid one.
         if loaded == previous or needs_renewal(loaded, self._wall_clock()):
