@@ -21,7 +21,8 @@ from lb.admin.peer_calls import config_hash
 from lb.config.load import LoadedConfig
 from lb.control.parser_process import config_to_dict, loaded_config_from_dict, loaded_config_to_dict
 from lb.ipc import channel
-from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotFormatError, unpack
+from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotFormatError
+from lb.ipc.snapshot_files import read_snapshot
 from lb.support.json_bytes import dumps_to_keep
 
 log = logging.getLogger(__name__)
@@ -121,7 +122,7 @@ def read_saved_snapshot(fds: list[int]) -> ConfigSnapshot | None:
     if not fds:
         return None
     try:
-        return unpack(channel.read_memfd(fds[0]))
+        return read_snapshot(fds)
     except SnapshotFormatError as error:
         log.warning("cannot read the running config; loading the config file instead: %s", error)
         return None

@@ -21,6 +21,7 @@ from lb.config.schema import Config
 from lb.config.table_cache import TableCache
 from lb.control.parser_process import (
     PARSE_TIMEOUT_S,
+    START_TIMEOUT_S,
     STDERR_BYTES_MAX,
     ConfigInvalid,
     ConfigValid,
@@ -29,6 +30,7 @@ from lb.control.parser_process import (
     ParserCrashed,
     ParseRequest,
     ParseResult,
+    ParserTimedOut,
     loaded_config_from_dict,
     send_parse_request,
 )
@@ -69,7 +71,6 @@ class ParserClient:
         self._idle_timer: asyncio.TimerHandle | None = None
         self._unread = 0 if first is None else 1  # Responses that have not been read yet.
         if first is not None:
-            _lower_priority(first.pid)
             self._set_idle_timer(IDLE_S)  # A restarted controller does not need the first response.
 
     async def parse(self, proposed: str = "", *, at_start: bool = False) -> LoadedConfig:
@@ -82,9 +83,9 @@ class ParserClient:
         """
         async with self._lock:
             self._set_idle_timer(None)
-            complete = False
+            complete, timeout_s = False, START_TIMEOUT_S if at_start else PARSE_TIMEOUT_S
             try:
-                async with asyncio.timeout(PARSE_TIMEOUT_S):
+                async with asyncio.timeout(timeout_s):
                     loaded = await self._request_parse(proposed, at_start=at_start)
                 complete = True
             except ConfigErrors:
@@ -92,7 +93,7 @@ class ParserClient:
                 raise
             except TimeoutError:
                 raise OperatorError(
-                    f"parsing {self._path} timed out after {PARSE_TIMEOUT_S:.0f} s",
+                    f"parsing {self._path} timed out after {timeout_s:.0f} s",
                     "try again when this machine is less busy, or simplify the config",
                 ) from None
             finally:
@@ -114,6 +115,8 @@ class ParserClient:
         if process is None or process.poll() is not None:
             self.close()
             process = self._process = _spawn_parser()
+        if not at_start:  # Before that, there are no workers that need the CPU.
+            _lower_priority(process.pid)
         if self._reader is None:
             await self._connect_reader(process)
         try:
@@ -142,6 +145,8 @@ class ParserClient:
         match result:
             case ParserCrashed():
                 raise _parser_died_error(result.output)
+            case ParserTimedOut():
+                raise TimeoutError
             case ConfigInvalid():
                 raise ConfigErrors(result.problems, result.count)
             case ConfigValid():
@@ -203,7 +208,6 @@ def _spawn_parser() -> ParserProcess:
             f"cannot start the config parser process: {error.strerror or error}",
             "the running config is unchanged; free memory or file descriptors, and reload again",
         ) from None
-    _lower_priority(process.pid)
     return process
 
 

@@ -55,6 +55,8 @@ from lb.support.linux import close_fds_except, create_memfd
 from lb.support.typed_json import from_json
 
 PARSE_TIMEOUT_S = 120.0  # The largest config needs about 10 s of CPU time, at a low priority.
+START_TIMEOUT_S = 900.0  # At startup there is no running config to keep, so a slow parse must finish.
+FORK_LIFETIME_MAX_S = int(START_TIMEOUT_S) + 60  # Ends a fork whose controller has died.
 CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
 OUTPUT_BYTES_MAX = 128 * 1024 * 1024  # 4 MiB of plain addresses expand to about 80 MiB.
 STDERR_BYTES_MAX = 64 * 1024
@@ -117,7 +119,11 @@ class ParserCrashed(ParseResponse):
     output: str
 
 
-ParseResult = ConfigValid | ConfigInvalid | ParserCrashed
+class ParserTimedOut(ParseResponse):
+    """The fork reached `FORK_LIFETIME_MAX_S`, for example while the whole machine was paused."""
+
+
+ParseResult = ParserTimedOut | ConfigValid | ConfigInvalid | ParserCrashed
 
 
 class ForkedParser(ForkedProcess):
@@ -218,6 +224,8 @@ def parse_in_fork(request: ParseRequest, validated: ValidatedFiles | None) -> by
         if status == 0:
             response.seek(0)
             return response.read(OUTPUT_BYTES_MAX)
+        if os.waitstatus_to_exitcode(status) == -signal.SIGALRM:
+            return encode_message(ParserTimedOut(build_id_on_disk()))
         output.seek(max(0, output.seek(0, os.SEEK_END) - STDERR_BYTES_MAX))
         text = output.read(STDERR_BYTES_MAX).decode(errors="replace").strip()
     return encode_message(ParserCrashed(build_id_on_disk(), text or describe_exit(status)))
@@ -335,7 +343,7 @@ def _parse_and_exit(
     """Parse in the fork and exit. The response goes to fd `response`, other output to `output`."""
     status = 1
     try:
-        signal.alarm(int(PARSE_TIMEOUT_S) + 1)
+        signal.alarm(FORK_LIFETIME_MAX_S)
         gc.disable()  # The fork is short-lived, and collections took a sixth of its time.
         with suppress(OSError):  # A seccomp filter may deny this.
             _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -2,7 +2,7 @@
 Builds config snapshots, sends the changed parts to workers, and tracks which ones they apply.
 
 Changes in quick succession are combined into one config snapshot. A slow worker skips to the latest
-one, which limits the data queued for it. The latest config snapshot is also packed and sent to the
+one, which limits the data queued for it. The latest config snapshot is also sent to the
 supervisor, for workers and controllers that start later.
 """
 
@@ -23,7 +23,6 @@ from lb.ipc.config_snapshot import (
     SnapshotBuilder,
     SnapshotInputs,
     digest,
-    pack,
 )
 from lb.ipc.message import Message
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
@@ -54,6 +53,7 @@ class _WorkerState:
 
     send: SendFrame
     sent: dict[str, bytes]  # The parts that the worker holds once it has read everything sent.
+    sent_certificates: Mapping[str, bytes]  # Likewise for `ConfigSnapshot.certificates`.
     sent_number: int = 0
     acked_number: int = 0
     acked_revision: int = 0
@@ -66,7 +66,7 @@ class SnapshotPublisher:
 
     Args:
         sources: Returns the inputs of a config snapshot.
-        save: Receives the number and packed bytes of each new config snapshot.
+        save: Receives each new config snapshot.
         extra: Returns the `control/` parts, which only controllers read.
         last: The previous controller's last config snapshot, from which numbering continues.
         running: Returns the slots that have a worker process, whether or not it is attached.
@@ -76,7 +76,7 @@ class SnapshotPublisher:
         self,
         composer: SnapshotBuilder,
         sources: Callable[[], SnapshotInputs],
-        save: Callable[[int, bytes], None],
+        save: Callable[[ConfigSnapshot], None],
         extra: Callable[[], Mapping[str, bytes]] = dict,
         last: ConfigSnapshot | None = None,
         running: Callable[[], Iterable[int]] = tuple,
@@ -193,14 +193,14 @@ class SnapshotPublisher:
         if last is not None and _same_for_workers(snapshot, last):
             if any(snapshot.parts.get(name) != last.parts.get(name) for name in PERSISTENT_PARTS):
                 self._snapshot = replace(snapshot, number=self._number)
-                self._save(self._number, pack(self._snapshot))
+                self._save(self._snapshot)
             return self._snapshot or last
         self._number += 1
         self._snapshot = snapshot
         self._add_to_history(snapshot)
         for worker in self._workers.values():
             self._send_delta(worker, snapshot)
-        self._save(snapshot.number, pack(snapshot))
+        self._save(snapshot)
         done = loop.time()
         self._next_at = done + max(PAUSE_MIN_S, PAUSE_FACTOR * (done - start))
         return snapshot
@@ -229,18 +229,19 @@ class SnapshotPublisher:
         if number >= self._number:
             # The previous controller exited before the supervisor got its last config snapshot.
             self._number = number + 1
-            snapshot = ConfigSnapshot(self._number, snapshot.revision, snapshot.parts)
+            snapshot = replace(snapshot, number=self._number)
             self._snapshot = snapshot
-            self._save(snapshot.number, pack(snapshot))
+            self._save(snapshot)
             for worker in self._workers.values():
                 self._send_delta(worker, snapshot)
-        parts = snapshot.worker_parts()
+        parts = {**snapshot.worker_parts(), **snapshot.certificates}
         # Record an outdated part as empty. No real part is empty, so it is resent or dropped.
         sent = {
             name: parts[name] if name in parts and digest(parts[name]) == held_digest else b""
             for name, held_digest in (held or {}).items()
         }
-        worker = _WorkerState(send, sent)
+        certificates = {name: sent.pop(name) for name in list(sent) if name.startswith(TLS)}
+        worker = _WorkerState(send, sent, certificates)
         self._workers[slot] = worker
         self._send_delta(worker, snapshot)
 
@@ -272,7 +273,7 @@ class SnapshotPublisher:
 
     def _add_to_history(self, snapshot: ConfigSnapshot) -> None:
         # Omit the controller's parts, which differ every time, and keys, which must not outlive their use.
-        omitted = (CONTROL, TLS, TICKETS)
+        omitted = (CONTROL, TICKETS)
         parts = {name: body for name, body in snapshot.parts.items() if not name.startswith(omitted)}
         history = self._history
         history.append((wall_time(), ConfigSnapshot(snapshot.number, snapshot.revision, parts)))
@@ -292,14 +293,11 @@ class SnapshotPublisher:
         if worker.sent_number >= snapshot.number or len(worker.unacked) >= UNACKED_MAX:
             return
         parts = snapshot.worker_parts()
-        for name in worker.sent.keys() - parts.keys():
-            worker.send(RemovePart(name), b"")
-        for name, body in parts.items():
-            # Usually the same object, so the comparison is cheap.
-            if worker.sent.get(name) != body:
-                worker.send(PutPart(name), body)
+        _send_changed_parts(worker.send, worker.sent, parts)
+        if worker.sent_certificates is not snapshot.certificates:
+            _send_changed_parts(worker.send, worker.sent_certificates, snapshot.certificates)
         worker.send(CommitSnapshot(snapshot.number), b"")
-        worker.sent = parts
+        worker.sent, worker.sent_certificates = parts, snapshot.certificates
         worker.sent_number = snapshot.number
         worker.unacked.append((snapshot.number, snapshot.revision))
 
@@ -323,9 +321,22 @@ class SnapshotPublisher:
                 future.set_result(None)
 
 
+def _send_changed_parts(send: SendFrame, sent: Mapping[str, bytes], parts: Mapping[str, bytes]) -> None:
+    for name in sent.keys() - parts.keys():
+        send(RemovePart(name), b"")
+    for name, body in parts.items():
+        # Usually the same object, so the comparison is cheap.
+        if sent.get(name) != body:
+            send(PutPart(name), body)
+
+
 def _same_for_workers(snapshot: ConfigSnapshot, last: ConfigSnapshot) -> bool:
     """Return whether two config snapshots are equal for workers, ignoring `control/` parts."""
-    return snapshot.revision == last.revision and snapshot.worker_parts() == last.worker_parts()
+    return (
+        snapshot.revision == last.revision
+        and snapshot.worker_parts() == last.worker_parts()
+        and (snapshot.certificates is last.certificates or snapshot.certificates == last.certificates)
+    )
 
 
 async def poll_for_stable_change(poll: Callable[[], object], on_change: Callable[[], None]) -> None:

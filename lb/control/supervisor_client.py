@@ -15,6 +15,8 @@ from lb.errors import OperatorError, StartError
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.backend_endpoints import backend_rows
+from lb.ipc.config_snapshot import ConfigSnapshot
+from lb.ipc.snapshot_files import SnapshotFiles
 from lb.telemetry.daemon_log import LogSettings
 from lb.telemetry.metrics import MetricsSnapshot, OwnerKey
 
@@ -34,6 +36,7 @@ class SupervisorClient:
 
     def __init__(self, channel: SupervisorLink, get_state: Callable[[], tuple[Config, Registry]]) -> None:
         """`get_state` returns the state that determines metric labels. Threads also call it."""
+        self._snapshot_files = SnapshotFiles()
         self._channel = channel
         self._get_state = get_state
         self._request_ids = count(1)
@@ -132,11 +135,9 @@ class SupervisorClient:
         node, log = config.node, log_settings(config)
         self._channel.send(msg.Settings(node.worker_count(), node.shutdown_delay, node.drain_timeout, log))
 
-    def save_snapshot(self, snapshot_number: int, packed: bytes) -> None:
+    def save_snapshot(self, snapshot: ConfigSnapshot) -> None:
         """Send the latest config snapshot, for processes that start later."""
-        fd = channel.write_sealed_memfd(f"lb-snapshot-{snapshot_number}", packed)
-        self._channel.send_latest(msg.Snapshot(), [fd])
-        os.close(fd)
+        self._snapshot_files.send(snapshot, lambda fds: self._channel.send_latest(msg.Snapshot(), fds))
 
     def replace_worker(self, slot: int) -> None:
         self._channel.send(msg.ReplaceWorker(slot))
@@ -146,7 +147,8 @@ class SupervisorClient:
         self._channel.send(msg.StopRequest(drain))
 
     def close(self) -> None:
-        """Close the counter memory received from the supervisor."""
+        """Close the counter memory received from the supervisor, and the last config snapshot."""
+        self._snapshot_files.close()
         if self._reading is not None:
             self._reading.close()
         channel.close_fds(list(self.metrics.values()))

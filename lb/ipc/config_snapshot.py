@@ -86,6 +86,7 @@ UPSTREAM = "upstream/"
 CONTROL = "control/"
 TLS = "tls/"  # Certificate-key pairs and CA bundles, by digest.
 PLUGIN = "plugin/"  # Plugin source, by digest.
+STABLE_PARTS = (CONFIG, f"{CONTROL}config", f"{CONTROL}certificates")  # See `split_by_stability`.
 
 PART_BACKENDS_MAX = 500
 BATCH_ITEMS_MAX = 25  # Routes, upstreams or certificates that a worker decodes in one step.
@@ -105,14 +106,20 @@ class SnapshotFormatError(InternalError):
 
 @dataclass(frozen=True, slots=True)
 class ConfigSnapshot:
-    """One snapshot, made at registry `revision`. Unchanged parts are shared between snapshots."""
+    """
+    One snapshot, made at registry `revision`. Unchanged parts are shared between snapshots.
+
+    There may be thousands of `tls/` parts, so the builder puts them in `certificates`, which remains the
+    same object until one changes. In an unpacked snapshot, they are in `parts`.
+    """
 
     number: int
     revision: int
     parts: dict[str, bytes]
+    certificates: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     def worker_parts(self) -> dict[str, bytes]:
-        """Return the parts that are sent to workers."""
+        """Return the `parts` that are sent to workers, in addition to `certificates`."""
         return {name: body for name, body in self.parts.items() if not name.startswith(CONTROL)}
 
 
@@ -234,12 +241,11 @@ class SnapshotBuilder:
             parts[PURGES] = self._purges.body
         if sources.tickets is not None:
             parts[TICKETS] = dumps_to_keep(sources.tickets)
-        parts.update(sources.certificates.parts)
         parts.update(self._plugin_parts(sources.config))
         if extra:
             assert all(name.startswith(CONTROL) for name in extra)
             parts.update(extra)
-        return ConfigSnapshot(number, sources.registry.revision, parts)
+        return ConfigSnapshot(number, sources.registry.revision, parts, sources.certificates.parts)
 
     def _plugin_parts(self, config: schema.Config) -> dict[str, bytes]:
         last, parts = self._plugins
@@ -407,9 +413,30 @@ def endpoint_weight(weight: int, count: float, scale: int) -> int:
 
 def pack(snapshot: ConfigSnapshot) -> bytes:
     """Serialise a snapshot as a preface, a table of its parts, and the parts."""
-    lengths = [(name, len(body)) for name, body in snapshot.parts.items()]
+    parts = {**snapshot.parts, **snapshot.certificates}
+    lengths = [(name, len(body)) for name, body in parts.items()]
     table = orjson.dumps(_PartTable(number=snapshot.number, revision=snapshot.revision, parts=lengths))
-    return b"".join((PREFACE.pack(MAGIC, FORMAT, len(table)), table, *snapshot.parts.values()))
+    return b"".join((PREFACE.pack(MAGIC, FORMAT, len(table)), table, *parts.values()))
+
+
+def split_by_stability(snapshot: ConfigSnapshot) -> tuple[ConfigSnapshot, ConfigSnapshot]:
+    """
+    Return the changing and the stable half of a snapshot, which the supervisor stores in separate files.
+
+    The stable half can have tens of megabytes, and is not affected by backends and their health.
+    """
+    changing = dict(snapshot.parts)
+    stable = {name: changing.pop(name) for name in STABLE_PARTS if name in changing}
+    return (
+        ConfigSnapshot(snapshot.number, snapshot.revision, changing),
+        ConfigSnapshot(0, 0, stable, snapshot.certificates),
+    )
+
+
+def unpack_halves(files: Iterable[bytes]) -> ConfigSnapshot:
+    """Join the packed results of `split_by_stability`. Raise SnapshotFormatError if one cannot be read."""
+    changing, stable = map(unpack, files)
+    return replace(changing, parts=stable.parts | changing.parts)
 
 
 def unpack(data: bytes) -> ConfigSnapshot:
@@ -635,9 +662,10 @@ class SnapshotAssembler:
 
     def load(self, snapshot: ConfigSnapshot) -> SnapshotDelta:
         """Load and commit a whole snapshot, as at worker startup. Only changed parts are decoded."""
-        for name in self._parts.keys() - snapshot.parts.keys():
+        parts = {**snapshot.parts, **snapshot.certificates}
+        for name in self._parts.keys() - parts.keys():
             self.remove_part(name)
-        for name, body in snapshot.parts.items():
+        for name, body in parts.items():
             if self.digests.get(name) != digest(body):
                 self.put(name, body)
         return self.commit(snapshot.number)

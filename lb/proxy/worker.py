@@ -26,8 +26,9 @@ from lb.ipc import supervisor_messages as msg
 from lb.ipc import worker_messages as link
 from lb.ipc.channel import FrameStream
 from lb.ipc.child_runtime import SupervisorLink
-from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta, unpack
+from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta
 from lb.ipc.shared_table import SharedTableMemory
+from lb.ipc.snapshot_files import read_snapshot
 from lb.ipc.worker_reports import WorkerCacheState
 from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
@@ -169,7 +170,7 @@ class Worker:
         Apply a snapshot from the previous version, during an upgrade, until a controller is up.
         """
         fds, self._upgrade_snapshot = self._upgrade_snapshot, []
-        snapshot = unpack(channel.read_memfd(fds[0]))
+        snapshot = read_snapshot(fds)
         channel.close_fds(fds)
         if self._stream is None and snapshot.number > self._assembly.number:
             self._install_snapshot(self._assembly.load(snapshot))
@@ -199,7 +200,7 @@ class Worker:
 
     def _initialise(self, message: msg.InitWorker, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
-        metrics, snapshot, tables, cache, invalidations = fds
+        metrics, tables, cache, invalidations, *snapshot = fds
         self._apply_settings(message.settings)
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
@@ -221,7 +222,7 @@ class Worker:
         # garbage to collect before that. Request objects are freed by reference counting, so raise
         # the threshold too: the default of 700 objects is only 40 requests.
         with gc_paused():
-            self._install_snapshot(self._assembly.load(unpack(channel.read_memfd(snapshot))))
+            self._install_snapshot(self._assembly.load(read_snapshot(snapshot)))
             gc.freeze()
         gc.set_threshold(GC_AFTER_OBJECTS)
         malloc_trim()

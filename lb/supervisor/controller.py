@@ -238,7 +238,7 @@ class ControllerManager:
             stopping=instance.phase in (Phase.GRACE, Phase.DRAINING),
             disk_failed=self._disk_failed,
         )
-        child.channel.send(state, [] if instance.snapshot_fd is None else [instance.snapshot_fd])
+        child.channel.send(state, instance.snapshot_fds)
         self._send_metrics_fds()
         self.send_worker_states()
         for slot in instance.slots:
@@ -343,9 +343,9 @@ class ControllerManager:
 
     def _on_config_snapshot(self, fds: list[int]) -> None:
         instance = self._instance
-        if instance.snapshot_fd is not None:
-            os.close(instance.snapshot_fd)
-        instance.snapshot_fd = fds[0]
+        for fd in instance.snapshot_fds:
+            os.close(fd)
+        instance.snapshot_fds = fds
         self._supervisor.forward_to_new_supervisor(msg.Snapshot(), fds)
         if instance.phase is Phase.STARTING:
             instance.phase = Phase.SERVING

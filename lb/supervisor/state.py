@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
@@ -79,7 +80,7 @@ class InstanceState:
     sockets: ListenSockets = field(default_factory=ListenSockets)
     slots: list[WorkerSlot] = field(default_factory=list)
     controller: Child | None = None
-    snapshot_fd: int | None = None  # file descriptor of the latest worker config snapshot
+    snapshot_fds: Sequence[int] = ()  # file descriptors of the latest worker config snapshot
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
     cache: int = field(default_factory=lambda: create_growable_memfd("lb-cache"))  # The workers size it.
     invalidations: int = field(default_factory=lambda: create_invalidation_memory(os.getpid()))

@@ -131,7 +131,7 @@ class Takeover:
 
     def _on_initial_state(self, message: handover.Begin, fds: list[int]) -> None:
         os.close(self._instance.invalidations)  # The workers of both versions must share them.
-        self._instance.snapshot_fd, self._instance.invalidations = fds
+        self._instance.invalidations, self._instance.snapshot_fds = fds[0], fds[1:]
         self._instance.stay_alive = message.stay_alive
         self._upgrader.predecessor = self._channel
         self._instance.sockets.slots = message.settings.workers
@@ -162,9 +162,9 @@ class Takeover:
 
     def _on_config_snapshot(self, fds: list[int]) -> None:
         instance = self._instance
-        if instance.snapshot_fd is not None:
-            os.close(instance.snapshot_fd)
-        instance.snapshot_fd = fds[0]
+        for fd in instance.snapshot_fds:
+            os.close(fd)
+        instance.snapshot_fds = fds
         self._workers.send_config_snapshot()
 
     # Takeover steps

@@ -223,11 +223,11 @@ class Upgrader:
             )
             return
         instance = self._instance
-        assert instance.snapshot_fd is not None, "internal error: no config is loaded"
+        assert instance.snapshot_fds, "internal error: no config is loaded"
         child.stage = ChildStage.INITIALIZED
         settings = replace(instance.settings(), workers=self._worker_count)
         begin = handover.Begin(BUILD_ID, settings, instance.stay_alive)
-        child.channel.send(begin, [instance.snapshot_fd, instance.invalidations])
+        child.channel.send(begin, [instance.invalidations, *instance.snapshot_fds])
         sockets = instance.sockets
         for batch, fds in handover.socket_batches(sockets, sockets.bound, with_activated=True):
             child.channel.send(batch, fds)

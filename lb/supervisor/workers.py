@@ -90,7 +90,7 @@ class WorkerManager:
                 if not self._supervisor.kill_if_build_differs(child, message):
                     child.stage = ChildStage.CONNECTED
                     self._supervisor.report_workers()
-                    if self._instance.snapshot_fd is not None:
+                    if self._instance.snapshot_fds:
                         self._send_initial_state(slot, child)
             case msg.Heartbeat():
                 self._supervisor.on_heartbeat(child, message)
@@ -125,11 +125,11 @@ class WorkerManager:
 
     def _send_initial_state(self, slot: WorkerSlot, child: Child) -> None:
         instance = self._instance
-        assert instance.snapshot_fd is not None, "internal error: no config is loaded"
+        assert instance.snapshot_fds, "internal error: no config is loaded"
         child.stage = ChildStage.INITIALIZED
         child.channel.send(
             msg.InitWorker(os.getpid(), instance.settings(), stopping=instance.phase is Phase.GRACE),
-            [slot.metrics, instance.snapshot_fd, instance.tables, instance.cache, instance.invalidations],
+            [slot.metrics, instance.tables, instance.cache, instance.invalidations, *instance.snapshot_fds],
         )
         self._send_sockets(slot, slot.number, instance.sockets.listeners())
         self.connect_to_controller(slot)
@@ -153,11 +153,11 @@ class WorkerManager:
 
     def send_config_snapshot(self) -> None:
         """Send the latest config snapshot, during an upgrade when no controller does so."""
-        snapshot_fd = self._instance.snapshot_fd
-        assert snapshot_fd is not None, "internal error: no config is loaded"
+        snapshot_fds = self._instance.snapshot_fds
+        assert snapshot_fds, "internal error: no config is loaded"
         for worker in self._instance.workers():
             if worker.is_initialized:
-                worker.channel.send_latest(msg.Snapshot(), [snapshot_fd])
+                worker.channel.send_latest(msg.Snapshot(), snapshot_fds)
 
     def close_listeners(self, addresses: list[str], activated: list[str]) -> None:
         """Make the workers close removed listeners. The service manager keeps `activated` open."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -19,8 +20,9 @@ from lb.config.schema import Config
 from lb.config.schema import Health as Check
 from lb.control.certificates import CertificateStore
 from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
-from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack
-from lb.ipc.worker_config import LoadedCertificates, build_worker_config
+from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack
+from lb.ipc.snapshot_files import SnapshotFiles, read_snapshot
+from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, build_worker_config
 from lb.model import CertificateRef, ListenerTls
 from lb.registry import Registry
 
@@ -137,14 +139,33 @@ async def test_key_material_appears_only_in_tls_parts(files: Files) -> None:
 
     assert b"BEGIN PRIVATE" in pack(snapshot).replace(b"RSA ", b"").replace(b"EC ", b"")
     for name, body in snapshot.parts.items():
-        assert name.startswith("tls/") or b"BEGIN" not in body
+        assert b"BEGIN" not in body, name
     assert "BEGIN" not in repr(store.current)
     worker_config = SnapshotAssembler().load(snapshot).config
     assert worker_config is not None
     tls = worker_config.listeners[0].tls
     assert tls is not None
     assert tls.certificates[0].names == ("a.example", "*.b.example")
-    assert f"tls/{tls.certificates[0].digest}" in snapshot.parts
+    assert f"tls/{tls.certificates[0].digest}" in snapshot.certificates
+
+
+async def test_certificates_are_written_again_only_if_they_change(files: Files) -> None:
+    store, builder, writer = await store_of(files, []), SnapshotBuilder("n", "lb-0"), SnapshotFiles()
+    sent: list[tuple[int, ConfigSnapshot]] = []
+
+    def save(number: int) -> None:
+        sources = SnapshotInputs(files.config, Registry("id", number), certificates=store.current)
+        snapshot = builder.build(sources, number)
+        writer.send(snapshot, lambda fds: sent.append((os.fstat(fds[1]).st_ino, read_snapshot(fds))))
+        assert sent[-1][1] == ConfigSnapshot(number, number, {**snapshot.parts, **snapshot.certificates})
+
+    save(1)
+    save(2)
+    store.current = NO_CERTIFICATES
+    save(3)
+    writer.close()
+
+    assert sent[0][0] == sent[1][0] != sent[2][0]
 
 
 async def test_new_key_pair_is_loaded(files: Files) -> None:

@@ -204,6 +204,26 @@ def test_hanging_parser_times_out(workdir: ConfigDir, monkeypatch: pytest.Monkey
         parse_once()
 
 
+async def test_parse_at_startup_may_take_longer_than_a_reload(
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    workdir.write(SMALLEST)
+    monkeypatch.setattr(module, "PARSE_TIMEOUT_S", 0.0)
+    async with parsing() as parser:
+        assert (await parser.parse(at_start=True)).config.listener
+        assert os.getpriority(os.PRIO_PROCESS, pid_of(parser)) == os.getpriority(os.PRIO_PROCESS, 0)
+
+
+def test_expired_time_limit_of_the_fork_is_not_an_internal_error(workdir: ConfigDir) -> None:
+    code = "import signal\nsignal.raise_signal(signal.SIGALRM)\n"
+    (workdir.path / "plugins").mkdir()
+    workdir.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    workdir.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+
+    with pytest.raises(OperatorError, match="timed out after"):
+        parse_once()
+
+
 async def test_parser_runs_at_a_lower_priority(workdir: ConfigDir) -> None:
     workdir.write(SMALLEST)
     ours = os.getpriority(os.PRIO_PROCESS, 0)

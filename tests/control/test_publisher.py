@@ -17,7 +17,6 @@ from lb.ipc.config_snapshot import (
     SnapshotDelta,
     SnapshotInputs,
     digest,
-    unpack,
 )
 from lb.ipc.message import Message
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
@@ -78,7 +77,7 @@ class PublisherRig:
         self.publisher = SnapshotPublisher(
             SnapshotBuilder("n", "lb-00000000"),
             lambda: self.sources,
-            lambda number, packed: self.saved.append(unpack(packed)),
+            self.saved.append,
             lambda: self.extra,
             last,
             lambda: self.running,
