@@ -54,6 +54,7 @@ MANY_BOOLS: dict[str, str] = {
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
 AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
+    "lb/control/acme/order_server.py _run_request": "sent to the controller as a failed order",
     "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",
     "lb/control/parser_process.py validate_with_cache": "the fork repeats the work and reports the error",
     "lb/balance/plugin_balancer.py PluginBalancer.set_policy": "falls back to the default",
