@@ -26,13 +26,16 @@ PATHS_MAX: Final = 256
 _ABORTS: Final = frozenset({Failure.CLOSED, Failure.RESET, Failure.STREAM})
 
 
+def may_result_from_deadline(outcome: Failure | int) -> bool:
+    """Whether a server may end an attempt with `outcome` because the client's deadline has passed."""
+    return outcome in _ABORTS if isinstance(outcome, Failure) else outcome >= 500
+
+
 def failed_at_client_deadline(outcome: Failure | int, waited: float, timeout: float) -> bool:
     """Whether an attempt that ended with `outcome` after `waited` seconds ran into `timeout`."""
-    if waited < timeout * MARGIN:
+    if waited < timeout * MARGIN or not may_result_from_deadline(outcome):
         return False
-    if isinstance(outcome, Failure):
-        return outcome in _ABORTS and waited < timeout + LATE_S
-    return outcome >= 500
+    return not isinstance(outcome, Failure) or waited < timeout + LATE_S
 
 
 class ClientDeadlineHistory:

@@ -18,6 +18,9 @@ BURST_INTERVAL_S: Final = 10.0  # once per this interval, all in-flight requests
 REFUSALS_MAX: Final = 16  # limit on the attempts of a request that backends keep refusing
 REPLAY_BYTES_MAX: Final = 64 * 1024
 SAME_BACKEND_DELAY_S: Final = (0.025, 0.25)
+RETRY_STEP_S: Final = (
+    0.025  # Delayed requests are retried at multiples of this, so that they share a wake-up.
+)
 
 
 class Failure(Enum):
@@ -42,6 +45,7 @@ class Failure(Enum):
 _UNSENT: Final = frozenset(
     {Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS, Failure.LIMITED, Failure.UNPROCESSED}
 )
+_STALE_OUTCOME: Final = Failure.STALE.value
 _RETRIABLE: Final = frozenset({Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS})
 
 
@@ -97,7 +101,7 @@ def decide_retry(
     )
     if not allowed:
         return RetryDecision.NO
-    stale = sum(outcome == Failure.STALE.value for outcome in outcomes)
+    stale = outcomes.count(_STALE_OUTCOME)
     if failure is Failure.STALE and stale == 1:
         return RetryDecision.FREE
     if failure is Failure.UNPROCESSED and len(outcomes) < REFUSALS_MAX:

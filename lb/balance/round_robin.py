@@ -94,7 +94,7 @@ class RoundRobin(Balancer[C]):
 
     def _pick_untried(self, tried: Container[C], key: bytes, now: float) -> C | None:
         """Skip the turns of tried candidates, which preserves the others' relative shares."""
-        for _ in range(SKIPS_MAX):
+        for _ in range(SKIPS_MAX if len(self._candidates) > 1 else 0):
             candidate = self.pick()
             assert candidate is not None, "internal error: round robin has no available backend"
             if candidate not in tried:

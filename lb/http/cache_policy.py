@@ -96,6 +96,12 @@ _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
 
 CACHEABLE_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
 DEFAULT_TTL_STATUSES: Final = frozenset({200, 301})  # A route's default `lifetime` applies to these.
+# Apart from Date and `is_tag_or_proxy_only_header`, `freshness_or_no_store_reason` reads only these
+# headers. `uncacheable_memo` relies on that. The values of the second group do not matter.
+LIFETIME_AND_SHARING_HEADERS: Final = frozenset(
+    {b"age", b"cache-control", b"cdn-cache-control", b"expires", b"vary"}
+)
+PRESENCE_HEADERS: Final = frozenset({b"pragma", b"set-cookie", b"set-cookie2", b"x-accel-redirect"})
 
 
 class Freshness(NamedTuple):
@@ -226,6 +232,11 @@ def freshness_or_no_store_reason(
     if personal and not freshness.public:
         return "the request has credentials, and the response has neither public nor s-maxage"
     return freshness._replace(age=age)
+
+
+def unconditional_no_store_reason(status: int, lines: bytes) -> str:
+    """Return a reason against storing a response that holds at any time, or "" if there is none."""
+    return _no_store_reason(status, lines, _parse_directives(lines)[0])
 
 
 def is_304_without_cache_headers(status: int, lines: bytes) -> bool:
@@ -418,6 +429,11 @@ def headers_to_store(lines: bytes) -> bytes:
 def strip_proxy_only_headers(lines: bytes) -> bytes:
     """Remove the cache tags and X-Accel-Expires, which are meant for caches and not for end users."""
     return _PROXY_ONLY_LINE.sub(b"", lines)
+
+
+def is_tag_or_proxy_only_header(name: bytes) -> bool:
+    """Whether `parse_cache_tags` or `strip_proxy_only_headers` acts on a header. `name` is in lower case."""
+    return name == b"cache-groups" or _PROXY_ONLY_LINE.match(b"\r\n%b:" % name) is not None
 
 
 def proxy_only_lines(lines: bytes) -> bytes:

@@ -18,6 +18,7 @@ from lb.model import NO_RESPONSE
 REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 RETRY_AFTER_S: Final = 1
 BODILESS: Final = frozenset({204, 304})  # RFC 9110 15.3.5, 15.4.5
+_CONTROLS_TO_QUESTION_MARKS: Final = bytes([octet if 0x20 <= octet <= 0x7E else 0x3F for octet in range(256)])
 
 # Proxy error types (RFC 9209 2.3), keyed by the access log's `outcome`.
 PROXY_ERRORS: Final = {
@@ -79,6 +80,7 @@ def would_stop_event_source(reply: Reply, head: RequestHead) -> bool:
         reply.status in (502, 503, 504)
         and reply.outcome != "ok"
         and head.method == b"GET"
+        and b"text/event-stream" in head.fields.block  # This is much cheaper than finding the header.
         and header_values(head.fields.block, b"accept") == [b"text/event-stream"]
     )
 
@@ -126,5 +128,4 @@ def reply_body(reply: Reply) -> bytes:
 def _escape_detail(reply: Reply) -> bytes:
     """Escape the detail for use inside a Structured Field string (RFC 8941 3.3.3)."""
     plain = reply.detail.encode("ascii", "replace")
-    safe = bytes(octet if 0x20 <= octet <= 0x7E else 0x3F for octet in plain)
-    return safe.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
+    return plain.translate(_CONTROLS_TO_QUESTION_MARKS).replace(b"\\", b"\\\\").replace(b'"', b'\\"')

@@ -16,6 +16,7 @@ from lb.http.message import RequestHead, ResponseHead, header_values
 
 MEDIA_TYPE_BYTES_MAX: Final = 256  # Bytes examined per media type, including parameters.
 PATH_TAIL_MAX: Final = 512  # Bytes at the end of a path that are searched for a well-known API.
+EVENT_STREAM_HEADERS: Final = frozenset({b"content-type", b"x-accel-buffering"})  # for `is_event_stream`
 
 # Media types for streams of messages or events.
 _STREAM_TYPES: Final = re.compile(

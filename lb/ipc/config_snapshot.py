@@ -213,9 +213,9 @@ class SnapshotBuilder:
         self._via = via
         self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
         self._routes = _EncodedTables(
-            lambda *inputs: ITEM_SEPARATOR.join(map(orjson.dumps, build_route(*inputs)))
+            lambda *inputs: ITEM_SEPARATOR.join(map(dumps_to_keep, build_route(*inputs)))
         )
-        self._policies = _EncodedTables(lambda *inputs: orjson.dumps(build_upstream(*inputs)))
+        self._policies = _EncodedTables(lambda *inputs: dumps_to_keep(build_upstream(*inputs)))
         self._encoded: dict[str, tuple[object, bytes]] = {}  # The input and the body of small parts.
         self._purges = purges or PurgeHistory()
         self._plugins: tuple[object, dict[str, bytes]] = (None, {})

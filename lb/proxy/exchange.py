@@ -24,16 +24,18 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from enum import Enum
+from math import ceil
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.client_deadline_failures import failed_at_client_deadline
+from lb.balance.client_deadline_failures import failed_at_client_deadline, may_result_from_deadline
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
     ERROR_KINDS,
     FAILURE_STATUSES,
     REPLAY_BYTES_MAX,
+    RETRY_STEP_S,
     SAME_BACKEND_DELAY_S,
     Failure,
     RetryDecision,
@@ -703,6 +705,8 @@ class Exchange(FilterExchange):
         self, endpoint: LiveEndpoint, outcome: Failure | int, now: float
     ) -> bool:
         """Whether an attempt failed only because of the deadline that its client had set."""
+        if not may_result_from_deadline(outcome):
+            return False
         timeout = client_timeout(self.head.fields.forwarded)
         if not failed_at_client_deadline(outcome, now - self._attempt_started, timeout):
             return False
@@ -794,8 +798,10 @@ class Exchange(FilterExchange):
             failure = Failure.DEADLINE
         fault = self._classify_and_record_failure(endpoint, failure, now)
         self._backend = None
-        self._end_attempt(endpoint, failure.value, now, fault)
-        outcome = "backend_reset" if failure is Failure.STALE else failure.value
+        outcome: str = failure.value
+        self._end_attempt(endpoint, outcome, now, fault)
+        if failure is Failure.STALE:
+            outcome = "backend_reset"
         if self._state is _RESPONDING:
             self._finish(outcome, now, abort=True)
         elif not self._try_schedule_retry(failure, endpoint, now):
@@ -846,7 +852,8 @@ class Exchange(FilterExchange):
         else:
             self._state = _CONNECTING
             delay = self.worker.rng.uniform(*SAME_BACKEND_DELAY_S)
-            self.worker.loop.call_later(delay, self._retry_after_backoff)
+            due = ceil((now + delay) / RETRY_STEP_S) * RETRY_STEP_S
+            self.worker.loop.call_at(due, self._retry_after_backoff)
         return True
 
     def _decide_retry(self, failure: Failure, outcomes: list[str], now: float) -> RetryDecision:

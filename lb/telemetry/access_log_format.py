@@ -232,16 +232,19 @@ class CombinedFormat(TemplateFormat):
         if self._redaction.query or target.startswith(b"?") or target.endswith(b"?"):
             target = self._target(record)
         headers = self._header_values(record.raw_headers)
+        client, method, referer, agent = record.client_address.encode(), record.method, headers[0], headers[1]
+        if not consists_of(b"".join([client, method, target, referer, agent]), _SAFE):
+            return super()._format_line(record)
         return b'%b - - [%b] "%b %b %b" %d %d "%b" "%b"\n' % (
-            escape(record.client_address.encode()) or b"-",
+            client or b"-",
             _combined_log_time(int(record.ended)),
-            escape(record.method) or b"-",
-            escape(target) or b"-",
+            method or b"-",
+            target or b"-",
             _PROTOCOLS[record.minor],
             record.status,
             record.body_out,
-            escape(headers[0]) or b"-",
-            escape(headers[1]) or b"-",
+            referer or b"-",
+            agent or b"-",
         )
 
 

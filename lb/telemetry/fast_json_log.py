@@ -37,6 +37,7 @@ class CachedRouteJson:
         "cache",
         "end",
         "endpoint",
+        "last_attempt_at",
         "prefix",
         "reused",
         "route",
@@ -54,17 +55,33 @@ class CachedRouteJson:
         ending = {"reused": reused, "outcome": end} | ({"cache": cache} if cache else {})
         ending |= {"site": site} if site else {}
         after = orjson.dumps(ending)[1:] + b"\n"
+        self.last_attempt_at = len(before) + len(b',"tries":[')  # an offset into `prefix`
         if tried_end:
-            at = {"backend": tried} | ({"endpoint": endpoint} if endpoint else {})
-            before += b',"tries":[{%b,"duration_ms":' % orjson.dumps(at)[1:-1]
+            before += b',"tries":[' + _attempt_start_json(tried, endpoint)
             after = b',"outcome":%b}],%b' % (orjson.dumps(tried_end), after)
         else:
             after = b',"tries":[],' + after
         self.prefix, self.suffix = before, after
 
 
+def _attempt_start_json(backend: str, endpoint: str) -> bytes:
+    """Serialise an attempt up to the value of its duration."""
+    place = b',"endpoint":%b' % orjson.dumps(endpoint) if endpoint else b""
+    return b'{"backend":%b%b,"duration_ms":' % (orjson.dumps(backend), place)
+
+
+def _prefix_with_earlier_attempts(fragment: CachedRouteJson, record: Record) -> bytes:
+    earlier = [
+        b'%b%b,"outcome":%b},'
+        % (_attempt_start_json(backend, endpoint), format_ms(seconds), orjson.dumps(end))
+        for backend, seconds, end, endpoint in record.tries[:-1]
+    ]
+    at = fragment.last_attempt_at
+    return fragment.prefix[:at] + b"".join(earlier) + fragment.prefix[at:]
+
+
 class FastJsonFormatter:
-    """Formats records that have at most one attempt and no client data that needs escaping."""
+    """Formats records that no plugin has answered and that have no client data that needs escaping."""
 
     __slots__ = ("_clients", "_fragments", "_last", "_listeners", "_node", "_redact_query", "_worker")
 
@@ -88,12 +105,12 @@ class FastJsonFormatter:
         return [self._format_line(record) for record in records]
 
     def _format_line(self, record: Record) -> bytes:
-        if len(record.tries) != 1 or record.plugin:
-            if record.plugin or record.tries:
-                return b""
-            tried, tried_seconds, tried_end, endpoint = "", -1.0, "", ""  # a local response
+        if record.plugin:
+            return b""
+        if record.tries:
+            tried, tried_seconds, tried_end, endpoint = record.tries[-1]
         else:
-            tried, tried_seconds, tried_end, endpoint = record.tries[0]
+            tried, tried_seconds, tried_end, endpoint = "", -1.0, "", ""  # a local response
         second = int(record.ended)
         path, _, query = record.target.partition(b"?")
         if query and self._redact_query:
@@ -131,7 +148,7 @@ class FastJsonFormatter:
             _PROTOS[record.minor], _THREE_DIGITS[record.status], duration,
             format_ms(record.connect_s),
             format_ms(record.first_byte_s), record.bytes_in, record.bytes_out,
-            fragment.prefix,
+            fragment.prefix if len(record.tries) <= 1 else _prefix_with_earlier_attempts(fragment, record),
             duration if tried_seconds == seconds
             else format_ms(tried_seconds) if tried_end else b"",
             suffix,

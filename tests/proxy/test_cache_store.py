@@ -56,3 +56,13 @@ def test_copy_that_a_fetch_holds_is_not_dropped(store: CacheStore) -> None:
     keep(store, b"/2", 10_000)
     assert not store.reserve(50_000)
     assert store.find(key(b"/1"), b"", b"") is held
+
+
+def test_key_is_found_by_other_workers_after_the_memory_is_resized(store: CacheStore) -> None:
+    """A resize changes the salt, so the digest that a slot remembers is out of date."""
+    slot = keep(store, b"/1", 100).slot
+    store.set_shared_size(2 * store._shared_size)
+    assert keep(store, b"/1", 200).slot is slot
+
+    store.slots.clear()
+    assert [each.length for each in store.variants(key(b"/1"))] == [200]

@@ -91,6 +91,7 @@ def test_json_has_every_field_in_order() -> None:
         {"tries": [], "backend_key": "", "end": "no_backend", "status": 503},
         {"tries": [("a", 0.1, "backend_refused", ""), ("b", 0.2, "ok", "10.0.0.9:80")], "connect_s": 0.05},
         {"tries": [], "backend_key": "", "cache": "hit"},
+        {"tries": [('a"', 0.1, "backend_reset", "10.0.0.8:80"), ("\u00e9", 2.5, "backend_refused", "")] * 2},
         {"cache": "miss"},
         {"tries": [("shop", 0.1, "ok", "10.0.0.9:80")]},
         {"first_byte_s": None, "reused": False, "end": "client_closed"},

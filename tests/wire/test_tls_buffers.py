@@ -71,6 +71,9 @@ class Link:
         self.on_event()
         self.received += data
 
+    def get_write_buffer_size(self) -> int:
+        return 0
+
     def is_closing(self) -> bool:
         return self.closed
 

@@ -16,12 +16,28 @@ from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 
 KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0
+TIMED_OUT: Final = "the upstream's timeouts.connect expired"
+FOLLOW_S_MAX: Final = 0.05  # An older pending connection says too little about a new one.
 
 
 class Http1ConnectAttempt(ConnectionWaiter):
-    """A pending connection. If its request stops waiting, the connection goes to the pool."""
+    """
+    A pending connection. If its request stops waiting, the connection goes to the pool.
 
-    __slots__ = ("_connection", "_outdated", "_pool", "_pool_key", "_started", "_task", "deadline")
+    While a backend refuses connections, an attempt may follow another one instead of starting at once.
+    It fails if that one is refused, and starts otherwise (docs/decisions/0110).
+    """
+
+    __slots__ = (
+        "_connection",
+        "_followers",
+        "_outdated",
+        "_pool",
+        "_pool_key",
+        "_started",
+        "_task",
+        "deadline",
+    )
 
     def __init__(self, pool: Http1Pool, exchange: BackendExchange, timeout: float, pool_key: PoolKey) -> None:
         super().__init__(exchange)
@@ -31,13 +47,28 @@ class Http1ConnectAttempt(ConnectionWaiter):
         self.deadline = self._started + timeout
         self._outdated = False
         self._connection: BackendConnection | None = None
-        self._task = pool.open_connection(self._create_protocol, pool_key)
+        self._task: asyncio.Task[tuple[asyncio.Transport, BackendConnection]] | None = None
+        self._followers: list[Http1ConnectAttempt] = []  # They count towards `CONNECTS_MAX`.
+
+    def start(self) -> None:
+        """Open the connection."""
+        self._task = self._pool.open_connection(self._create_protocol, self._pool_key)
         self._task.add_done_callback(self._on_connect_done)
+
+    def try_add_follower(self, other: Http1ConnectAttempt) -> bool:
+        """Let a new attempt wait for this one's result. Return False if this one is too old."""
+        if other._started - self._started > FOLLOW_S_MAX:
+            return False
+        self._followers.append(other)
+        return True
 
     def on_deadline(self, now: float) -> None:
         """Cancel the connection attempt, because `timeouts.connect` has expired."""
         self.deadline = NEVER
-        self._task.cancel()
+        if self._task is None:
+            self._fail_unstarted(Failure.CONNECT_TIMEOUT, TIMED_OUT)
+        else:
+            self._task.cancel()
 
     def prevent_reuse(self) -> None:
         """Limit the connection to the waiting request, because the pool's settings have changed."""
@@ -53,13 +84,38 @@ class Http1ConnectAttempt(ConnectionWaiter):
 
     def _on_connect_done(self, task: asyncio.Task[tuple[asyncio.Transport, BackendConnection]]) -> None:
         self._pool.on_connect_done(self)
+        error = None if task.cancelled() else task.exception()
+        self._pool.is_refusing = isinstance(error, ConnectionRefusedError)
+        followers, self._followers = self._followers, []
+        try:
+            self._report_result(task)
+        finally:
+            for follower in followers:
+                follower._stop_following(error)
+
+    def _stop_following(self, error: BaseException | None) -> None:
+        """Share the `error` of the attempt that this one followed if it is a refusal, or else connect."""
+        if self.exchange is None:
+            self._pool.on_connect_done(self)
+        elif isinstance(error, ConnectionRefusedError):
+            self._fail_unstarted(Failure.REFUSED, format_connect_error(error))
+        else:
+            self.start()
+
+    def _fail_unstarted(self, failure: Failure, detail: str) -> None:
+        self._pool.on_connect_done(self)
+        exchange, self.exchange = self.exchange, None
+        if exchange is not None:
+            exchange.on_connect_failed(failure, detail)
+
+    def _report_result(self, task: asyncio.Task[tuple[asyncio.Transport, BackendConnection]]) -> None:
         exchange, self.exchange = self.exchange, None
         if task.cancelled():
             if self._connection is not None:
                 self._connection.close()  # It may have connected just before the cancellation.
                 self._pool.on_connection_lost(self._connection)
             if exchange is not None:
-                exchange.on_connect_failed(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
+                exchange.on_connect_failed(Failure.CONNECT_TIMEOUT, TIMED_OUT)
             return
         error = task.exception()
         if error is None:
@@ -96,6 +152,8 @@ class Http1Pool(Pool):
         self._pinned: set[BackendConnection] = set()  # idle, and pinned to one client each
         self._all: set[BackendConnection] = set()
         self._connecting: set[Http1ConnectAttempt] = set()
+        self.is_refusing = False  # The backend refused the last connection.
+        self._leader: Http1ConnectAttempt | None = None  # the pending attempt that new ones may follow
         # The request counts at the last `close_unused_connections`.
         self._last_request_counts: dict[BackendConnection, int] = {}
         super().__init__(address, loop, deadlines, rng)
@@ -145,6 +203,11 @@ class Http1Pool(Pool):
         if len(self._connecting) >= CONNECTS_MAX:
             return None
         connecting = Http1ConnectAttempt(self, exchange, self.connect_timeout, pool_key)
+        if not self.is_refusing:
+            connecting.start()
+        elif self._leader is None or not self._leader.try_add_follower(connecting):
+            connecting.start()
+            self._leader = connecting
         self._connecting.add(connecting)
         self._deadlines.watch(connecting)
         return connecting
@@ -231,6 +294,8 @@ class Http1Pool(Pool):
     def on_connect_done(self, connecting: Http1ConnectAttempt) -> None:
         """Stop tracking a connection attempt that has finished."""
         self._connecting.discard(connecting)
+        if connecting is self._leader:
+            self._leader = None
         self._deadlines.unwatch(connecting)
 
     def on_connection_made(self, connection: BackendConnection) -> None:

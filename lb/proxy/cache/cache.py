@@ -28,6 +28,7 @@ from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead
 from lb.http.paths import normalise_path
 from lb.http.routing import normalise_host
+from lb.http.uncacheable_memo import UncacheableMemo
 from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.ipc.invalidations import Invalidations, create_invalidation_memory
@@ -164,6 +165,7 @@ class WorkerCache:
         view = RouteCacheView(self, self._meters, route.name, upstream, route.cache, routing_cookies)
         plugins = chain.plugins if chain is not None else ()
         view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
+        view.uncacheable = UncacheableMemo(view.session_headers)
         return view
 
     def parse_request(self, received: bytes, forwarded: bytes) -> RequestCacheTraits | None:
@@ -253,6 +255,7 @@ class RouteCacheView:
         self._ignored_query = CookieAndQueryFilter(settings.ignore_query) if settings.ignore_query else None
         self.body_max = settings.body_max
         self.session_headers: list[bytes] = []  # response headers that make a response private
+        self.uncacheable = UncacheableMemo(())
         self.too_large_reason = f"the response body exceeds route.{route}.cache.body_max"
         self._route = route
         self._upstream = upstream
@@ -420,9 +423,7 @@ class RouteCacheView:
         fetching: bool,
     ) -> MissAction:
         """Decide on a request without a fresh entry. `fetching` means that its variant is being fetched."""
-        # Long polls and event streams are never coalesced: each must reach the backend.
-        long_poll = is_long_poll(exchange.head)
-        passes = now < (slot.personal_pass_until if identity is None else slot.pass_until)
+        passes = slot.passes(identity, now)
         if stale is not None:
             if now < slot.failed_until and stale.is_usable_on_error(now):
                 return MissAction.SERVE_STALE
@@ -430,11 +431,14 @@ class RouteCacheView:
             if stale.is_usable_while_revalidating(now) and not (passes and identity is None):
                 if fetching:
                     return MissAction.SERVE_STALE
-                if not long_poll and self._may_fetch_in_background(exchange, abandoned=False):
+                if not is_long_poll(exchange.head) and self._may_fetch_in_background(
+                    exchange, abandoned=False
+                ):
                     return MissAction.REFRESH
         if exchange.outgoing_head.method != b"GET" or not self.shared.invalidations.is_owner:
             return MissAction.PASS
-        if passes or long_poll or (identity is None and not slot.public):
+        # Long polls and event streams are never coalesced: each must reach the backend.
+        if passes or (identity is None and not slot.public) or is_long_poll(exchange.head):
             return MissAction.OWN_FETCH
         may_wait = not exchange.cache or (
             exchange.coalesced_waits < WAITS_MAX and now < exchange.first_miss_at + WAIT_S_MAX
@@ -459,7 +463,8 @@ class RouteCacheView:
         variant = _coalescing_key(slot, identity, lines)
         fetch, claims = slot.fetches.get(variant), self.shared.claims
         # Only a request's first wait may be for another worker, or workers could take turns.
-        fetching = fetch is not None or (not exchange.cache and claims.is_claimed(key, variant, now))
+        may_follow = not exchange.cache and (stale is not None or not slot.passes(identity, now))
+        fetching = fetch is not None or (may_follow and claims.is_claimed(key, variant, now))
         action = self._decide_miss(exchange, slot, identity, stale, now, fetching=fetching)
         if action is MissAction.PASS:
             self.shared.store.release_slot(slot)

@@ -49,6 +49,7 @@ PARTIAL_STATUSES: Final = frozenset({206, 304, 412, 416})  # results of a reques
 DENIED_STATUSES: Final = frozenset({401, 403, 451})
 TOO_MANY_REQUESTS: Final = 429
 BACKGROUND: Final = "background"  # the cache status of a request that the cache itself started
+EVENT_STREAM: Final = "the response is an event stream"
 CACHE_FULL: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # Maximum seconds for which a recording may follow the pace of its client.
@@ -161,18 +162,22 @@ class CacheFill(ResponseFilter):
                 exchange.discard_response(now)  # Do not wait for an error body that may stall.
                 self.send_end(now)
         else:
+            signature = self._cache.uncacheable.signature(
+                head.status, head.fields.forwarded, personal=self._identity is None
+            )
             if head.status in PARTIAL_STATUSES:
                 self._record_cache_status("miss" if self._handle_206_or_304(head, now) else "pass")
             else:
                 self._start_recording_if_cacheable(
-                    head, now, until_close=body is not None and body.until_close
+                    head, signature, now, until_close=body is not None and body.until_close
                 )
                 self._record_cache_status("pass" if self._entry is None else "miss")
             if self._entry is None:
                 exchange.remove_filter(self)
             else:
                 self._buffer_body(bytes(payload))
-            self.next_filter.send_head(self._with_cache_status(head), body, payload, now)
+            head = self._with_cache_status(head, may_have_proxy_lines=not signature)
+            self.next_filter.send_head(head, body, payload, now)
         self._release_stale()
 
     def _release_stale(self) -> None:
@@ -438,7 +443,7 @@ class CacheFill(ResponseFilter):
         if previous is not None:
             store.remove(previous)
 
-    def _with_cache_status(self, head: ResponseHead) -> ResponseHead:
+    def _with_cache_status(self, head: ResponseHead, *, may_have_proxy_lines: bool) -> ResponseHead:
         """Return the client's headers, with Cache-Status (RFC 9211)."""
         cache_status = self._exchange.worker.via + (b"; fwd=stale" if self._stale else b"; fwd=miss")
         if self._entry is not None:
@@ -446,18 +451,20 @@ class CacheFill(ResponseFilter):
         elif head.status not in PARTIAL_STATUSES:
             cache_status += b'; detail="%b"' % self._slot.reason.encode()
         lines = head.fields.forwarded
-        if not self._exchange.client_info.trusted:
+        if may_have_proxy_lines and not self._exchange.client_info.trusted:
             lines = strip_proxy_only_headers(lines)
         fields = head.fields.with_forwarded(lines + b"\r\nCache-Status: " + cache_status, same_flags=True)
         return ResponseHead(head.raw, head.minor, head.status, head.text, fields)
 
-    def _start_recording_if_cacheable(self, head: ResponseHead, now: float, *, until_close: bool) -> None:
+    def _start_recording_if_cacheable(
+        self, head: ResponseHead, signature: bytes, now: float, *, until_close: bool
+    ) -> None:
         """Start recording if the response is cacheable, and wake the waiters that cannot use it."""
         slot, exchange, lines = self._slot, self._exchange, head.fields.forwarded
         freshness = (
             "the response has neither Content-Length nor chunked encoding"
             if until_close
-            else self._freshness_or_uncacheable_reason(head, now)
+            else self._freshness_or_uncacheable_reason(head, signature, now)
         )
         if isinstance(freshness, str):
             self._remove_or_dispute_stale(head.status)
@@ -485,14 +492,25 @@ class CacheFill(ResponseFilter):
         entry.variant = variant_key(entry.vary, self._lines)
         entry.identity = self._identity
 
-    def _freshness_or_uncacheable_reason(self, head: ResponseHead, now: float) -> Freshness | str:
-        """Return the response's freshness information, or the reason why it is not cacheable."""
-        cache = self._cache
-        if is_event_stream(head):
-            return "the response is an event stream"
+    def _freshness_or_uncacheable_reason(
+        self, head: ResponseHead, signature: bytes, now: float
+    ) -> Freshness | str:
+        """
+        Return the response's freshness information, or the reason why it is not cacheable.
+
+        `signature` is the response's `UncacheableMemo.signature`.
+        """
+        cache, lines = self._cache, head.fields.forwarded
         if head.fields.length > cache.body_max:
-            return cache.too_large_reason
-        return self._freshness_from_headers(head.status, head.fields.forwarded, now)
+            return EVENT_STREAM if is_event_stream(head) else cache.too_large_reason
+        if reason := cache.uncacheable.reason(signature):
+            return reason
+        result = (
+            EVENT_STREAM if is_event_stream(head) else self._freshness_from_headers(head.status, lines, now)
+        )
+        if isinstance(result, str):
+            cache.uncacheable.remember(signature, result, head.status, lines)
+        return result
 
     def _freshness_from_headers(self, status: int, lines: bytes, now: float) -> Freshness | str:
         cache = self._cache

@@ -157,9 +157,14 @@ class RecordRing:
         total: int = sum(self._header[_COUNTERS_WORD : _COUNTERS_WORD + _COUNTERS])
         return max(0, min(total, self.capacity))
 
+    @property
+    def salt(self) -> bytes:
+        """The random bytes on which all digests depend."""
+        return self._memory[8:_SALT_BYTES]
+
     def digest(self, key: bytes) -> bytes:
         """Return a key's digest. It is salted, so that clients cannot construct colliding keys."""
-        return blake2b(self._memory[8:_SALT_BYTES] + key, digest_size=16).digest()
+        return blake2b(self.salt + key, digest_size=16).digest()
 
     # Reading.
 

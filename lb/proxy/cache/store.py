@@ -46,6 +46,7 @@ class CacheSlot:
     """One worker's state for a cache key: its copies, fetches in progress and coalescing hints."""
 
     __slots__ = (
+        "digest",
         "entries",
         "failed_until",
         "fetches",
@@ -54,6 +55,7 @@ class CacheSlot:
         "personal_pass_until",
         "public",
         "reason",
+        "salt",
         "size",
         "varies",
         "vary",
@@ -74,6 +76,11 @@ class CacheSlot:
         self.pass_until = self.personal_pass_until = 0.0
         # Until then, stale-if-error applies without contacting the backend.
         self.failed_until = 0.0
+        self.digest = self.salt = b""  # the key's digest in shared memory, and the salt that it is for
+
+    def passes(self, identity: IdentityKey, now: float) -> bool:
+        """Whether coalescing is disabled for a request, because of an earlier response."""
+        return now < (self.personal_pass_until if identity is None else self.pass_until)
 
     @property
     def has_hints(self) -> bool:
@@ -157,11 +164,10 @@ class CacheStore:
     def variants(self, key: CacheKey) -> list[CacheEntry]:
         """Return all responses in shared memory for a key, without their bodies, newest last."""
         ring = self.ring
-        records = ring.find(ring.digest(repr(key).encode())) if ring is not None else []
-        if not records:
+        if ring is None:
             return []
         slot = self.slots.get(key) or CacheSlot(key)
-        entries = [decode_entry(slot, record) for record in records]
+        entries = [decode_entry(slot, record) for record in ring.find(_digest(ring, slot))]
         if len(entries) > 1:
             entries.sort(key=_stored_at)
         return entries
@@ -241,7 +247,7 @@ class CacheStore:
         if ring is None:
             return False
         # The old responses are removed afterwards, so that other workers always find one.
-        entry.record = ring.append(ring.digest(repr(key).encode()), entry.encode_metadata(), entry.body)
+        entry.record = ring.append(_digest(ring, entry.slot), entry.encode_metadata(), entry.body)
         older = [
             each
             for each in self.variants(key)
@@ -438,6 +444,14 @@ class CacheStore:
         self.bytes_max = size
         while self.bytes > size and self._order:
             self._drop_copy(next(iter(self._order)))
+
+
+def _digest(ring: RecordRing, slot: CacheSlot) -> bytes:
+    """Return the digest of a slot's key. It is computed once, unless the ring's salt changes."""
+    salt = ring.salt
+    if salt != slot.salt:
+        slot.digest, slot.salt = ring.digest(repr(slot.key).encode()), salt
+    return slot.digest
 
 
 def _stored_at(entry: CacheEntry) -> float:

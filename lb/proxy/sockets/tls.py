@@ -133,6 +133,7 @@ class TlsTransport(asyncio.Transport):
         "_phase",
         "_preface",
         "_raw",
+        "_record_layer",
         "_tls",
         "client_certificate",
         "deadline",
@@ -164,6 +165,8 @@ class TlsTransport(asyncio.Transport):
         self._incoming = _BUFFERS.incoming
         self._outgoing = _BUFFERS.outgoing
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server, name, session)
+        # `SSLObject.read`, `write` and `pending` only call this object, at the cost of a Python call each.
+        self._record_layer: ssl.SSLObject = getattr(self._tls, "_sslobj", self._tls)
         # OpenSSL calls this context's SNI callback again after a HelloRetryRequest, but Python drops
         # its reference as soon as the callback has selected another context.
         self._first_context: ssl.SSLContext | None = context
@@ -232,7 +235,7 @@ class TlsTransport(asyncio.Transport):
         if data and self._phase is _OPEN and not self._close_notify_sent:
             try:
                 self._claim_buffers()
-                self._tls.write(data)
+                self._record_layer.write(data)
                 records = self._outgoing.read()
             except ssl.SSLError as error:
                 self._flush()
@@ -420,11 +423,11 @@ class TlsTransport(asyncio.Transport):
         OpenSSL keeps an incomplete record in the connection's own memory. Bytes remain in the shared
         buffer only after close_notify or an error, when they no longer matter.
         """
-        read, incoming = self._tls.read, self._incoming
+        layer = self._record_layer
         try:
-            while piece := read(RECORD_BYTES):
+            while piece := layer.read(RECORD_BYTES):
                 pieces.append(piece)
-                if not incoming.pending and not self._tls.pending():
+                if not self._incoming.pending and not layer.pending():
                     return False, None
         except ssl.SSLWantReadError:
             return False, None
