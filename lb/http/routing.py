@@ -403,7 +403,7 @@ _Rules = list[_RouteConditions]  # In order of precedence.
 class _PathTable:
     """The routes of one host pattern, by path."""
 
-    __slots__ = ("_any", "_denied", "_exact", "_lengths", "_patterns", "_prefixes")
+    __slots__ = ("_any", "_denied", "_denied_starts", "_exact", "_lengths", "_patterns", "_prefixes")
 
     def __init__(self) -> None:
         self._exact: dict[str, _Rules] = {}
@@ -413,12 +413,15 @@ class _PathTable:
         self._patterns: list[tuple[re.Pattern[str], _RouteConditions]] = []
         self._any: _Rules = []
         self._denied: _PathTable | None = None
+        self._denied_starts: tuple[str, ...] = ()  # Only paths with one of these starts need that lookup.
 
     def add(self, rule: _RouteConditions) -> None:
         if rule.match.is_denied:
             if self._denied is None:
                 self._denied = _PathTable()
             self._denied._insert(rule)
+            path = rule.path or "/"
+            self._denied_starts += ("" if path[0] == "~" or path == "/" else path.removeprefix("="),)
         else:
             self._insert(rule)
 
@@ -437,12 +440,13 @@ class _PathTable:
                 self._lengths = tuple(sorted([*self._lengths, len(path)], reverse=True))
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
-        match = None if self._denied is None else self._denied.find(path, method, values)
-        if match is not None:
-            return match
+        denied = self._denied
+        if denied is not None and path.startswith(self._denied_starts):
+            match = denied.find(path, method, values)
+            if match is not None:
+                return match
         rules = self._exact.get(path)
-        match = None if rules is None else _first_match(rules, method, values)
-        if match is not None:
+        if rules is not None and (match := _first_match(rules, method, values)) is not None:
             return match
         for length in self._lengths:
             # A prefix must end before a slash or at the end of the path.

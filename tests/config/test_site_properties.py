@@ -16,7 +16,7 @@ from lb.config.sources import ConfigFiles
 from lb.config.toml_writer import dumps
 from lb.config.validate import validate_config
 from lb.errors import ClientError
-from lb.http.routing import Router
+from lb.http.routing import Router, path_matches
 from lb.ipc.worker_config import build_worker_config
 
 Table = dict[str, Any]
@@ -107,11 +107,11 @@ def test_a_new_route_removes_no_protection(
     if after is None:
         return
     for request in REQUESTS:
-        listener, host, path, method, _ = request
+        listener, _, path, _, _ = request
         old, new = find_route(before, request), find_route(after, request)
         if new is None:
             continue
-        assert not before.find(listener, host, path, method, lambda _: []).is_denied, request
+        assert "deny" not in site or not path_matches(site["deny"], path), request
         assert listener == "https" or "https_redirect" in site, request
         assert set(site["plugins"]) - set(skip) <= {use.plugin for use in new.plugins}, request
         if old is not None:
