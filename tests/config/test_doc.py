@@ -110,6 +110,16 @@ def test_the_sample_loads(workdir: ConfigDir) -> None:
     assert workdir.load(read_sample_config()).warnings == ()
 
 
+def test_the_sample_becomes_an_https_site_as_its_comment_says(workdir: ConfigDir) -> None:
+    text = read_sample_config().replace('host = "*"', 'host = "example.com"')
+    text = re.sub(r"^(tls = false|\[listener\.web\]|address = ).*\n", "", text, flags=re.MULTILINE)
+
+    loaded = workdir.load(text)
+
+    assert loaded.warnings == ()
+    assert loaded.config.listener.keys() == {"http", "https"}
+
+
 def test_sample_comments_are_accurate(workdir: ConfigDir) -> None:
     """Each commented-out line is valid, and any default that it states is correct."""
     text = re.sub(r"^# (?=\w+ = |\[)", "", read_sample_config(), flags=re.MULTILINE)
@@ -119,7 +129,7 @@ def test_sample_comments_are_accurate(workdir: ConfigDir) -> None:
     config = workdir.load(text).config
     plain = workdir.load(read_sample_config()).config
 
-    assert config.route.keys() == {"api", "downloads", "old", "page"}
+    assert {"api", "app", "app.webhooks", "downloads", "old", "page"} <= config.route.keys()
     assert config.listener["web"].limits == plain.listener["web"].limits
     assert config.listener["web"].timeouts == plain.listener["web"].timeouts
     app, default = config.upstream["app"], plain.upstream["app"]

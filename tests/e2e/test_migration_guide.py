@@ -85,17 +85,19 @@ def test_three_proxies_behave_the_same(daemon: Make, servers: dict[str, Backend]
 
 def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, Backend]) -> None:
     _, text = configs_for("toml", servers)
-    ours = daemon(text.replace('":80"', '"127.0.0.1:{port}"'))
+    plain = text.replace("[site.main]\n", "[site.main]\ntls = false\n")
+    ours = daemon('[listener.web]\naddress = "127.0.0.1:{port}"\n' + plain)
     ours.start()
 
     def get(path: str, host: str = "example.com") -> HttpResponse:
         return ask(ours.port, path, fields={"Host": host})
 
-    assert get("/a%20b?x", "www.example.com").headers["Location"] == "https://example.com/a%20b?x"
+    assert get("/a%20b?x", "www.example.com").headers["Location"] == "http://example.com/a%20b?x"
     assert get("/grafana/login").text == "p2"
     assert {get(path).text for path in ("/images/x", "/a/b.css")} == {"a1"}
     assert get("/").text == "p1"
-    assert get("/a/.git/config").status == 403
+    hidden = ("/a/.git/config", "/grafana/.git/config", "/static/.env", "/.git/hook.js")
+    assert {get(path).status for path in hidden} == {403}
     known = get("/.well-known/matrix/server")
     assert (known.status, known.text) == (200, '{"m.server": "matrix.example.com:443"}')
     assert known.headers["Content-Type"] == "application/json"

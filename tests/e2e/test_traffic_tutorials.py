@@ -33,17 +33,22 @@ class Terminal:
             (self.tools / name).chmod(0o755)
         self._process_groups: list[int] = []
 
-    def follow(self, page: str, replacements: Mapping[str, str]) -> None:
-        """Append each TOML block to lb.toml and run each console block, after the replacements."""
+    def follow(self, page: str, replacements: Mapping[str, str], settings: str = "") -> None:
+        """Append each TOML block to lb.toml and run each console block, after the replacements.
+
+        A block replaces an earlier one that starts with the same line.
+        `settings` are tables that the test needs, and precede the page's own config.
+        """
         text = (ROOT / "docs/tutorials" / page).read_text()
         pattern = "|".join(map(re.escape, replacements))
         text = re.sub(pattern, lambda found: replacements[found[0]], text)
         [admin_port] = free_ports(1)
-        config = f'[node]\nworkers = 1\n[admin]\naddress = "127.0.0.1:{admin_port}"\n'
+        config = f'[node]\nworkers = 1\n[admin]\naddress = "127.0.0.1:{admin_port}"\n{settings}'
+        blocks: dict[str, str] = {}
         for language, block in BLOCK.findall(text):
             if language == "toml":
-                config += block
-                (self.directory / "lb.toml").write_text(config)
+                blocks[block.partition("\n")[0]] = block
+                (self.directory / "lb.toml").write_text(config + "".join(blocks.values()))
             else:
                 assert language == "console"
                 for command, expected in COMMAND.findall(block):
@@ -102,12 +107,11 @@ def test_load_balancing_tutorial(terminal: Terminal) -> None:
 def test_https_tutorial(terminal: Terminal, tmp_path: Path) -> None:
     web = Web(tmp_path, customers_only=False)
     https_port, backend_port = free_ports(2)
-    replacements = {
-        "[acme]\n": web.authority.section,
-        '":80"': f'"127.0.0.1:{web.port}"',
-        '":443"': f'"127.0.0.1:{https_port}"',
-        "9001": str(backend_port),
-    }
+    settings = (
+        f"{web.authority.section}"
+        f'[listener.http]\naddress = "127.0.0.1:{web.port}"\n'
+        f'[listener.https]\naddress = "127.0.0.1:{https_port}"\ntls = true\n'
+    )
     with web.dns, web.authority.running():
         web.lead("www.example.com")
         root = tmp_path / "root.pem"
@@ -118,6 +122,6 @@ def test_https_tutorial(terminal: Terminal, tmp_path: Path) -> None:
             f'connect-to = "www.example.com:443:127.0.0.1:{https_port}"\n'
         )
 
-        terminal.follow("https.md", replacements)
+        terminal.follow("https.md", {"9001": str(backend_port)}, settings)
 
         assert web.authority.count_log_lines("Issued certificate") == 1
