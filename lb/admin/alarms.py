@@ -24,7 +24,7 @@ from lb.telemetry.metrics import MetricsSnapshot
 
 ALARMS: Final = (
     *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
-    *("log-dropped", "log-stale", "plugin-disabled", "unknown-proxy"),
+    *("log-dropped", "log-stale", "overloaded", "plugin-disabled", "unknown-proxy"),
 )
 REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
 FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
@@ -95,6 +95,14 @@ class AlarmMonitor:
                 f"WAITING{f' ({rejected} recently rejected)' if rejected else ''}: "
                 "the file descriptor limit or limits.connections is reached; find the clients "
                 "with `lb client list` and block them with `lb client block`",
+                "clients",
+            )
+        if problems["requests_shed"] or problems["connections_shed"]:
+            yield Alarm(
+                "overloaded",
+                f"OVERLOADED: {problems['requests_shed']} requests and {problems['connections_shed']} "
+                "connection attempts were recently rejected, because a worker could not keep up; add "
+                "workers (node.workers) or instances, or find the busiest clients with `lb client list`",
                 "clients",
             )
         for name in problems["plugins_disabled"]:

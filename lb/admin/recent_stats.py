@@ -31,6 +31,7 @@ SLOW_FACTOR: Final = 5  # Its median must also be at least this multiple of the 
 RESPONSES_MIN: Final = 5  # Minimum number of responses for comparing latency.
 PROBLEMS_MAX: Final = 50  # Maximum number of problem backends per response.
 UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
+SHED: Final = "lb_worker_shed_total", "kind"
 # Minimum fraction of requests, so that one client forging the header raises no alarm.
 UNKNOWN_FRACTION: Final = 0.5
 FAILURES: Final = CAUSES | {"5xx": "it returns 5xx", "abandoned": "clients disconnect before it responds"}
@@ -49,9 +50,10 @@ class StatsSample(NamedTuple):
     rejected: float
     proxies: Mapping[tuple[str, ...], float]
     failures: Mapping[tuple[str, ...], float]
+    shed: Mapping[tuple[str, ...], float]
 
 
-EMPTY_SAMPLE: Final = StatsSample({}, {}, {}, 0, 0, {}, {})
+EMPTY_SAMPLE: Final = StatsSample({}, {}, {}, 0, 0, {}, {}, {})
 
 
 class RecentStats:
@@ -94,8 +96,9 @@ class RecentStats:
         codes, proxies = (reading.sum_by("lb_requests_total", "code"), reading.sum_by(*UNKNOWN_PROXIES))
         rejected = _connection_limit_rejections(reading)
         failed = reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
+        shed = reading.sum_by(*SHED)
         sample = StatsSample(
-            latency, _backend_attempt_outcome_counts(reading), codes, lost, rejected, proxies, failed
+            latency, _backend_attempt_outcome_counts(reading), codes, lost, rejected, proxies, failed, shed
         )
         # Counts from before the first sample are not recent.
         known = () if self._oldest is EMPTY_SAMPLE else self._samples[-WINDOW_SAMPLES:]
@@ -176,9 +179,12 @@ class RecentStats:
             older.failures, reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
         )
         requests = int(sum(codes.values()))
+        shed = _counter_deltas(older.shed, reading.sum_by(*SHED))
         return {
             "accept_paused": int(reading.total("lb_worker_accept_paused")),
             "connections_refused": int(_connection_limit_rejections(reading) - older.rejected),
+            "connections_shed": int(shed.get(("connection",), 0)),
+            "requests_shed": int(shed.get(("request",), 0)),
             "log_lines_dropped": int(reading.total("lb_access_log_dropped_total") - older.lines_lost),
             "plugins_disabled": sorted(name for (name,), uses in off.items() if uses),
             "recent_requests": requests,

@@ -213,7 +213,9 @@ class Keepalive(Section):
     noun = "an upstream's keepalive"
 
     idle_max: Annotated[int, Integer(0, 10_000)] = setting(
-        128, "Maximum number of idle connections per backend in each worker."
+        128,
+        "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time "
+        "keeps further ones for up to a second.",
     )
     idle: Seconds = setting(
         4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."

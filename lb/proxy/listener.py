@@ -9,19 +9,21 @@ import struct
 from collections import Counter
 from collections.abc import Container, Coroutine
 from contextlib import suppress
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final
 
 from lb.http.local_reply import Reply
+from lb.net.shedding import BACKLOG_MAX
 from lb.proxy.clients.admission import NewClient
 from lb.proxy.clients.drain import ConnectionDrainer
 from lb.proxy.clients.eviction import accept_queue_length
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.server import SERVERS_PER_QUEUE, ProxyServer
+from lb.proxy.shedder import QueueShedder
 from lb.proxy.sockets.tls import TlsTransport
 
-BACKLOG: Final = 4096
 DRAIN_POLL_S: Final = 0.05
 IDLE_GRACE_S: Final = 1.0  # Time allowed for idle clients to leave, if no other worker takes over.
 FINAL_FLUSH_S: Final = 0.5  # Time allowed for the final 503 responses to be sent.
@@ -56,6 +58,9 @@ class Listeners:
         self._paused_gauge = meters.gauge("lb_worker_accept_paused", worker=str(worker))
         server.on_limit_reached, server.on_client_closed = (self._on_limit_reached, self._schedule_accept)
         self._backlog_since: dict[AcceptQueue, float] = {}  # queues with waiting clients, and since when
+        self._shedders: dict[socket.socket, QueueShedder] = {}
+        self._ticked_at = monotonic()
+        server.worker.deadlines.every_tick(self._shed_connections)
         server.worker.deadlines.every_tick(self._relieve_backlogs)
         server.worker.deadlines.every_tick(self._process_throttled_queues)
 
@@ -70,7 +75,9 @@ class Listeners:
             sock.close()
             return
         sock.setblocking(False)
-        sock.listen(BACKLOG)  # A socket that was added by an upgrade is not yet listening.
+        sock.listen(BACKLOG_MAX)  # A socket that was added by an upgrade is not yet listening.
+        serve = partial(self._spawn_client, address)
+        self._shedders[sock] = QueueShedder(sock, self._server.shedder, serve)
         if self._has_headroom(address):
             self._servers[address, slot] = (await self._start_servers(address, sock), sock)
         else:
@@ -85,13 +92,15 @@ class Listeners:
         A uvloop server accepts one connection per loop iteration, and an iteration per connection
         is expensive, so each queue has several servers (docs/decisions/0035).
         """
+        shedder = self._shedders[sock]
 
         def accept() -> NewClient | TlsTransport | ProxyHeaderReader:
+            shedder.accepted += 1
             return self._server.accept(address)
 
         unix = sock.family == socket.AF_UNIX
         create: Any = self._loop.create_unix_server if unix else self._loop.create_server
-        options: dict[str, Any] = {"backlog": BACKLOG}
+        options: dict[str, Any] = {"backlog": BACKLOG_MAX}
         if unix:  # Since Python 3.13, the first worker to close would unlink the socket file.
             options["cleanup_socket"] = False
         return tuple([await create(accept, sock=sock.dup(), **options) for _ in range(SERVERS_PER_QUEUE)])
@@ -116,6 +125,7 @@ class Listeners:
         if entry is None:
             return
         servers, sock = entry
+        self._shedders.pop(sock).reset()
         if permanent:
             _drop_new_syns(sock)
         self._stop_throttling((address, slot), sock)
@@ -171,6 +181,21 @@ class Listeners:
             drainer.close_due_connections(tuple(self._server.clients), now)
             await asyncio.sleep(DRAIN_POLL_S)
             now = monotonic()
+
+    def _shed_connections(self, now: float) -> None:
+        """Apply the load shedding policy to the accept queues in which clients wait for CPU time."""
+        elapsed, self._ticked_at = now - self._ticked_at, now
+        server = self._server
+        for queue, (_, sock) in self._servers.items():
+            shedder = self._shedders[sock]
+            # The length of a Unix socket's queue is unknown. At a limit, `_relieve_backlogs` decides.
+            is_at_limit = queue in self._throttled_since and (
+                server.free_connection_slots(queue[0]) <= ACCEPT_BATCH
+            )
+            if is_at_limit or not shedder.accepted or sock.family == socket.AF_UNIX:
+                shedder.reset()
+            else:
+                shedder.update(elapsed, accept_queue_length(sock), server.listener_of(queue[0]))
 
     # Throttling at connection and descriptor limits.
 
@@ -275,7 +300,6 @@ class Listeners:
 
     def _accept_batch(self, address: str, sock: socket.socket, limit: int) -> bool:
         """Accept up to `limit` connections. Return True if the backlog is empty."""
-        listener = self._server.listener_name(address)
         for _ in range(limit):
             try:
                 accepted, _ = sock.accept()
@@ -283,9 +307,14 @@ class Listeners:
                 return True
             except OSError:  # Out of descriptors, or the client disconnected in the backlog.
                 return False
-            self._pending[listener] += 1
-            self._spawn(self._serve_pending_socket(address, listener, accepted))
+            self._shedders[sock].accepted += 1
+            self._spawn_client(address, accepted)
         return False
+
+    def _spawn_client(self, address: str, accepted: socket.socket) -> None:
+        listener = self._server.listener_name(address)
+        self._pending[listener] += 1
+        self._spawn(self._serve_pending_socket(address, listener, accepted))
 
     async def _serve_pending_socket(self, address: str, listener: str, accepted: socket.socket) -> None:
         try:
@@ -337,7 +366,7 @@ class Listeners:
         while True:
             rest: list[socket.socket] = []
             with suppress(OSError):  # The backlog is empty, or descriptors have run out.
-                while len(rest) < BACKLOG:
+                while len(rest) < BACKLOG_MAX:
                     rest.append(sock.accept()[0])
             await asyncio.gather(*(self._serve_accepted_socket(address, accepted) for accepted in rest))
             if single_pass or not rest:
@@ -373,8 +402,10 @@ def _drop_new_syns(sock: socket.socket) -> None:
     if sock.family == socket.AF_UNIX:
         return
     program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in _DROP_SYN_FILTER))
-    sock.setsockopt(
-        socket.SOL_SOCKET,
-        _SO_ATTACH_FILTER,
-        struct.pack("HP", len(_DROP_SYN_FILTER), ctypes.addressof(program)),
-    )
+    # Recent kernels require CAP_NET_ADMIN to filter a TCP socket. Without it, the small race remains.
+    with suppress(PermissionError):
+        sock.setsockopt(
+            socket.SOL_SOCKET,
+            _SO_ATTACH_FILTER,
+            struct.pack("HP", len(_DROP_SYN_FILTER), ctypes.addressof(program)),
+        )

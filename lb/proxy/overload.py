@@ -1,4 +1,4 @@
-"""Overload protection for a worker: file descriptor accounting and load shedding."""
+"""Keeps a worker from accepting more clients than it has file descriptors for."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from time import monotonic
 from typing import Final
 
 from lb.proxy.clients.connection_limits import FDS_PER_CLIENT
-from lb.proxy.sockets.deadlines import TICK_S
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -22,13 +21,6 @@ HEADROOM_MIN: Final = 4096  # Enough free client slots to accept a full listen b
 RECOUNT_INTERVAL_S: Final = 1.0
 LOG_EVERY_S: Final = 10.0
 FD_DIRECTORY: Final = "/proc/self/fd"
-
-OVERLOAD_LAG_S: Final = 0.5  # Event loop lag at which the worker is overloaded.
-RECOVERED_LAG_S: Final = 0.2  # Lag below which the worker has recovered.
-LATE_TICKS: Final = 3  # Consecutive late ticks before load shedding starts.
-SUSPENDED_LAG_S: Final = 5.0  # A longer lag means that the process was suspended, not overloaded.
-SHED_STEP: Final = 0.1
-SHED_MAX: Final = 0.9
 
 
 class FdBudget:
@@ -126,39 +118,3 @@ def _fd_probe_errno() -> int:
     except OSError as error:
         return error.errno or errno.EMFILE
     return 0
-
-
-class LoadShedder:
-    """
-    Measures event loop lag at each tick. `shed_ratio` is the fraction of new requests to reject.
-
-    A lag of half a second delays every request, and the worker's heartbeat too. An immediate 503
-    costs a tenth as much as a proxied request. Only sustained lag triggers shedding, since a single
-    late tick may mean that the machine was busy or suspended.
-    """
-
-    def __init__(self) -> None:
-        self.shed_ratio = 0.0
-        self.lag = 0.0
-        self._ticked_at: float | None = None
-        self._late_ticks = 0
-
-    def update(self, now: float, *, has_slept: bool = False) -> None:
-        """
-        Update `lag` and `shed_ratio` for a tick at monotonic time `now`.
-
-        `has_slept` means that the worker was idle, and skipped the preceding ticks on purpose.
-        """
-        if has_slept:
-            self.lag = 0.0
-        elif self._ticked_at is not None:
-            self.lag = max(0.0, now - self._ticked_at - TICK_S)
-        self._ticked_at = now
-        if OVERLOAD_LAG_S <= self.lag < SUSPENDED_LAG_S:
-            self._late_ticks += 1
-        else:
-            self._late_ticks = 0
-        if self._late_ticks >= LATE_TICKS:
-            self.shed_ratio = min(SHED_MAX, self.shed_ratio + SHED_STEP)
-        elif self.lag < RECOVERED_LAG_S:
-            self.shed_ratio = max(0.0, round(self.shed_ratio - SHED_STEP, 3))

@@ -40,10 +40,11 @@ from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.clients.untrusted_proxies import UntrustedProxyDetector
 from lb.proxy.exchange import Exchange
 from lb.proxy.live_config import LiveConfig, RouteKey, hash_key_setting
-from lb.proxy.overload import FdBudget, LoadShedder
+from lb.proxy.overload import FdBudget
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.hooks import run_request_plugins
 from lb.proxy.route_context import RouteContext
+from lb.proxy.shedder import OVERLOADED, LoadShedder
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
 from lb.proxy.tcp.client import TcpConnection
@@ -85,7 +86,7 @@ class ProxyServer(AdmissionServer):
         self.tcp_routes = self.config.tcp_routes
         self.proxy_detector = UntrustedProxyDetector(meters, self.config.trusted_proxies_of)
         self.fd_budget = FdBudget()
-        self.shedder = LoadShedder()
+        self.shedder = LoadShedder(self.worker)
         self.on_limit_reached: Callable[[str], None] = lambda listener: None  # Set by `Listeners`.
         self.on_client_closed: Callable[[], None] = lambda: None  # Set by `Listeners`.
         self._workers = workers
@@ -93,9 +94,8 @@ class ProxyServer(AdmissionServer):
         self.shares = DescriptorShares(self._limits)
         self.evictor = Evictor(self.clients)
         self._shared_addresses: Mapping[str, str] = {}  # The addresses for which `shares` is configured.
-        self._shed_gauge = meters.gauge("lb_worker_shed_ratio", worker=str(worker))
         deadlines = self.worker.deadlines
-        for part in (self.worker, self.config, self.proxy_detector, self.evictor):
+        for part in (self.worker, self.config, self.proxy_detector, self.evictor, self.shedder):
             deadlines.every_tick(part.on_tick)
         deadlines.every_tick(self._on_tick)
         deadlines.start()
@@ -110,17 +110,13 @@ class ProxyServer(AdmissionServer):
         self.worker.meters.flush()
 
     def _on_tick(self, now: float) -> None:
-        """Update load shedding, descriptor accounting and connection metrics."""
-        view, deadlines = self.worker.view, self.worker.deadlines
-        self.shedder.update(now, has_slept=deadlines.has_slept)
+        """Update descriptor accounting and connection metrics."""
         self._malloc_trim_after_disconnects()
-        view[self._shed_gauge] = int(self.shedder.shed_ratio * 1e6)
         upstreams = self.config.upstreams.values()
         self.fd_budget.update(now, len(self.clients) + sum(each.connection_count for each in upstreams))
         self._configure_shares()
-        if self.fd_budget.capacity <= 0 or self.shedder.shed_ratio:
-            deadlines.wake()  # Only ticks can end these states.
         if self.fd_budget.capacity <= 0:
+            self.worker.deadlines.wake()  # Only ticks can end this state.
             for upstream in upstreams:
                 upstream.close_unused_connections()
         for name, limits in tuple(self._limits.items()):
@@ -148,7 +144,7 @@ class ProxyServer(AdmissionServer):
     def accept(self, address: str) -> NewClient | TlsTransport | ProxyHeaderReader:
         """Create the asyncio protocol for a new connection to `address`."""
         self.worker.deadlines.wake()  # This refreshes the date and the blocklist before the first request.
-        listener = self._listener_of(address)
+        listener = self.listener_of(address)
         client: NewClient
         if listener.name in self.tcp_routes.routers:
             client = TcpConnection(self, listener, address)
@@ -217,12 +213,12 @@ class ProxyServer(AdmissionServer):
 
         `pending` is the number of connections that its listener has accepted but not yet counted.
         """
-        batch = SERVERS_PER_QUEUE * len(self._listener_of(address).addresses)
+        batch = SERVERS_PER_QUEUE * len(self.listener_of(address).addresses)
         return self.fd_budget.has_headroom and self.free_connection_slots(address) - pending > 2 * batch
 
     def free_connection_slots(self, address: str) -> int:
         """Return how many more connections `address` can accept. The result may be negative."""
-        listener = self._listener_of(address)
+        listener = self.listener_of(address)
         limit = self._worker_share(listener.limits.connections)
         return min(
             self._free_slots(self._connection_counters_of(listener.name), limit), self.fd_budget.capacity
@@ -282,9 +278,10 @@ class ProxyServer(AdmissionServer):
 
     def listener_name(self, address: str) -> str:
         """Return the name of the listener whose limits apply to `address`."""
-        return self._listener_of(address).name
+        return self.listener_of(address).name
 
-    def _listener_of(self, address: str) -> Listener:
+    def listener_of(self, address: str) -> Listener:
+        """Return the listener whose settings apply to `address`."""
         return self.config.listener_of(address) or Listener("", (address,))
 
     def _connection_counters_of(self, listener: str) -> ConnectionCounters:
@@ -303,7 +300,12 @@ class ProxyServer(AdmissionServer):
         target, fields = head.target, head.fields
         if self.config.blocks.clients is not None and self._reject_if_blocked(client, head, started):
             return
-        if self.shedder.shed_ratio and self._maybe_shed_load(client, head, started):
+        gate = self.shedder.gate
+        is_exempt = gate.state.budget > 0 and _is_readiness_probe(client, head)
+        if not is_exempt and not gate.admit(started):
+            # An HTTP/1.1 client must reconnect, and the accept queue is the cheapest place to reject it.
+            client.close_after_response()
+            self.respond(client, head, started, OVERLOADED)
             return
         if fields.via and is_forwarding_loop(fields, self.worker.via):
             raise ClientError(
@@ -350,7 +352,7 @@ class ProxyServer(AdmissionServer):
         context = self.config.route_context(listener.name, route, name or "")
         key, reply, chain = b"", None, context.chain
         if listener.ready_path and path.decode() == listener.ready_path:
-            upstream, reply, chain = None, self._readiness_reply(), None
+            upstream, reply, chain = None, self._readiness_reply(client), None
         elif route is not None and route.requires_client_cert and client.info.certificate is None:
             upstream, reply, chain = None, _NO_CLIENT_CERT, None
         elif route is not None and self.config.maintenance.refuses(route, info.address):
@@ -421,13 +423,8 @@ class ProxyServer(AdmissionServer):
         self.respond(client, head, started, reply, info)
         return True
 
-    def _maybe_shed_load(self, client: Client, head: RequestHead, started: float) -> bool:
-        """Shed load by returning 503 for a random fraction of requests. True if rejected."""
-        if self.worker.rng.random() >= self.shedder.shed_ratio or _is_readiness_probe(client, head):
-            return False
-        reply = Reply(503, "overloaded", "this worker is overloaded")
-        self.respond(client, head, started, reply)
-        return True
+    def count_unlogged_request(self, listener: str, method: bytes, status: int) -> None:
+        self.config.route_context(listener, None, "").add((method, status), 0.0)
 
     def _serve_acme_challenge(self, client: Client, head: RequestHead, started: float) -> bool:
         """
@@ -469,8 +466,10 @@ class ProxyServer(AdmissionServer):
     def _no_route_context(self, client: Client) -> RouteContext:
         return self.config.route_context(client.listener.name, None, "")
 
-    def _readiness_reply(self) -> Reply:
+    def _readiness_reply(self, client: Client) -> Reply:
         self.ready_probed = True
+        if client.listener.tls is not None:
+            self.shedder.remember_prober(client.info.address)
         if self.ready and not self.config.isolated:
             return Reply(200, "ok", body="ready\n")
         return Reply(503, "ok", body="no backend\n" if self.ready else "stopping\n")

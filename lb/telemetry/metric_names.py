@@ -226,8 +226,14 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_worker_max_fds": _gauge("worker", "The worker's limit on open file descriptors."),
     "lb_worker_shed_ratio": _gauge(
         "worker",
-        "Fraction of new requests that the worker rejects because it is overloaded (load shedding).",
+        "Fraction of new requests, or of one socket's new connections if that is higher, that the worker "
+        "rejects because it is overloaded (load shedding).",
         MICRO,
+    ),
+    "lb_worker_shed_total": _counter(
+        "worker kind",
+        "Requests and connection attempts that the worker rejected because it was overloaded. `kind` is "
+        "`request` or `connection`.",
     ),
     "lb_worker_accept_paused": _gauge(
         "worker", "Listening sockets on which the worker has paused accepting connections."

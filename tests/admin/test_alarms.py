@@ -24,6 +24,12 @@ def reject_clients(admin_api: AdminHarness) -> None:
     meters.view[meters.counter("lb_limit_rejections_total", listener="web", limit="connections")] += 12
 
 
+def shed_load(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
+    meters.view[meters.counter("lb_worker_shed_total", worker="0", kind="request")] += 5
+    meters.view[meters.counter("lb_worker_shed_total", worker="1", kind="connection")] += 9
+
+
 def the_disk_is_slow(admin_api: AdminHarness) -> None:
     admin_api.instance.cluster.more = {"sync_times": (0.9, 2.1, 1.2)}
 
@@ -69,6 +75,7 @@ def remove_a_route(admin_api: AdminHarness) -> None:
     [
         ("accept-paused", clients_wait, "NEW CONNECTIONS ARE WAITING"),
         ("accept-paused", reject_clients, "WAITING (12 recently rejected)"),
+        ("overloaded", shed_load, "OVERLOADED: 5 requests and 9 connection attempts"),
         ("disk-slow", the_disk_is_slow, "takes over 0.9 s on this instance"),
         ("plugin-disabled", a_plugin_is_off, "plugin tea is disabled"),
         ("log-dropped", lines_are_lost, "7 access log lines were recently dropped"),

@@ -1,4 +1,4 @@
-"""Overload: connection limits, file descriptor exhaustion and load shedding."""
+"""Overload: connection limits and file descriptor exhaustion."""
 
 from __future__ import annotations
 
@@ -393,22 +393,6 @@ def test_descriptor_exhaustion_causes_503_without_blaming_the_backend() -> None:
 STANDARD_STREAMS = 3
 """Descriptors that every process holds. With this limit, no more can be opened."""
 ONE_TRY = Upstream("app", retries=replace(Upstream("app").retries, attempts=1))
-
-
-def test_overloaded_worker_sheds_requests_except_readiness_checks() -> None:
-    ready = replace(LISTENER, ready_path="/-/ready")
-    with Origin(response_script(response())) as origin, Proxy([origin], listener=ready) as proxy:
-
-        def drown() -> None:
-            proxy.server.shedder.shed_ratio = 100.0  # Decreases by 0.1 per tick.
-
-        proxy.call(drown)
-        reply = proxy.talk(GET_CLOSE)
-        assert reply.startswith(b"HTTP/1.1 503 ")
-        assert b"Retry-After: 1" in reply
-        assert b"this worker is overloaded" in reply
-        assert proxy.talk(GET_CLOSE.replace(b"/ H", b"/-/ready H")).startswith(b"HTTP/1.1 200 ")
-        assert not origin.requests
 
 
 @pytest.mark.parametrize(

@@ -113,6 +113,8 @@ class TrafficProblems(TypedDict):
 
     accept_paused: int
     connections_refused: int
+    connections_shed: int
+    requests_shed: int
     log_lines_dropped: int
     plugins_disabled: list[str]
     recent_requests: int

@@ -18,6 +18,7 @@ KEEPALIVE_REQUESTS_MAX: Final = 1000  # requests per connection, like nginx's ke
 IDLE_HINT_MAX_S: Final = 60.0
 TIMED_OUT: Final = "the upstream's timeouts.connect expired"
 FOLLOW_S_MAX: Final = 0.05  # An older pending connection says too little about a new one.
+SURPLUS_IDLE_S: Final = 1.0  # How long a worker that is behind keeps a connection beyond `idle_max`.
 
 
 class Http1ConnectAttempt(ConnectionWaiter):
@@ -219,8 +220,13 @@ class Http1Pool(Pool):
             or connection.closed
             or now >= connection.expires
             or connection.request_count >= KEEPALIVE_REQUESTS_MAX
-            or (len(self._idle) >= self._idle_max and not self._evict_oldest_if_keyed(connection))
         ):
+            connection.close()
+            return
+        is_surplus = len(self._idle) >= self._idle_max and not self._evict_oldest_if_keyed(connection)
+        # One long event loop iteration releases many connections, and the next one needs them again.
+        # Reconnecting would take much of the CPU time that an overloaded worker has.
+        if is_surplus and not (self._deadlines.is_behind and self._idle_max):
             connection.close()
             return
         if self._context is not None and connection.request_count == 1 and not self.sni_from_host:
@@ -233,6 +239,8 @@ class Http1Pool(Pool):
         seconds = self._idle_s if hint < 0 else min(hint - 1.0, IDLE_HINT_MAX_S)
         if now < self.avoid_race_until:
             seconds = min(seconds, self._idle_estimator.max_idle_s(now))
+        if is_surplus:
+            seconds = min(seconds, SURPLUS_IDLE_S)
         connection.mark_idle(now, now + seconds)
         self._idle.append(connection)
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
-from lb.http.local_reply import Reply
+from lb.http.local_reply import RETRY_AFTER_S, Reply
 from lb.http.message import RequestHead
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode
@@ -53,6 +53,7 @@ from lb.proxy.clients.connection_limits import (
 )
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
 from lb.proxy.clients.http2_stream import Http2Stream
+from lb.proxy.shedder import LoadShedder
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
 from lb.proxy.sockets.http2_socket import PING_TIMEOUT_S, WRITE_BATCH_BYTES, Http2Socket
 from lb.proxy.sockets.send_progress import FIRST_CHECK_S, UNKNOWN, unacked_bytes
@@ -87,6 +88,8 @@ RESET_DELAY_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
 RAPID_RESET_S: Final = 0.1
 CONTROL_COST: Final = 0.05  # The cost of a SETTINGS or PING frame, in tokens of `CONTROL_RATE_LIMIT`.
 LONG_HEAD_COST: Final = 10.0
+_OVERLOADED_STATUS: Final = [(b":status", b"503")]
+_OVERLOADED_LINES: Final = b"\r\nretry-after: %d" % RETRY_AFTER_S
 
 
 def _sent_bytes(stream: Http2Stream) -> int:
@@ -97,6 +100,11 @@ class Http2Server(Http1Server):
     """The worker's server, as seen by an `Http2Connection`."""
 
     shares: DescriptorShares
+    shedder: LoadShedder
+
+    @abstractmethod
+    def count_unlogged_request(self, listener: str, method: bytes, status: int) -> None:
+        """Count a request that was answered without an exchange."""
 
     @abstractmethod
     def on_connection_closed(self, client: ClientConnection | Http2Connection) -> None:
@@ -421,6 +429,8 @@ class Http2Connection(Http2Socket):
     def _open_stream(self, stream_id: int, fields: Headers | None, now: float, *, end_stream: bool) -> None:
         if self.end_reason:
             return
+        if self.server.shedder.gate.has_rejected and end_stream and self._shed_bare(stream_id, fields, now):
+            return
         is_extra = len(self.streams) > 0  # The connection's own share covers one backend connection.
         if is_extra:
             self.connection_limits.extra_streams += 1
@@ -444,6 +454,38 @@ class Http2Connection(Http2Socket):
             stream.set_memory_charge(memory_size(fields) + STREAM_BYTES, 0)
         else:
             stream.start_request(fields, now)
+
+    def _shed_bare(self, stream_id: int, fields: Headers | None, now: float) -> bool:
+        """
+        Reject a request without a body if the worker is overloaded. Return whether it was rejected.
+
+        An exchange and its log line cost about as much as proxying, so only the first rejection of each
+        event loop iteration has them, along with the requests that need more than a bare 503.
+        """
+        gate, listener = self.server.shedder.gate, self.listener
+        if fields is None or gate.would_admit or self.rejection is not None or self.draining:
+            return False
+        if (listener.name, 503) in self.worker.error_pages:
+            return False
+        method = b""
+        for field in fields:
+            name = field.name.text
+            if name == b":method":
+                method = field.value
+            elif name == b":path":
+                if listener.ready_path is not None and field.value == listener.ready_path.encode():
+                    return False
+            elif field.value == b"text/event-stream":  # See `would_stop_event_source`.
+                return False
+        gate.admit(now)  # This counts the rejection.
+        self.worker.view[self.connection_limits.streams] += 1
+        self.server.count_unlogged_request(listener.name, method, 503)
+        try:
+            self.engine.send_response(stream_id, _OVERLOADED_STATUS, _OVERLOADED_LINES, end_stream=True)
+        except H2ClosedError:
+            return True  # The client has already reset the stream.
+        self.flush_frames_soon()
+        return True
 
     def _can_start_request(self) -> bool:
         """

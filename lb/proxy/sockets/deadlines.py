@@ -45,6 +45,7 @@ class DeadlineTimer:
         self._idle_ticks = 0  # Consecutive ticks with nothing watched and no call of `wake`.
         self._is_asleep = False
         self.has_slept = False  # The current tick follows a sleep, so it is not late.
+        self.is_behind = False  # Requests have recently delayed the ticks. `LoadShedder` sets this.
 
     def watch(self, target: HasDeadline) -> None:
         """Call `target.on_deadline` whenever its deadline has passed, until it is unwatched."""

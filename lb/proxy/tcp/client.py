@@ -34,7 +34,7 @@ from lb.proxy.clients.connection_limits import EVICTED, ConnectionCounters
 from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.clients.http2 import Http2Connection, Http2Server
 from lb.proxy.exchange_interface import ClientExchange
-from lb.proxy.overload import LoadShedder
+from lb.proxy.shedder import OVERLOADED
 from lb.proxy.sockets.deadlines import NEVER, HasDeadline
 from lb.proxy.sockets.read_after_reset import has_unread_data
 from lb.proxy.tcp.relay import Relay, StreamKind
@@ -62,7 +62,6 @@ _CLOSED: Final = TcpPhase.CLOSED
 class TcpServer(Http2Server):
     """The worker's server, as seen by a `TcpConnection`."""
 
-    shedder: LoadShedder
     tcp_routes: TcpRoutes
 
     @abstractmethod
@@ -345,11 +344,11 @@ class TcpConnection:
         return False
 
     def _start_relay(self, route: Route | None, kind: StreamKind, data: bytes) -> None:
-        server, rng = self._server, self.worker.rng
+        server = self._server
         if not self._admit(route):
             return
-        if server.shedder.shed_ratio and rng.random() < server.shedder.shed_ratio:
-            self._reject(route, Reply(503, "overloaded"))
+        if not server.shedder.gate.admit(monotonic()):
+            self._reject(route, OVERLOADED)
             return
         key = b"" if self._peer == UNIX else self._peer.encode()
         name = self._select_upstream(route, key)

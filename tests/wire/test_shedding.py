@@ -1,0 +1,221 @@
+"""Load shedding, as clients see it. `tests/net/test_shedding.py` tests the policy itself."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+
+import pytest
+
+from lb.model import Listener, Upstream
+from lb.net.shedding import BACKLOG_MAX, BACKLOG_MIN, BUDGET_MIN, LoopState
+from lb.proxy import listener as listening
+from lb.proxy.clients.eviction import accept_queue_length
+from lb.proxy.shedder import PROBES_PER_ADDRESS_MAX, QueueShedder
+from wire.harness import (
+    DEADLINE_S,
+    GET,
+    GET_CLOSE,
+    LISTENER,
+    Origin,
+    Proxy,
+    read_all,
+    read_response,
+    response,
+    response_script,
+    until,
+)
+from wire.peers import ProtocolPair
+from wire.tcp_harness import greeting, logged, read_to_end, tcp_proxy
+from wire.tls_harness import TLS, ask, connected, serving
+
+READY = replace(LISTENER, ready_path="/-/ready")
+PROBE = GET_CLOSE.replace(b"/ H", b"/-/ready H")
+
+
+def use_up_budget(proxy: Proxy) -> None:
+    """Make the worker reject every request. Without ticks, it stays in the same iteration."""
+
+    def overload() -> None:
+        proxy.server.worker.deadlines.stop()
+        gate = proxy.server.shedder.gate
+        gate.state = LoopState(BUDGET_MIN)
+        while gate.would_admit:
+            gate.admit(0.0)
+
+    proxy.call(overload)
+
+
+def shed(proxy: Proxy, kind: str) -> float:
+    return proxy.reading.refresh().total("lb_worker_shed_total", kind=kind)
+
+
+def backlog(sock: socket.socket) -> int:
+    """Return the size of a listening socket's accept queue, which is `tcpi_sacked`."""
+    return memoryview(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 32)).cast("I")[7]
+
+
+@pytest.mark.parametrize("protocol", ["h1", "h2"])
+def test_requests_are_shed_and_counted_until_the_overload_ends(protocol: str) -> None:
+    with ProtocolPair(protocol, "h1").run_proxy(listener=READY) as setup:
+        proxy = setup.proxy
+        use_up_budget(proxy)
+        for method, body in (b"GET", None), (b"GET", None), (b"HEAD", None), (b"POST", b"data"):
+            with setup.client() as client:
+                reply = client.ask(method=method, body=body)
+            assert (reply.status, reply.fields[b"retry-after"], reply.ended) == (503, b"1", True)
+        with setup.client() as client:
+            assert client.ask(b"/-/ready").status == 200
+        assert not setup.asked
+
+        proxy.call(proxy.server.worker.deadlines.start)
+        until(lambda: shed(proxy, "request") == 4, "the rejections to be counted")
+        until(lambda: not proxy.server.shedder.gate.state.budget, "the end of the overload")
+        assert proxy.reading.refresh().total("lb_requests_total", code="503") == 4
+        with setup.client() as client:
+            assert client.ask().status == 200
+
+
+def test_http1_connection_is_closed_after_a_rejection() -> None:
+    with Proxy([]) as proxy:
+        use_up_budget(proxy)
+        reply = proxy.talk(GET * 2)
+    assert reply.count(b"HTTP/1.1 503 ") == 1
+    assert b"this worker is overloaded" in reply
+
+
+def test_only_the_first_http2_rejection_of_an_iteration_has_details() -> None:
+    with ProtocolPair("h2", "h1").run_proxy() as setup, setup.client() as client:
+        use_up_budget(setup.proxy)
+        assert [b"proxy-status" in client.ask().fields for _ in range(3)] == [True, False, False]
+        # A 503 would stop an EventSource permanently.
+        assert client.ask(b"/", (b"accept", b"text/event-stream")).status != 503
+
+
+def test_tcp_connection_is_shed() -> None:
+    with greeting(b"hello") as origin, tcp_proxy(origin) as proxy:
+        use_up_budget(proxy)
+        with proxy.connect() as sock:
+            assert read_to_end(sock)[0] == b""
+        assert logged(proxy)[0]["outcome"] == "overloaded"
+
+
+@pytest.mark.parametrize(("is_behind", "idle"), [(False, 1), (True, 3)])
+def test_worker_that_is_behind_keeps_surplus_backend_connections(is_behind: bool, idle: int) -> None:
+    upstream = Upstream("app", keepalive=replace(Upstream("app").keepalive, idle_max=1))
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin], upstream=upstream) as proxy,
+        ExitStack() as stack,
+    ):
+        socks = [stack.enter_context(proxy.connect()) for _ in range(3)]
+        until(lambda: proxy.clients == 3, "the clients to be accepted")
+
+        def send_in_one_iteration() -> None:
+            proxy.server.worker.deadlines.stop()
+            proxy.server.worker.deadlines.is_behind = is_behind
+            for sock in socks:
+                sock.sendall(GET)
+
+        proxy.call(send_in_one_iteration)
+        for sock in socks:
+            read_response(sock)
+        until(lambda: not proxy.running, "the requests to end")
+        assert proxy.idle == idle
+
+
+@contextmanager
+def flooded(proxy: Proxy) -> Iterator[None]:
+    """Slow the worker down, and add connections faster than it accepts them, until it sheds some."""
+    is_flooding = True
+
+    def iterate() -> None:
+        if is_flooding:
+            busy_until = time.monotonic() + 0.05
+            while time.monotonic() < busy_until:  # This stands for the work of TLS handshakes.
+                pass
+            for _ in range(20):
+                with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
+                    sock.connect_ex(("127.0.0.1", proxy.port))
+            asyncio.get_running_loop().call_soon(iterate)
+
+    proxy.call(iterate)
+    try:
+        until(lambda: shed(proxy, "connection"), "connections to be shed")
+        yield
+    finally:
+        is_flooding = False
+
+
+def test_flooded_queue_is_shortened_and_then_restored(caplog: pytest.LogCaptureFixture) -> None:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy:
+        size = backlog(proxy._sock)
+        with proxy.connect() as established, flooded(proxy):
+            until(lambda: backlog(proxy._sock) < 200, "a short queue")
+            until(lambda: proxy.reading.refresh().total("lb_worker_shed_ratio"), "the ratio")
+            until(lambda: "overloaded: this worker cannot keep up" in caplog.text, "the warning")
+            established.sendall(GET_CLOSE)
+            assert read_all(established).startswith(b"HTTP/1.1 200 ")
+        until(lambda: not proxy.server.shedder.gate.state.budget, "the end of the overload")
+        assert backlog(proxy._sock) == size
+        assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200 ")
+
+
+def test_successor_gets_a_queue_of_the_full_size() -> None:
+    with Proxy([]) as proxy, proxy._sock.dup() as shared:
+        size = backlog(shared)
+        with flooded(proxy):
+            address = proxy.listener.addresses[0]
+            proxy.call(lambda: proxy.listeners.close(address, 0, permanent=False, has_successor=True))
+        assert backlog(shared) == size
+
+
+def discard_all(proxy: Proxy, listener: Listener, requests: list[bytes]) -> tuple[list[bytes], bool]:
+    """Overload a queue with `requests`. Return those that are spared, and whether the queue is short."""
+    spared: list[socket.socket] = []
+    with socket.create_server(("127.0.0.1", 0), backlog=BACKLOG_MAX) as sock, ExitStack() as stack:
+        sock.setblocking(False)
+        clients = [stack.enter_context(socket.create_connection(sock.getsockname())) for _ in requests]
+        for client, request in zip(clients, requests, strict=True):
+            client.sendall(request)
+        until(lambda: accept_queue_length(sock) == len(requests), "the clients to be queued")
+        shedder = QueueShedder(sock, proxy.server.shedder, spared.append)
+        while accept_queue_length(sock):
+            shedder.accepted = 1
+            shedder.update(1.0, len(requests) + 1, listener)
+        clients[-1].settimeout(DEADLINE_S)
+        with pytest.raises(ConnectionResetError):
+            clients[-1].recv(1)
+        return [stack.enter_context(each).recv(4096) for each in spared], backlog(sock) == BACKLOG_MIN
+
+
+@pytest.mark.parametrize(("listener", "expected"), [(READY, ([PROBE], False)), (LISTENER, ([], True))])
+def test_plaintext_readiness_check_is_spared(listener: Listener, expected: tuple[list[bytes], bool]) -> None:
+    with Proxy([]) as proxy:
+        assert discard_all(proxy, listener, [GET, b"", PROBE, GET]) == expected
+
+
+def test_tls_readiness_check_is_spared_by_the_address_of_an_earlier_one() -> None:
+    listener, hellos = replace(READY, tls=TLS), [b"hello"] * 5
+    with serving(listener=READY) as (proxy, _):
+        assert discard_all(proxy, listener, hellos)[0] == []
+        with connected(proxy) as sock:
+            ask(sock, PROBE)
+        assert discard_all(proxy, listener, hellos)[0] == hellos[:PROBES_PER_ADDRESS_MAX]
+
+
+def test_address_is_removed_even_if_the_kernel_forbids_socket_filters() -> None:
+    class Unprivileged(socket.socket):
+        attempts = 0
+
+        def setsockopt(self, *arguments: object) -> None:
+            self.attempts += 1
+            raise PermissionError
+
+    with Unprivileged() as sock:
+        listening._drop_new_syns(sock)
+    assert sock.attempts == 1
