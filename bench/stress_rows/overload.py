@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import resource
 import select
 import socket
 import ssl
@@ -44,6 +45,7 @@ PATIENCE_S = 2.0
 LOAD_FACTOR = 2
 _GOODPUT_MIN = 1.0  # Percent. This keeps the ratio finite if a proxy serves nobody.
 _SATURATED_MIN = 0.7  # A proxy that uses less of its CPU share was not overloaded.
+_FILES_FRACTION = 0.8  # The part of the client's file descriptors that users may hold.
 _CPU_PERIOD_US = 20_000
 _NGINX_DEFAULT_BACKLOG = 511
 _HTTP2_CONNECTIONS = 400  # With 100 streams each, these hold all requests that wait.
@@ -311,6 +313,10 @@ _TRAFFIC = {
 def _goodput_percent(server: Server, traffic: _Traffic, share: float, seconds: float) -> float:
     """Return the rate of timely responses in the second half of a run, as a percentage of the capacity."""
     capacity = share / statistics.median(cpu_per_operation([server], traffic.sample, 3, 1)[server.name])
+    # Each waiting user may hold a socket, so a fast proxy gets a smaller share.
+    capacity_max = _FILES_FRACTION * resource.getrlimit(resource.RLIMIT_NOFILE)[0] / LOAD_FACTOR / PATIENCE_S
+    if capacity > capacity_max:
+        share, capacity = share * capacity_max / capacity, capacity_max
     rate, worker = LOAD_FACTOR * capacity, worker_pid(server)
     total = int(rate * seconds)
     with (
