@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from lb.config.schema import Upstream
 from lb.control.rollouts import RolloutManager
 from lb.registry import Actor, Command, ProposeRollout, Registry, Reply, apply
 from lb.registry.values import BACKENDS_MAX
@@ -60,7 +61,7 @@ class Parser:
     async def parse(self, _: str) -> Any:
         backend = {"name": None, "weight": 1, "backup": False}
         backends = [SimpleNamespace(address=f"h{n}:80", **backend) for n in range(BACKENDS_MAX + 1)]
-        upstream = SimpleNamespace(backends=backends, active_min=0.0)
+        upstream = Upstream().model_copy(update={"backends": backends})
         config = SimpleNamespace(upstream={"app": upstream}, serial=None)
         return SimpleNamespace(config=config, rollout=None)
 
