@@ -15,6 +15,7 @@ from lb.config.lint_auth_bypass import (
     find_auth_bypasses,
     find_spoofable_header_matches,
 )
+from lb.config.lint_rewritten_paths import find_rewrites_to_protected_paths
 from lb.config.lint_shadowed_routes import find_shadowed_routes
 from lb.config.lint_unprotected_routes import find_unprotected_routes
 from lb.config.schema import Certificate, Cluster, Config, ListenerLimits, Route
@@ -397,6 +398,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     }
     yield from islice(find_shadowed_routes(http_routes), LISTED_MAX)
     yield from islice(find_unprotected_routes(http_routes), LISTED_MAX)
+    yield from islice(find_rewrites_to_protected_paths(config.route), LISTED_MAX)
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
     yield from islice(find_spoofable_header_matches(config), LISTED_MAX)
     bouncing = [

@@ -38,7 +38,8 @@ def protected_paths(config: Config, config_files: Iterable[str]) -> list[str]:
         for path, name in iter_file_settings(getattr(config, section), (section,))
         if path[-1] not in PUBLIC_FILE_KEYS
     )
-    state = (os.path.join(config.node.data_dir, part) for part in ("", "acme/", "raft/"))  # May be symlinks.
+    parts = ("", "acme/", "self-signed/", "raft/")  # The subdirectories may be symlinks.
+    state = (os.path.join(config.node.data_dir, part) for part in parts)
     return sorted({*local, *state, *config_files, *OUTPUTS})
 
 

@@ -88,7 +88,7 @@ def paths_overlap(one: str | None, other: str | None) -> bool:
         return path_matches(other, one[1:])
     if other[0] == "=":
         return path_matches(one, other[1:])
-    first, second = _common_start(one), _common_start(other)
+    first, second = common_start(one), common_start(other)
     return first.startswith(second) or second.startswith(first)
 
 
@@ -100,13 +100,13 @@ def is_below(path: str, outer: str) -> bool:
     if path[0] == "=":
         return path_matches(outer, path[1:])
     if outer[0] == "/":
-        return _common_start(path).startswith(f"{outer}/")
+        return common_start(path).startswith(f"{outer}/")
     # A match within a prefix also holds for longer paths, unless it depends on what follows.
     looks_ahead = re.search(r"\$|\\[ZzbB]|\(\?[=!>]|[*+?}]\+", outer)
     return outer[0] == "~" and path[0] == "/" and not looks_ahead and path_matches(outer, f"{path}/")
 
 
-def _common_start(pattern: str) -> str:
+def common_start(pattern: str) -> str:
     """Return the text that all paths of a prefix or regular expression start with, plus a final slash."""
     if pattern[0] == "/":
         return pattern.rstrip("/") + "/"

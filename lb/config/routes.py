@@ -365,6 +365,11 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         """Whether the route stays available while its site is in maintenance mode."""
         return MAINTENANCE in self.skipped
 
+    def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
+        """Add `skip` to a dump for diffing, because it may change nothing else about the route."""
+        if marked and self.skipped:
+            dump["skip"] = self.skipped
+
     def conditions(self) -> dict[str, Any]:
         """Return the match conditions other than the path, as arguments for `lb.model.Route`."""
         return {

@@ -19,7 +19,9 @@ class SitesInMaintenance:
     """The sites in maintenance mode. Each is given with the networks that it still serves."""
 
     def __init__(self, sites: Iterable[tuple[str, Iterable[str]]]) -> None:
-        self._allowed = {site: Networks(networks) for site, networks in sites}
+        self._allowed = dict(sites)
+        # Parsed on first use, because a restored backup can list 640,000 networks for unknown sites.
+        self._networks: dict[str, Networks] = {}
 
     def applies_to(self, route: Route) -> bool:
         """Whether the route is closed to all clients except the allowed ones."""
@@ -27,4 +29,8 @@ class SitesInMaintenance:
 
     def refuses(self, route: Route, client: str) -> bool:
         """Whether a request from the address `client` gets `MAINTENANCE_REPLY` on this route."""
-        return self.applies_to(route) and client not in self._allowed[route.site]
+        if not self.applies_to(route):
+            return False
+        if route.site not in self._networks:
+            self._networks[route.site] = Networks(self._allowed[route.site])
+        return client not in self._networks[route.site]

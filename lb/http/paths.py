@@ -142,6 +142,11 @@ def decode_punctuation(path: str) -> str:
     return path
 
 
+def decode_path(path: str) -> str:
+    """Decode all escapes of a normalised path, as most backends do before they route it."""
+    return percent_decode(path).decode(errors="replace")
+
+
 def strip_path_params(path: str) -> str:
     """Strip parameters from a normalised path as servlet containers do: `/a;b=c/d` gives `/a/d`."""
     return _merge_slashes(_PARAMETERS.sub("", path)) if ";" in path else path

@@ -9,7 +9,8 @@ The most specific matching route wins. Routes are ranked by these criteria, in o
 4. Their patterns: exact values, longest wildcard patterns, regular expressions, "*".
 5. Name.
 
-Within a host, the route for a site's `deny` comes before all others.
+Within a host, the route for a site's `deny` comes before all others, and also matches the path
+with its escapes decoded.
 
 "/" ranks after regular expressions because it matches every path and would shadow them. Routes are
 sorted when the router is built, so the first match wins. Exact paths and prefixes are dictionary
@@ -30,7 +31,9 @@ from typing import Final
 from zlib import crc32
 
 from lb.errors import ClientError
+from lb.http.host_readings import HOST_LENGTH_MAX, other_host_readings
 from lb.http.paths import (
+    decode_path,
     decode_punctuation,
     is_ambiguous_path,
     normalise_aggressively,
@@ -50,6 +53,7 @@ AMBIGUOUS_PATH: Final = (
     "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
 )
 AMBIGUOUS_ENCODING: Final = "the path matches a different route if its punctuation is percent-decoded"
+AMBIGUOUS_HOST: Final = "the host is ambiguous: a backend could read it as that of another site or route"
 AMBIGUOUS_VALUE: Final = (
     "a header, cookie or query parameter is ambiguous: a backend could read it as a value that belongs to a"
     " protected route; send it once, with the exact name, and without unnecessary percent-encoding"
@@ -60,7 +64,6 @@ NON_AUTH_PLUGINS: Final = frozenset((
     "rewrite", "sticky", "trace",
 ))  # fmt: skip
 _AMBIGUOUS_CHARS: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
-HOST_LENGTH_MAX: Final = 255  # The DNS limit (RFC 1035). Longer hosts match no wildcard.
 
 
 class MatchKind(Enum):
@@ -107,6 +110,11 @@ class Match:
         """Whether the route's own path has an escape such as `%40`, which is then intentional."""
         path = (self.route.path or "").upper() if self.route is not None else ""
         return decode_punctuation(path) != path
+
+    @property
+    def site(self) -> str:
+        """The name of the route's site, or ""."""
+        return self.route.site if self.route is not None else ""
 
     @property
     def is_denied(self) -> bool:
@@ -180,17 +188,22 @@ class Router:
         if route.passthrough:
             return  # It selects connections and not requests; see `sni_routing`.
         rule = _RouteConditions(route)
+        rules = [rule]
+        if route.refusal == DENIED and rule.path != (decoded := _decode_pattern(rule.path)):
+            rules.append(_RouteConditions(route))
+            rules[-1].path = decoded
         self._routes.append(route)
         self._has_protected_routes |= rule.match.is_bypassed_by(_UNPROTECTED)
         for listener, table in self._tables.items():
             if _applies_to_listener(route, listener):
-                table.add(route, rule)
+                for each in rules:
+                    table.add(route, each)
 
     def route_request(
         self, listener: str, host: str, path: str, method: str, values: HeaderCookieQueryLookup
     ) -> Match:
         """
-        Like `route`, but also consider the other readings of headers, cookies and query parameters.
+        Like `route`, but also consider the other readings of the host, headers, cookies and query.
 
         Otherwise `?action=view&action=delete` could select a public route for `view`, although the
         backend runs `delete`. Only a reading that leads to a protected route causes a ClientError,
@@ -201,6 +214,11 @@ class Router:
             for reading in values.alternative_interpretations():
                 if reading is None or self.route(listener, host, path, method, reading).is_bypassed_by(match):
                     raise ClientError(400, AMBIGUOUS_VALUE)
+        if match.kind is MatchKind.FORWARD:
+            for other_host in other_host_readings(host):
+                other = self.route(listener, other_host, path, method, values.get)
+                if other.site not in ("", match.site) or other.is_bypassed_by(match):
+                    raise ClientError(400, AMBIGUOUS_HOST)
         return match
 
     def route(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> Match:
@@ -366,6 +384,11 @@ def normalise_path_pattern(pattern: str | None) -> str | None:
     return normalise_path(pattern).rstrip("/") or "/"
 
 
+def _decode_pattern(normal: str | None) -> str | None:
+    """Return a normalised path pattern in the spelling of `decode_path`."""
+    return normal if normal is None or normal[0] == "~" else decode_path(normal)
+
+
 # --- Tables -----------------------------------------------------------------------------------
 
 
@@ -441,8 +464,8 @@ class _PathTable:
 
     def find(self, path: str, method: str, values: ValueLookup) -> Match | None:
         denied = self._denied
-        if denied is not None and path.startswith(self._denied_starts):
-            match = denied.find(path, method, values)
+        if denied is not None and (path.startswith(self._denied_starts) or "%" in path):
+            match = denied._find_in_either_spelling(path, method, values)
             if match is not None:
                 return match
         rules = self._exact.get(path)
@@ -460,6 +483,10 @@ class _PathTable:
             if pattern.search(path) and rule.matches(method, values):
                 return rule.match
         return _first_match(self._any, method, values) if self._any else None
+
+    def _find_in_either_spelling(self, path: str, method: str, values: ValueLookup) -> Match | None:
+        match = self.find(path, method, values)
+        return self.find(decode_path(path), method, values) if match is None and "%" in path else match
 
     def rules_for_path(self, path: str) -> Iterator[_RouteConditions]:
         yield from self._exact.get(path, ())
@@ -630,7 +657,9 @@ def _describe_mismatch(
         return f"the route requires listener {' or '.join(route.listeners)}, not {listener}"
     if route.hosts and not any(host_matches(pattern, host) for pattern in route.hosts):
         return f"the route requires host {' or '.join(route.hosts)}, not {host or 'none'}"
-    if not path_matches(route.path, path):
+    decoded = _decode_pattern(normalise_path_pattern(route.path))
+    is_denied = route.refusal == DENIED and _normal_path_matches(decoded, decode_path(path))
+    if not is_denied and not path_matches(route.path, path):
         return f"the route requires path {route.path}, not {path}"
     if route.methods and method not in route.methods:
         return f"the route requires method {' or '.join(route.methods)}, not {method}"
@@ -671,7 +700,10 @@ def host_matches(pattern: str, host: str) -> bool:
 
 def path_matches(pattern: str | None, path: str) -> bool:
     """Whether a normalised path matches a route's path pattern."""
-    normal = normalise_path_pattern(pattern)
+    return _normal_path_matches(normalise_path_pattern(pattern), path)
+
+
+def _normal_path_matches(normal: str | None, path: str) -> bool:
     if normal is None:
         return True
     if normal[0] == "=":

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from lb.http.routing import HOST_LENGTH_MAX, implicit_upstream
+from lb.http.host_readings import HOST_LENGTH_MAX
+from lb.http.routing import implicit_upstream
 from lb.model import TCP, Listener, Route
 
 

@@ -106,7 +106,16 @@ def build_config_without_tables(
         protected=tuple(config.node.protected),
         public_only=tuple(config.plugins.public_only),
         cache_memory=config.cache.memory if any(each.cache for each in config.route.values()) else 0,
+        shared_backends=_upstreams_that_share_backends(config) if config.plugins.code else (),
     )
+
+
+def _upstreams_that_share_backends(config: schema.Config) -> tuple[tuple[str, ...], ...]:
+    by_address: dict[str, list[str]] = {}
+    for name, upstream in config.upstream.items():
+        for backend in upstream.backends or ():
+            by_address.setdefault(backend.address, []).append(name)
+    return tuple(dict.fromkeys(tuple(names) for names in by_address.values() if len(names) > 1))
 
 
 def route_inputs(
@@ -281,9 +290,10 @@ def runtime_split_shares(
     route: str, split: Split | None, config: schema.Config
 ) -> tuple[tuple[str, float], ...]:
     """Return the shares of a route's runtime traffic split, or () if this config cannot apply it."""
-    if split is None or config.route[route].respond or not all(n in config.upstream for n, _ in split.shares):
+    # A split can outlive its route's upstream, or come from a backup. It must not make a route forward.
+    if split is None or config.route[route].upstream is None:
         return ()
-    return split.shares
+    return split.shares if all(name in config.upstream for name, _ in split.shares) else ()
 
 
 def has_health_check(health: schema.Health | None) -> bool:

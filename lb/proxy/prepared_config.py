@@ -8,10 +8,11 @@ Preparing has no effect on the active config, so the switch to the new one remai
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from lb.http.file_guards import FileGuardFactory
-from lb.http.routing import Router
-from lb.model import Listener, Upstream, WorkerConfig
+from lb.http.routing import NON_AUTH_PLUGINS, Router
+from lb.model import Listener, Respond, Route, Upstream, WorkerConfig
 from lb.proxy.sockets.certificate_index import CertificateIndex
 
 
@@ -34,10 +35,13 @@ class PreparedConfig:
         self.certificates: dict[str, CertificateIndex] = {}
         self.changed_upstreams: set[str] = set()
         self._listeners = listeners
+        self._refusals: list[Route] = []  # Only for removed listeners.
         self._upstreams: dict[str, Upstream] = {each.name: each for each in config.upstreams}
 
     def build(self, previous: PreparedConfig | None) -> Iterator[None]:
         """Build the tables, and yield after each small step. `previous` belongs to the active config."""
+        if previous is not None and len(self._listeners) > len(self.config.listeners):
+            self._refusals = list(self._refuse_lost_routes(previous))
         if previous is not None and self._has_same_routing(previous):
             self.router, self.guards = previous.router, previous.guards
         else:
@@ -59,11 +63,35 @@ class PreparedConfig:
         router = self.router = Router((), self._listeners, self._upstreams)
         if any(route.files or route.internal_files for route in config.routes):
             self.guards = FileGuardFactory((), config.plugins, self._listeners)
-        for route in config.routes:
+        for route in chain(config.routes, self._refusals):
             router.add(route)
             if self.guards is not None:
                 self.guards.add(route)
             yield None
+
+    def _refuse_lost_routes(self, previous: PreparedConfig) -> Iterator[Route]:
+        """
+        Yield a route that returns 421 in place of each protecting route of a removed listener.
+
+        The new routes cannot name that listener. Its remaining clients would otherwise reach its default
+        upstream, or a route for all listeners, without the protection.
+        """
+        removed = {each.name for each in self._listeners} - {each.name for each in self.config.listeners}
+        everywhere = {each.name for each in self.config.routes if not each.listeners}
+        for route in chain(previous.config.routes, previous._refusals):
+            lost = tuple(each for each in route.listeners if each in removed)
+            if lost and route.name not in everywhere and _may_protect(route):
+                yield Route(
+                    "",  # Its requests are counted like those that match no route.
+                    listeners=lost,
+                    hosts=route.hosts,
+                    path=route.path,
+                    methods=route.methods,
+                    headers=route.headers,
+                    cookies=route.cookies,
+                    query=route.query,
+                    respond=Respond(421, body="421 Misdirected Request: this listener was removed\n"),
+                )
 
     def _has_same_routing(self, other: PreparedConfig) -> bool:
         """Whether the routing tables would be the same, as they are after a certificate renewal."""
@@ -72,3 +100,9 @@ class PreparedConfig:
     def _route_context(self) -> object:
         listeners = [(each.name, each.protocol, each.upstream, each.plugins) for each in self._listeners]
         return listeners, self.config.plugins, list(self._upstreams)
+
+
+def _may_protect(route: Route) -> bool:
+    if route.site or route.requires_client_cert or route.respond is not None:
+        return True
+    return any(use.plugin not in NON_AUTH_PLUGINS for use in route.plugins)

@@ -182,6 +182,21 @@ def test_clients_cannot_spoof_a_plugin_identity_header() -> None:
         assert origin.requests[0].count(b"\r\nX-Who: eve\r\n") == 1
 
 
+def test_an_identity_header_is_removed_for_another_upstream_with_the_same_backend() -> None:
+    routes = [Route("own", path="/own", upstream="private")]
+    ask = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nX-Who: admin\r\nAuthorization: mine\r\n\r\n"
+    with (
+        Origin(response_script(response())) as origin,
+        Proxy([origin], listener=LISTENER, routes=routes) as proxy,
+    ):
+        upstreams = (*proxy._plans.upstreams, Upstream("private"))
+        proxy._plans = replace(proxy._plans, upstreams=upstreams, shared_backends=(("app", "private"),))
+        install(proxy, {"one": TELLS.replace('"x-who",', '"x-who", "authorization"')}, route="own")
+        assert proxy.talk(ask).startswith(b"HTTP/1.1 200")
+        assert b"admin" not in origin.requests[0]
+        assert b"Authorization: mine" in origin.requests[0]
+
+
 @pytest.mark.parametrize("underscores", [False, True])
 def test_route_without_plugins_forwards_the_same_with_and_without_its_shortcut(underscores: bool) -> None:
     """The route shares its upstream with a plugin, whose header and cookie it must remove."""

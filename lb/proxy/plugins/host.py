@@ -48,6 +48,8 @@ START_S_MAX: Final = 5.0
 # A start that failed faster than this is retried with every config snapshot. Slower ones are not,
 # because some snapshots arrive without any operator action.
 QUICK_START_S: Final = 0.1
+# Backends verify these themselves, and the other applications on a backend may need the client's own.
+_CREDENTIALS: Final = frozenset({"authorization", "cookie"})
 
 log = logging.getLogger(__name__)
 
@@ -258,7 +260,7 @@ class PluginHost:
         return [self._plugins[use] for use in (*self._global_uses, *listener.plugins, *own)]
 
     def _collect_identity_headers(self, config: WorkerConfig) -> dict[str, frozenset[str]]:
-        """Map each upstream to the identity headers that plugins set on any route to it."""
+        """Map each upstream to the identity headers that plugins set on any route to it or its backends."""
         if not any(loaded.plugin.identity_headers for loaded in self._plugins.values()):
             return {}
         by_upstream: dict[str, frozenset[str]] = {}
@@ -279,7 +281,7 @@ class PluginHost:
                 )
                 for upstream in upstreams if headers else ():
                     by_upstream[upstream] = by_upstream.get(upstream, frozenset()) | headers
-        return by_upstream
+        return _share_identity_headers(by_upstream, config.shared_backends)
 
     def on_tick(self, now: float) -> bool:
         """
@@ -472,6 +474,22 @@ class _FailedPlugin(Plugin[None]):
 
     def on_request(self, req: object) -> None:
         raise RuntimeError(f"the plugin could not be started: {self.reason}")
+
+
+def _share_identity_headers(
+    by_upstream: Mapping[str, frozenset[str]], groups: Iterable[tuple[str, ...]]
+) -> dict[str, frozenset[str]]:
+    """
+    Extend the identity headers of each upstream to the upstreams that have a backend in common with it.
+
+    Each `backends` key of a site creates an upstream, so one application often has several.
+    """
+    result = dict(by_upstream)
+    for group in groups:
+        headers = frozenset(each for name in group for each in by_upstream.get(name, ())) - _CREDENTIALS
+        for name in group if headers else ():
+            result[name] = result.get(name, frozenset()) | headers
+    return result
 
 
 def _private_cookies(plugins: Iterable[LoadedPlugin]) -> frozenset[str]:

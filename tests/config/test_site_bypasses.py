@@ -1,0 +1,182 @@
+"""Other spellings, routes and listeners through which a request could avoid the rules of a site."""
+
+from __future__ import annotations
+
+import pytest
+
+from config.harness import ConfigDir
+from lb import model
+from lb.config.diff import diff
+from lb.config.load import ConfigErrors, load
+from lb.config.rollout import StoredRollout
+from lb.errors import ClientError
+from lb.http.maintenance import SitesInMaintenance
+from lb.http.paths import normalise_path
+from lb.http.routing import Router
+from lb.http.value_patterns import HeaderCookieQueryLookup
+from lb.ipc.worker_config import build_worker_config
+from lb.proxy.prepared_config import PreparedConfig
+from lb.registry import Actor, ChangeStamp, Split
+
+OFFICE = '{ use = "ip_filter", allow = "10.0.0.0/8" }'
+SHOP = '[site.shop]\nhost = "shop.test"\ntls = false\nbackends = "127.0.0.1:8000"\n'
+STRIP = 'plugins = { use = "rewrite", strip_prefix = "/v1" }'
+
+
+def worker_config(workdir: ConfigDir, text: str) -> model.WorkerConfig:
+    return build_worker_config(workdir.load(text).config, "a", "lb")
+
+
+def router_of(workdir: ConfigDir, text: str) -> Router:
+    config = worker_config(workdir, text)
+    return Router(config.routes, config.listeners, ())
+
+
+def outcome(router: Router, host: str, path: str = "/", listener: str = "http") -> str | int | None:
+    """Return the status of a refusal, or else the upstream."""
+    values = HeaderCookieQueryLookup(b"\r\n", path.encode())
+    try:
+        match = router.route_request(listener, host, normalise_path(path), "GET", values)
+    except ClientError as error:
+        return error.status
+    return match.route.respond.status if match.route and match.route.respond else match.upstream
+
+
+def test_an_unusual_host_cannot_reach_a_protected_application(workdir: ConfigDir) -> None:
+    text = f"""
+        upstream.app = {{}}
+        route.flat = {{ host = "flat.test", upstream = "app", plugins = {OFFICE} }}
+        route.open = {{ host = "open.test", upstream = "app" }}
+        [site]
+        closed = {{ host = ["a.test", "*.b.test", "[::1]"], tls = false, upstream = "app" }}
+        users = {{ host = "*.users.test", tls = false, upstream = "app" }}
+        rest = {{ host = "*", tls = false, upstream = "app" }}
+    """
+    router = router_of(workdir, text)
+    ambiguous = [
+        *("a.test,x", "x,a.test", "x,a.test,y", "a.test,x.users.test", "a.test;x", "x," * 500 + "a.test"),
+        *("a%2etest", "%41.test", "a.test%3a80", "a.test..", ".a.test", ".b.test", "x" * 300 + ".b.test"),
+        *("[0::1]", "flat.test,x"),
+    ]
+    harmless = ["a.test.", "[::1]", "[0::2]", "10.0.0.1,10.0.0.2", "tmp%2fapp.sock", "open.test,x", ""]
+
+    assert [host for host in ambiguous if outcome(router, host) != 400] == []
+    assert [host for host in harmless if outcome(router, host) != "app"] == []
+
+
+@pytest.mark.parametrize(
+    ("pattern", "path"),
+    [
+        ("/%40staff/", "/@staff/a"),
+        ("/@staff/", "/%2540staff/a"),
+        ("/[id]/", "/%5Bid%5D/a"),
+        ("=/a%7Cb%7Cc", "/a|b%7cc"),
+        ("~/café", "/caf%C3%A9"),
+        ("~/a b", "/a%20b"),
+        ("~%20", "/a%20b"),
+    ],
+)
+def test_deny_covers_every_encoding_of_a_path(workdir: ConfigDir, pattern: str, path: str) -> None:
+    router = router_of(workdir, f"{SHOP}deny = '{pattern}'\n")
+
+    assert outcome(router, "shop.test", path) == 403
+    assert outcome(router, "shop.test", "/other%40%C3%A9") == "shop"
+    reading = router.disambiguate_path("http", "shop.test", normalise_path(path), "GET", lambda _: [])
+    first = router.explain("http", "shop.test", reading, "GET", lambda _: [])[0]
+    assert (first.route, first.matches) == ("shop._deny", True)
+
+
+@pytest.mark.parametrize(
+    ("text", "url"),
+    [
+        (f'deny = "/internal/"\nroute.a = {{ path = "/v1/", {STRIP} }}', "/v1/internal/"),
+        (f'deny = "~^/internal"\n{STRIP}', "/v1/internal"),
+        (f'route.admin = {{ path = "=/admin", plugins = {OFFICE} }}\n{STRIP}', "/v1/admin"),
+        ('deny = "/app/key"\nplugins = { use = "rewrite", add_prefix = "/app" }', "/key/"),
+        (f'deny = ["/internal/", "/v1/internal/"]\nroute.a = {{ path = "/v1/", {STRIP} }}', None),
+        (f'deny = "~/[.]"\nroute.a = {{ path = "/v1/", {STRIP} }}', None),
+        (f'deny = "/internal/"\nroute.a = {{ path = "/v1/", backends = "127.0.0.1:1", {STRIP} }}', None),
+        ('deny = "/app/"\nplugins = { use = "rewrite", add_prefix = "/app" }', None),
+    ],
+)
+def test_a_rewrite_to_a_protected_path_gets_a_warning(workdir: ConfigDir, text: str, url: str | None) -> None:
+    warnings = workdir.load(SHOP + text).warnings
+
+    assert [f'rewrites "{url}" to' in each for each in warnings] == ([True] if url else [])
+
+
+def prepare(
+    config: model.WorkerConfig, previous: PreparedConfig | None, *gone: model.Listener
+) -> PreparedConfig:
+    tables = PreparedConfig(config, [*config.listeners, *gone])
+    list(tables.build(previous))
+    return tables
+
+
+def test_clients_of_a_removed_listener_do_not_fall_through_to_its_default(workdir: ConfigDir) -> None:
+    kept = 'listener.new.address = ":81"\n'
+    old = f"""
+        listener.old = {{ address = ":80", upstream = "shop" }}
+        route.a = {{ listener = "old", host = "b.test", path = "/a", upstream = "shop", plugins = {OFFICE} }}
+    """
+    before = worker_config(workdir, kept + old + SHOP)
+    [removed] = [each for each in before.listeners if each.name == "old"]
+    tables = prepare(before, None)
+
+    for _ in range(2):  # The connection may outlive several reloads.
+        tables = prepare(worker_config(workdir, kept + SHOP), tables, removed)
+        assert outcome(tables.router, "shop.test", listener="old") == 421
+        assert outcome(tables.router, "b.test", "/a/b", listener="old") == 421
+        assert outcome(tables.router, "b.test", listener="old") == "shop"
+        assert outcome(tables.router, "shop.test", listener="new") == "shop"
+    assert outcome(prepare(before, tables).router, "shop.test", listener="old") == "shop"
+
+
+def test_a_stored_split_cannot_make_an_internal_route_forward(workdir: ConfigDir) -> None:
+    workdir.write("", "downloads/a")
+    text = f"""
+        {SHOP}plugins = {OFFICE}
+        x_accel_redirect = "shop.files"
+        route.files = {{ path = "/files/", files = "downloads", internal = true }}
+    """
+    split = Split(shares=(("shop", 1.0),), changed=ChangeStamp(Actor(), 1, 0.0))
+
+    config = build_worker_config(workdir.load(text).config, "a", "lb", splits={"shop.files": split})
+    assert [each.split for each in config.routes if each.name == "shop.files"] == [()]
+
+
+def test_upstreams_with_a_common_backend_are_grouped(workdir: ConfigDir) -> None:
+    text = f"""
+        {SHOP}plugins = {OFFICE}
+        route.hooks = {{ path = "/hooks/", backends = "127.0.0.1:8000", skip = "ip_filter" }}
+        route.other = {{ path = "/other/", backends = "127.0.0.1:8001" }}
+    """
+
+    assert worker_config(workdir, text).shared_backends == (("shop", "shop.hooks"),)
+
+
+def test_a_diff_shows_that_a_route_now_skips_maintenance(workdir: ConfigDir) -> None:
+    text = f'{SHOP}route.a.path = "/a/"\n'
+    before, after = workdir.load(text).config, workdir.load(text + 'route.a.skip = "maintenance"').config
+
+    assert diff(before, after).changed == ['route.shop.a.skip set to ["maintenance"]']
+
+
+def test_networks_are_parsed_only_for_sites_that_get_requests() -> None:
+    unused = iter(["10.0.0.2"])
+    sites = SitesInMaintenance([("shop", ["10.0.0.1"]), ("gone", unused)])
+    route = model.Route("shop", site="shop")
+
+    assert [sites.refuses(route, each) for each in ("10.0.0.1", "10.0.0.2")] == [False, True]
+    assert list(unused) == ["10.0.0.2"]
+
+
+def test_a_rollout_cannot_use_self_signed_keys_behind_a_symlink(workdir: ConfigDir) -> None:
+    workdir.write("key", "elsewhere/a.key")
+    (workdir.path / "data").mkdir()
+    (workdir.path / "data/self-signed").symlink_to(workdir.path / "elsewhere")
+    workdir.write('[node]\ndata_dir = "data"\n' + SHOP)
+    rollout = StoredRollout(1, "new.toml", SHOP + 'error_pages.503 = "elsewhere/a.key"')
+
+    with pytest.raises(ConfigErrors, match="a rollout must not use"):
+        load("lb.toml", {}, rolled_out=lambda _: rollout)
