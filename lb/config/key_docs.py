@@ -242,6 +242,8 @@ def _format_default(field: FieldInfo) -> str:
         return REQUIRED
     if field.default is None:
         return ""
+    if field.default_factory is list:
+        return "[]"
     if field.default is PydanticUndefined:
         return HOST_NAME_DEFAULT
     if isinstance(field.default, Section):

@@ -103,6 +103,11 @@ def test_the_json_schema() -> None:
     assert "include" in schema["properties"]
 
 
+def test_only_the_node_name_defaults_to_the_host_name() -> None:
+    assert "the host name" in describe_key("node.name")
+    assert "the host name" not in describe_key("route.cache.ignore_query")
+
+
 # --- The sample -------------------------------------------------------------------------------
 
 
