@@ -52,7 +52,7 @@ def _check_entry(entry: str) -> None:
             f"{name} has no effect, because Accord does not support finite-field Diffie-Hellman",
             "remove the DHE entries; clients use ECDHE instead",
         )
-    raise value_error(f"{name} matches no cipher suite that a listener can use", _EXAMPLE)
+    raise value_error(f"{name} matches no cipher suite that a listener can use", f"remove it, or {_EXAMPLE}")
 
 
 def check_cipher_selection(entries: Sequence[str], tls_min: str) -> None:
