@@ -11,14 +11,15 @@ from lb.plugin.external import reject_dollar_variables
 
 STATUSES: Final = (301, 302, 303, 307, 308)
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_.]*)\}")
-_VARIABLES: Final = ("scheme", "host", "path", "query")
-_SUBSTITUTION: Final = re.compile(r"\{(scheme|host|path|query)\}|\\([0-9])")
+_VARIABLES: Final = ("scheme", "host", "port", "path", "query")
+_SUBSTITUTION: Final = re.compile(r"\{(scheme|host|port|path|query)\}|\\([0-9])")
 _ABSOLUTE: Final = re.compile(
     r"(?:https?|\{scheme\})://"
-    r"(?=[A-Za-z0-9\[{])(?:[A-Za-z0-9_.:\[\]-]|\{host\})+"
+    r"(?=[A-Za-z0-9\[{])(?:[A-Za-z0-9_.:\[\]-]|\{host\})+(?::\{port\})?"
     r"(?=[/?#]|\{path\}|\Z)"
 )
 """Matches a URL whose host is a literal or `{host}`, so no other request data can change it."""
+_PORT: Final = re.compile(r":([0-9]{1,5})\Z")
 _RELATIVE: Final = re.compile(r"/(?!/|\\(?![0-9]))")
 _UNSAFE_CHAR: Final = re.compile(r"[^!-~]")  # Characters that must be percent-encoded in Location.
 
@@ -33,7 +34,9 @@ class Redirect(Plugin["Redirect.Config"]):
         """The settings of this plugin."""
 
         to: PublicText | None = option(
-            "Target path or URL. It can use {scheme}, {host}, {path}, {query} and groups such as \\1.", None
+            "Target path or URL. It can use {scheme}, {host}, {port}, {path}, {query} and groups such as"
+            " \\1.",
+            None,
         )
         status: int = option(
             "Redirect status code: 301, 302, 303, 307 or 308.", 308, schema={"enum": list(STATUSES)}
@@ -78,11 +81,14 @@ class Redirect(Plugin["Redirect.Config"]):
     def _expand_target(self, req: Request, host: str, found: re.Match[str]) -> str:
         path, _, query = req.target.partition("?")
         values = {"scheme": req.scheme, "host": host, "path": _collapse_leading_slashes(path), "query": query}
+        port = _PORT.search(req.host)
+        values["port"] = port[1] if port else ""
+        template = self._to if port else self._to.replace(":{port}", "")
 
         def fill(placeholder: re.Match[str]) -> str:
             return values[placeholder[1]] if placeholder[1] else found[int(placeholder[2])] or ""
 
-        text = _SUBSTITUTION.sub(fill, self._to).removesuffix("?")
+        text = _SUBSTITUTION.sub(fill, template).removesuffix("?")
         return _collapse_leading_slashes(text) if self._is_path else text
 
 

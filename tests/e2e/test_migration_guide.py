@@ -93,6 +93,7 @@ def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, 
         return ask(ours.port, path, fields={"Host": host})
 
     assert get("/a%20b?x", "www.example.com").headers["Location"] == "http://example.com/a%20b?x"
+    assert get("/", "www.example.com:8080").headers["Location"] == "http://example.com:8080/"
     assert get("/grafana/login").text == "p2"
     assert {get(path).text for path in ("/images/x", "/a/b.css")} == {"a1"}
     assert get("/").text == "p1"

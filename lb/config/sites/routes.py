@@ -139,7 +139,7 @@ class SiteRoutes:
     def _add_redirect(self) -> None:
         site = self._site
         name, target = f"{site.name}._redirect", site.settings.host[0]
-        url = f"{{scheme}}://{target}"
+        url = f"{{scheme}}://{target}:{{port}}"  # The client stays on the listener that it reached.
         if site.redirects_to_https:
             url = f"https://{target}{https_port_suffix(self._expansion.tree, site, target)}"
         origin, plugins = self._written.get("redirect_from").path, self._headers_entries()
