@@ -174,14 +174,14 @@ def wait_ready(proxy: Proxy, errors: Path) -> None:
     raise BenchError(f"{late}\n{tail(errors)}".rstrip())
 
 
-def fetch(port: int, path: str, scheme: str = "http") -> bytes:
+def fetch(port: int, path: str, scheme: str = "http", timeout_s: float = 5) -> bytes:
     """Send a GET and return the body. The status must be 200."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout_s)
     if scheme == "https":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-        connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=5, context=context)
+        connection = http.client.HTTPSConnection("127.0.0.1", port, timeout=timeout_s, context=context)
     try:
         connection.request("GET", path)
         response = connection.getresponse()

@@ -36,6 +36,7 @@ claims = {{ sub = "x-user" }}
 use = "compress"
 encodings = ["gzip"]
 """
+_used_ports: set[int] = set()
 
 
 def low_port() -> int:
@@ -47,6 +48,8 @@ def low_port() -> int:
                 sock.bind(("127.0.0.1", port))
             except OSError:
                 continue
+        if port not in _used_ports:  # Its server may not have started yet.
+            _used_ports.add(port)
             return port
 
 

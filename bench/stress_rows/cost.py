@@ -16,7 +16,7 @@ from pathlib import Path
 
 from compare import fetch
 from edge_traffic.browser import Script, http2_script, visit
-from edge_traffic.client import close, connect, run_scripts
+from edge_traffic.client import TIMEOUT_S, close, connect, run_scripts
 from edge_traffic.testbed import PEERS, Samples, Server
 from proxy_configs import BenchError
 
@@ -133,6 +133,10 @@ def measure_https_upstreams(testbed: StressTestbed) -> Results:
     return results
 
 
+def _scrape(server: Server) -> bytes:
+    return fetch(server.ports.admin, "/metrics", timeout_s=TIMEOUT_S)
+
+
 def measure_health_checks(testbed: StressTestbed) -> Results:
     """Divide the CPU time of an idle proxy by the number of its health checks."""
     backends = testbed.options.size
@@ -142,7 +146,7 @@ def measure_health_checks(testbed: StressTestbed) -> Results:
         now = time.monotonic()
         if server.name == "haproxy":  # HAProxy has no such counter.
             return now * backends / _CHECK_INTERVAL_S, now
-        return sum(map(float, _PASSED_CHECKS.findall(fetch(server.ports.admin, "/metrics")))), now
+        return sum(map(float, _PASSED_CHECKS.findall(_scrape(server)))), now
 
     samples: Samples = {}
     with testbed.proxies(["haproxy"], Features(backends=backends, health_checks=True)) as servers:
@@ -166,7 +170,7 @@ def measure_scrape(testbed: StressTestbed) -> Results:
     paths = [f"/g{number // BACKENDS_PER_UPSTREAM}" for number in range(backends)] * 2
 
     def workload(server: Server) -> int:
-        fetch(server.ports.admin, "/metrics")
+        _scrape(server)
         return 1
 
     with testbed.proxies(["haproxy"], Features(backends=backends)) as servers:
