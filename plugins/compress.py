@@ -11,7 +11,6 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import re
-import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal
@@ -27,6 +26,8 @@ WINDOW_BITS_MAX: Final = 18  # Limits the window, and so the memory use, of Brot
 CODINGS: Final = ("zstd", "br", "gzip")
 MODULES: Final = {"zstd": "zstandard", "br": "brotli", "gzip": "zlib"}
 LEVELS_MAX: Final = {"zstd": 9, "br": 6, "gzip": 9}  # Higher levels take too long per chunk.
+# ISA-L is about five times as fast as zlib, but its best level, 3, only comes close to zlib's level 4.
+ISAL_REPLACES_LEVELS: Final = {1: 1, 2: 2, 3: 3, 4: 3}
 EVENT_STREAM: Final = "text/event-stream"
 TYPES: Final = (
     "text/*",
@@ -281,6 +282,10 @@ class CompressedBody:
 
 
 def _gzip_factory(level: int) -> Callable[[int | None, bool], Transform]:
+    zlib: Any = importlib.import_module("zlib")
+    if level in ISAL_REPLACES_LEVELS and importlib.util.find_spec("isal") is not None:
+        zlib, level = importlib.import_module("isal.isal_zlib"), ISAL_REPLACES_LEVELS[level]
+
     def make(length: int | None, flushed: bool) -> Transform:
         window = 16 + _window_bits(length, 9, 15)  # Adding 16 selects the gzip container.
         compressor = zlib.compressobj(level, zlib.DEFLATED, window)

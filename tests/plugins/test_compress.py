@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import importlib
+import sys
 import zlib
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ zstandard = importlib.import_module("zstandard")
 TEXT = b"She sells sea shells by the sea shore. " * 100
 ALL = "gzip, deflate, br, zstd"
 negotiate_coding = make(PLUGIN).start.__globals__["negotiate_coding"]
+COMPRESSORS = make(PLUGIN).start.__globals__["COMPRESSORS"]
 
 
 def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
@@ -385,3 +387,32 @@ def test_lookup_caches_are_bounded() -> None:
 def test_invalid_config_is_refused(config: dict[str, Any], message: str) -> None:
     with pytest.raises(OperatorError, match=message):
         make(PLUGIN, config)
+
+
+@given(
+    st.lists(st.binary(max_size=300) | st.sampled_from([TEXT, TEXT * 40]), min_size=1, max_size=6),
+    st.integers(1, 9),
+    st.booleans(),
+)
+def test_zlib_reads_what_each_gzip_level_writes(chunks: list[bytes], level: int, is_stream: bool) -> None:
+    body = b"".join(chunks)
+    compressor = COMPRESSORS["gzip"](level)(None if is_stream else len(body), is_stream)
+    reader, received = zlib.decompressobj(31), b""
+
+    for number, chunk in enumerate(chunks, 1):
+        received += reader.decompress(compressor.chunk(chunk))
+        assert not is_stream or received == b"".join(chunks[:number])
+    received += reader.decompress(compressor.end())
+
+    assert (received, reader.eof, reader.unused_data) == (body, True, b"")
+
+
+def test_default_gzip_level_uses_isal_if_it_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = PLUGIN.read_bytes()
+    fast = got("gzip", body=text).received.body
+    monkeypatch.setitem(sys.modules, "isal", None)
+    plain = got("gzip", body=text).received.body
+
+    assert fast != plain
+    assert gzip.decompress(fast) == gzip.decompress(plain) == text
+    assert len(fast) < 1.1 * len(plain)
