@@ -14,7 +14,7 @@ with its escapes decoded.
 
 "/" ranks after regular expressions because it matches every path and would shadow them. Routes are
 sorted when the router is built, so the first match wins. Exact paths and prefixes are dictionary
-lookups; only regular expressions are tried one by one.
+lookups. Regular expressions are tried one by one; if there are many, `pattern_set` selects candidates.
 
 Paths are matched in their normal form (see `paths`), so that an alternative spelling cannot bypass
 a rule.
@@ -40,6 +40,7 @@ from lb.http.paths import (
     normalise_path,
     strip_path_params,
 )
+from lb.http.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
 from lb.http.value_patterns import (
     HeaderCookieQueryLookup,
     PatternKind,
@@ -198,6 +199,17 @@ class Router:
             if _applies_to_listener(route, listener):
                 for each in rules:
                     table.add(route, each)
+
+    def index_patterns(self) -> Iterator[None]:
+        """
+        Speed up the search among many regular expressions, and yield after each small step.
+
+        Call this after the last `add`. It does not change which route a request gets.
+        """
+        built: dict[tuple[str, ...], PatternSet] = {}
+        for table in self._tables.values():
+            for paths in table.path_tables():
+                yield from paths.index_patterns(built)
 
     def route_request(
         self, listener: str, host: str, path: str, method: str, values: HeaderCookieQueryLookup
@@ -426,7 +438,16 @@ _Rules = list[_RouteConditions]  # In order of precedence.
 class _PathTable:
     """The routes of one host pattern, by path."""
 
-    __slots__ = ("_any", "_denied", "_denied_starts", "_exact", "_lengths", "_patterns", "_prefixes")
+    __slots__ = (
+        "_any",
+        "_denied",
+        "_denied_starts",
+        "_exact",
+        "_lengths",
+        "_pattern_sets",
+        "_patterns",
+        "_prefixes",
+    )
 
     def __init__(self) -> None:
         self._exact: dict[str, _Rules] = {}
@@ -434,6 +455,7 @@ class _PathTable:
         # Iterate over the configured prefix lengths, because a path may have thousands of segments.
         self._lengths: tuple[int, ...] = ()
         self._patterns: list[tuple[re.Pattern[str], _RouteConditions]] = []
+        self._pattern_sets: list[PatternSet] = []  # Each covers the next `PATTERNS_MAX` of `_patterns`.
         self._any: _Rules = []
         self._denied: _PathTable | None = None
         self._denied_starts: tuple[str, ...] = ()  # Only paths with one of these starts need that lookup.
@@ -455,6 +477,7 @@ class _PathTable:
         elif path[0] == "~":
             entry = re.compile(path[1:]), rule
             insort(self._patterns, entry, key=lambda pair: (-len(pair[0].pattern), pair[1].rank))
+            self._pattern_sets = []
         elif path[0] == "=":
             insort(self._exact.setdefault(path[1:], []), rule, key=_rank_of)
         else:
@@ -479,7 +502,7 @@ class _PathTable:
                     match = _first_match(rules, method, values)
                     if match is not None:
                         return match
-        for pattern, rule in self._patterns:
+        for pattern, rule in self._candidate_patterns(path):
             if pattern.search(path) and rule.matches(method, values):
                 return rule.match
         return _first_match(self._any, method, values) if self._any else None
@@ -488,12 +511,35 @@ class _PathTable:
         match = self.find(path, method, values)
         return self.find(decode_path(path), method, values) if match is None and "%" in path else match
 
+    def index_patterns(self, built: dict[tuple[str, ...], PatternSet]) -> Iterator[None]:
+        """Build the prefilters, and yield after each. Tables share equal ones through `built`."""
+        if len(self._patterns) < PATTERNS_MIN:
+            return
+        sets: list[PatternSet] = []
+        for first in range(0, len(self._patterns), PATTERNS_MAX):
+            sources = tuple([pattern.pattern for pattern, _ in self._patterns[first : first + PATTERNS_MAX]])
+            if sources not in built:
+                built[sources] = PatternSet(sources)
+            sets.append(built[sources])
+            yield None
+        self._pattern_sets = sets
+
+    def _candidate_patterns(self, path: str) -> list[tuple[re.Pattern[str], _RouteConditions]]:
+        """Return the regular expressions that may match `path`, in order of precedence."""
+        if not self._pattern_sets:
+            return self._patterns
+        return [
+            self._patterns[number * PATTERNS_MAX + position]
+            for number, pattern_set in enumerate(self._pattern_sets)
+            for position in pattern_set.candidates(path)
+        ]
+
     def rules_for_path(self, path: str) -> Iterator[_RouteConditions]:
         yield from self._exact.get(path, ())
         for length in self._lengths:
             if path[length : length + 1] in "/":
                 yield from self._prefixes.get(path[:length], ())
-        for pattern, rule in self._patterns:
+        for pattern, rule in self._candidate_patterns(path):
             if pattern.search(path):
                 yield rule
         yield from self._any
@@ -534,6 +580,10 @@ class _HostTable:
                 self._any = _PathTable()
             self._any.add(rule)
         self.has_methods = self.has_methods or bool(route.methods)
+
+    def path_tables(self) -> list[_PathTable]:
+        tables = [*self._exact.values(), *self._suffixes.values()]
+        return tables if self._any is None else [*tables, self._any]
 
     def match_for_all_requests(self) -> Match | None:
         """Return the match that applies to every request, or None if it varies."""

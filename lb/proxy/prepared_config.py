@@ -68,6 +68,7 @@ class PreparedConfig:
             if self.guards is not None:
                 self.guards.add(route)
             yield None
+        yield from router.index_patterns()
 
     def _refuse_lost_routes(self, previous: PreparedConfig) -> Iterator[Route]:
         """
