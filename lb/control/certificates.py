@@ -45,7 +45,8 @@ from lb.errors import OperatorError, error_reason
 from lb.ipc.config_snapshot import TLS
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, acme_cert_paths
 from lb.model import CertificateRef
-from lb.net.tls import ALPN, HTTP2, client_context, load_cert_and_key, new_context
+from lb.net.backend_tls import backend_context
+from lb.net.tls import ALPN, HTTP2, load_cert_and_key, new_context
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.file_stamp import FileStamps, file_stamps
 from lb.support.json_bytes import dumps_to_keep
@@ -128,9 +129,9 @@ class CertificateStore:
         self._previous: dict[Key, _CertEntry] = {}  # From the previous config, in case it is restored.
         self._users: dict[Key, list[str]] = {}
         self._config: Config | None = None
-        self._contexts: dict[tuple[object, ...], ssl.SSLContext] = {}
         self._self_signed: dict[str, tuple[str, str]] = {}  # The files of each name.
         self._renewal_throttle = LogThrottle(RENEW_INTERVAL_S)
+        self._admin_context: ssl.SSLContext | None = None
         self.current = NO_CERTIFICATES
         self.account: AcmeAccount | None = None  # The ACME account, if the config uses ACME.
         self.failed: dict[Key, str] = {}  # Errors of failed ACME orders.
@@ -381,7 +382,7 @@ class CertificateStore:
         return f"{key[0]} expires in {(pair.not_after - now) / 86_400:.1f} days: renew it"
 
     def _rebuild_worker_certificates(self) -> None:
-        self._contexts.clear()
+        self._admin_context = None
         self._start_steady_period()
         self._serialized = self._serialize_entries()
         pairs, bundles, parts = {}, {}, {}
@@ -484,24 +485,18 @@ class CertificateStore:
         ca = self._entries[tls.ca,].value if tls.ca else None
         ca_pem = (ca.pem if ca else b"") if tls.ca else None
         pair = self._entries[tls.cert, tls.key].value if tls.cert else None
-        cache_key = (tls.verify, ca_pem, pair and pair.digest, http2)
-        context = self._contexts.get(cache_key)
-        if context is None:
-            context = self._contexts[cache_key] = client_context(
-                verify=tls.verify, ca_certs=ca_pem, pair=pair.pem if pair else b""
-            )
-            if http2:
-                context.set_alpn_protocols([HTTP2])
-        return context
+        return backend_context(
+            verify=tls.verify, ca_certs=ca_pem, pair=pair.pem if pair else b"", http2=bool(http2)
+        )
 
     def admin_tls_context(self, config: Config) -> ssl.SSLContext | None:
         """Return the TLS context of the admin API, or None if it does not use TLS."""
         tls = config.admin.tls
         if tls is None:
             return None
-        context = self._contexts.get(("admin",))
+        context = self._admin_context
         if context is None:
-            context = self._contexts["admin",] = new_context(ssl.PROTOCOL_TLS_SERVER)
+            context = self._admin_context = new_context(ssl.PROTOCOL_TLS_SERVER)
             # Disable session tickets, so that each connection must present its client certificate.
             context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
             context.num_tickets = 0

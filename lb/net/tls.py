@@ -50,8 +50,6 @@ _ALERT_HINTS: Final = {**CLIENT_CERT_ALERTS, "internal_error": _SET_SNI, "unreco
 def alert_name_from_error(error: BaseException | None) -> str:
     """
     Return the name (RFC 8446 6.2) of the peer's alert that caused an error, or "" if none did.
-
-    This reads the error's text, because aiohttp wraps SSLError and keeps only the text.
     """
     found = _ALERT.search(str(error))
     return found[1].replace(" ", "_") if found else ""
@@ -105,7 +103,7 @@ def client_context(
     *, verify: bool = True, ca_certs: bytes | None = None, pair: bytes = b""
 ) -> ssl.SSLContext:
     """
-    Create a context for connecting to HTTP servers. Workers and health checks both use it.
+    Create a context for connecting to HTTP servers. For backends, use `backend_tls.backend_context`.
 
     Args:
         verify: Verify the server's certificate and name.

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import mmap
 import random
+from contextlib import closing
 
-from lb.model import Endpoint, Upstream
+import trustme
+
+from lb.model import Endpoint, Upstream, UpstreamTls
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.telemetry.metrics import MetricsWriter
@@ -46,3 +49,26 @@ async def test_replacing_endpoints_is_not_quadratic() -> None:
         upstream.install(Upstream("app"), endpoints(0), {}, {})
         assert {*upstream.endpoints_named(upstream.backend_keys)} == {*first}, "who left and is back is known"
         meters.close()
+
+
+async def test_upstreams_share_a_tls_context_until_their_ca_changes() -> None:
+    """Each upstream used to load the CAs again, and a hundred of them kept a worker from starting."""
+    loop = asyncio.get_running_loop()
+    pem_data = {digest: trustme.CA().cert_pem.bytes() for digest in ("old", "new")}
+    backends = [Endpoint("a", "https://10.0.0.1:443")]
+
+    def install(upstream: LiveUpstream, ca: str) -> object:
+        tls = UpstreamTls(server_name=f"{upstream.name}.example", ca=ca)
+        upstream.install(Upstream(upstream.name, tls=tls), backends, {}, pem_data)
+        [endpoint] = upstream.endpoints_named(upstream.backend_keys)
+        return endpoint.pool._context
+
+    with mmap.mmap(-1, 4 << 20) as memory, closing(MetricsWriter(memory)) as meters:
+        first, second = (
+            LiveUpstream(name, loop, DeadlineTimer(loop), meters, random.Random(7)) for name in "ab"
+        )
+        old = install(first, "old")
+        assert install(second, "old") is old
+        new = install(first, "new")
+        assert new is not old
+        assert install(second, "new") is new

@@ -37,7 +37,8 @@ from lb.model import (
     UpstreamTls,
     endpoint_server_name,
 )
-from lb.net.tls import HTTP2, client_context
+from lb.net.backend_tls import backend_context
+from lb.net.tls import HTTP2
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
@@ -539,15 +540,13 @@ class LiveUpstream:
                 self.trials.append(live)
 
     def _tls_context(self, policy: UpstreamTls, pem_data: Mapping[str, bytes]) -> ssl.SSLContext:
-        """Return the TLS client context. It is rebuilt only if the settings have changed."""
+        """Return the TLS client context. It is replaced only if the settings have changed."""
         key = policy, self.policy.protocol
         if self._tls is None or self._tls[0] != key:
             ca = pem_data.get(policy.ca, b"") if policy.ca else None
             pair = pem_data[policy.cert] if policy.cert else b""
-            context = client_context(verify=policy.verify, ca_certs=ca, pair=pair)
-            if self.policy.protocol == HTTP2:
-                context.set_alpn_protocols([HTTP2])
-            self._tls = key, context
+            http2 = self.policy.protocol == HTTP2
+            self._tls = key, backend_context(verify=policy.verify, ca_certs=ca, pair=pair, http2=http2)
         return self._tls[1]
 
     def _upsert_endpoint(self, live: LiveEndpoint | None, endpoint: Endpoint) -> LiveEndpoint:
