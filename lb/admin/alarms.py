@@ -86,9 +86,9 @@ class AlarmMonitor:
         return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
-        problems = self._recent.problem_summary(reading)
-        rejected = problems["connections_refused"]
-        if rejected or problems["accept_paused"]:
+        problems = self._recent.worker_problems(reading)
+        rejected = problems.connections_refused
+        if rejected or problems.accept_paused:
             yield Alarm(
                 "accept-paused",
                 "NEW CONNECTIONS ARE "
@@ -97,18 +97,18 @@ class AlarmMonitor:
                 "with `lb client list` and block them with `lb client block`",
                 "clients",
             )
-        if problems["requests_shed"] or problems["connections_shed"]:
+        if problems.requests_shed or problems.connections_shed:
             yield Alarm(
                 "overloaded",
-                f"OVERLOADED: {problems['requests_shed']} requests and {problems['connections_shed']} "
+                f"OVERLOADED: {problems.requests_shed} requests and {problems.connections_shed} "
                 "connection attempts were recently rejected, because a worker could not keep up; add "
                 "workers (node.workers) or instances, or find the busiest clients with `lb client list`",
                 "clients",
             )
-        for name in problems["plugins_disabled"]:
+        for name in problems.plugins_disabled:
             text = f"plugin {name} is disabled because it failed too often; see the daemon log"
             yield Alarm("plugin-disabled", text, "requests")
-        if lost := problems["log_lines_dropped"]:
+        if lost := problems.log_lines_dropped:
             reason = _describe_log_open_error(self._instance.config.access_log.output)
             text = f"{lost} access log lines were recently dropped; {reason or 'see the daemon log'}"
             yield Alarm("log-dropped", text, "instance")

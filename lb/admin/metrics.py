@@ -27,6 +27,7 @@ from lb.telemetry.exposition import (
     OPENMETRICS,
     RenderedFamily,
     build_and_process_metrics,
+    family_from_label_texts,
     format_labels,
     make_family,
     render_metrics,
@@ -136,6 +137,7 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     found: dict[str, list[tuple[str, float]]] = {name: [] for name in names}
     checks: list[tuple[str, float]] = []
     durations: list[tuple[str, float]] = []
+    states, healths = [each.value for each in State], [each.value for each in REPORTED_HEALTHS]
     for upstream in instance.config.upstream:  # The registry may hold many unconfigured upstreams.
         for key, backend in upstream_entry(instance, upstream).backends.items():
             labels = format_labels((("backend", key), ("upstream", upstream)))
@@ -145,20 +147,19 @@ def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
             found["ejected"].append((labels, status.ejected))
             found["weight"].append((labels, backend.weight))
             found["state"] += [
-                (f'{first},state="{each.value}",upstream={rest}', backend.state is each) for each in State
+                (f'{first},state="{each}",upstream={rest}', backend.state == each) for each in states
             ]
             found["health"] += [
-                (f'{first},health="{each.value}",upstream={rest}', status.health == each.value)
-                for each in REPORTED_HEALTHS
+                (f'{first},health="{each}",upstream={rest}', status.health == each) for each in healths
             ]
             if status.last_check is not None:
                 counts = ("ok", status.passed), ("failed", status.failed)
                 checks += [(f'{first},result="{result}",upstream={rest}', count) for result, count in counts]
                 durations.append((labels, status.last_check["duration_ms"] / 1000))
     for name, samples in found.items():
-        yield make_family(f"lb_backend_{name}", samples)
-    yield make_family("lb_health_checks_total", checks)
-    yield make_family("lb_health_check_seconds", durations)
+        yield family_from_label_texts(f"lb_backend_{name}", samples)
+    yield family_from_label_texts("lb_health_checks_total", checks)
+    yield family_from_label_texts("lb_health_check_seconds", durations)
     yield make_family(
         "lb_backend_forced",
         [

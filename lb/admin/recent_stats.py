@@ -56,6 +56,17 @@ class StatsSample(NamedTuple):
 EMPTY_SAMPLE: Final = StatsSample({}, {}, {}, 0, 0, {}, {}, {})
 
 
+class WorkerProblems(NamedTuple):
+    """Recent problems of the workers themselves. The fields are those of `api.TrafficProblems`."""
+
+    accept_paused: int
+    connections_refused: int
+    connections_shed: int
+    requests_shed: int
+    log_lines_dropped: int
+    plugins_disabled: list[str]
+
+
 class RecentStats:
     """
     The last few samples of the counters, taken `SAMPLE_S` apart.
@@ -169,24 +180,36 @@ class RecentStats:
         }
         return {name: share for name, share in shares.items() if share >= UNKNOWN_FRACTION}
 
+    def worker_problems(self, reading: MetricsSnapshot) -> WorkerProblems:
+        """Return the part of `problem_summary` whose cost does not grow with the number of backends."""
+        older, off = self._oldest, reading.sum_by("lb_plugin_disabled", "plugin")
+        shed = _counter_deltas(older.shed, reading.sum_by(*SHED))
+        return WorkerProblems(
+            accept_paused=int(reading.total("lb_worker_accept_paused")),
+            connections_refused=int(_connection_limit_rejections(reading) - older.rejected),
+            connections_shed=int(shed.get(("connection",), 0)),
+            requests_shed=int(shed.get(("request",), 0)),
+            log_lines_dropped=int(reading.total("lb_access_log_dropped_total") - older.lines_lost),
+            plugins_disabled=sorted(name for (name,), uses in off.items() if uses),
+        )
+
     def problem_summary(self, reading: MetricsSnapshot) -> api.TrafficProblems:
         """Return recent worker problems that health checks do not reveal."""
         older = self._oldest
         codes = _counter_deltas(older.codes, reading.sum_by("lb_requests_total", "code"))
         found, attempts = self._find_problem_backends(reading)
-        off = reading.sum_by("lb_plugin_disabled", "plugin")
+        workers = self.worker_problems(reading)
         failed = _counter_deltas(
             older.failures, reading.sum_by(failure_summary.FAILURES, *failure_summary.LABELS)
         )
         requests = int(sum(codes.values()))
-        shed = _counter_deltas(older.shed, reading.sum_by(*SHED))
         return {
-            "accept_paused": int(reading.total("lb_worker_accept_paused")),
-            "connections_refused": int(_connection_limit_rejections(reading) - older.rejected),
-            "connections_shed": int(shed.get(("connection",), 0)),
-            "requests_shed": int(shed.get(("request",), 0)),
-            "log_lines_dropped": int(reading.total("lb_access_log_dropped_total") - older.lines_lost),
-            "plugins_disabled": sorted(name for (name,), uses in off.items() if uses),
+            "accept_paused": workers.accept_paused,
+            "connections_refused": workers.connections_refused,
+            "connections_shed": workers.connections_shed,
+            "requests_shed": workers.requests_shed,
+            "log_lines_dropped": workers.log_lines_dropped,
+            "plugins_disabled": workers.plugins_disabled,
             "recent_requests": requests,
             "recent_errors": int(sum(failed.values())),
             "failures": failure_summary.format_failures(failed, requests, attempts),

@@ -21,6 +21,7 @@ from lb.telemetry.metrics import BOUNDS, SUM, Labels, MetricsSnapshot, Values
 OPENMETRICS, PLAIN = "application/openmetrics-text", "text/plain"
 LABEL_CACHE_SIZE: Final = 65_536  # label sets whose text is cached between scrapes
 _BOUND_TEXTS = (*map(str, BOUNDS), "+Inf")
+_SMALL_NUMBERS: Final[dict[float, str]] = {float(number): f"{number}.0" for number in range(1000)}
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 WORKER_PROCESS_METRICS: Final = {  # the process metrics exported for each worker, and their names
     "process_cpu_seconds_total": "lb_worker_cpu_seconds_total",
@@ -73,14 +74,17 @@ def render_metrics(
     return "".join(lines).encode("utf-8", "replace"), f"{media}; charset=utf-8"
 
 
-def make_family(name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]) -> RenderedFamily:
-    """Return a counter or gauge from `FAMILIES`. Each sample is (labels or label text, value)."""
+def make_family(name: str, samples: Iterable[tuple[Mapping[str, str], float]]) -> RenderedFamily:
+    """Return a counter or gauge from `FAMILIES`. Each sample is (labels, value)."""
+    return family_from_label_texts(
+        name, [(format_labels(tuple(labels.items())), value) for labels, value in samples]
+    )
+
+
+def family_from_label_texts(name: str, samples: list[tuple[str, float]]) -> RenderedFamily:
+    """Like `make_family`, but the labels are already in the form that `format_labels` returns."""
     found = FAMILIES[name]
-    rendered = [
-        (labels if isinstance(labels, str) else format_labels(tuple(labels.items())), value)
-        for labels, value in samples
-    ]
-    return RenderedFamily(name, found.kind.value, found.help, rendered)
+    return RenderedFamily(name, found.kind.value, found.help, samples)
 
 
 @shrinking_cache(LABEL_CACHE_SIZE)
@@ -135,27 +139,30 @@ def _help_and_type_lines(
     yield f"# HELP {name} {help_text}\n# TYPE {name} {kind}\n"
 
 
-def _sample_lines(name: str, samples: Iterable[tuple[str, float]]) -> Iterator[str]:
-    for labels, value in samples:
-        yield f"{name}{{{labels}}} {float(value)!r}\n" if labels else f"{name} {float(value)!r}\n"
+def _sample_lines(name: str, samples: Iterable[tuple[str, float]]) -> list[str]:
+    # Formatting a float is slow, and most values are small integers.
+    return [
+        f"{name}{{{labels}}} {_SMALL_NUMBERS.get(value) or float(value)}\n"
+        if labels
+        else f"{name} {float(value)}\n"
+        for labels, value in samples
+    ]
 
 
-def _series_lines(name: str, series: Mapping[Labels, Values]) -> Iterator[str]:
+def _series_lines(name: str, series: Mapping[Labels, Values]) -> list[str]:
     found = FAMILIES[name]
+    scale, texts = found.scale, map(format_labels, series)
     if found.kind is not MetricType.HISTOGRAM:
-        scale = found.scale
-        yield from _sample_lines(
-            name, [(format_labels(labels), values[0] * scale) for labels, values in series.items()]
-        )
-        return
-    template = "".join([f'{name}_bucket{{%s,le="{bound}"}} %d.0\n' for bound in _BOUND_TEXTS])
-    template += f"{name}_count{{%s}} %d.0\n{name}_sum{{%s}} %r\n"
-    for labels, values in series.items():
-        text = format_labels(labels)
-        args: list[object] = [text] * (2 * SUM + 4)
-        args[1 : 2 * SUM : 2] = counts = list(accumulate(values[:SUM]))
-        args[2 * SUM + 1], args[2 * SUM + 3] = counts[-1], values[SUM] * found.scale
-        yield template % tuple(args)
+        numbers = [values[0] * scale for values in series.values()]
+        return _sample_lines(name, zip(texts, numbers, strict=True))
+    # NUL stands for the labels until the numbers are filled in.
+    template = "".join([f'{name}_bucket{{\0,le="{bound}"}} %d.0\n' for bound in _BOUND_TEXTS])
+    template += f"{name}_count{{\0}} %d.0\n{name}_sum{{\0}} %r\n"
+    lines = []
+    for text, values in zip(texts, series.values(), strict=True):
+        counts = tuple(accumulate(values[:SUM]))
+        lines.append((template % (*counts, counts[-1], values[SUM] * scale)).replace("\0", text))
+    return lines
 
 
 def wants_openmetrics(accept: str) -> bool:

@@ -25,10 +25,11 @@ from __future__ import annotations
 
 import mmap
 import os
+import struct
 import zlib
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -76,7 +77,7 @@ OWNER_LABELS = frozenset({"listener", "route", "upstream", "plugin"})
 # Plain tuples, because there are tens of thousands. The garbage collector untracks a tuple of
 # numbers and strings after one pass, but traverses other objects on every collection.
 Values = tuple[int, ...]
-SeriesTuple = tuple[str, Labels, int, int]  # the fields of a `SeriesLocation`
+_Layout = dict[str, tuple[list[Labels], list[int]]]  # The labels and byte offsets of each name's series.
 Memory = int | mmap.mmap
 
 
@@ -376,13 +377,18 @@ class MetricsSnapshot:
         """Read the blocks again, and return self."""
         sums: dict[str, dict[Labels, Values]] = {DROPPED: {(): (0,)}}
         for block in self._blocks:
-            for name, labels, values in block.read():
-                _add_to_series_sums(sums, name, labels, values)
+            for name, series in block.read():
+                _add_to_series_sums(sums, name, series)
         present = self._live_owners() if self._retired else set()
         for block in self._retired:
-            for name, labels, values in block.read():
-                if labels in sums.get(name, ()) or present.issuperset(_config_objects_in_labels(labels)):
-                    _add_to_series_sums(sums, name, labels, values)
+            for name, series in block.read():
+                current = sums.get(name, {})
+                wanted = {
+                    labels: values
+                    for labels, values in series.items()
+                    if labels in current or present.issuperset(_config_objects_in_labels(labels))
+                }
+                _add_to_series_sums(sums, name, wanted)
         lost = sum(sum(values[:SUM]) for values in sums.pop(OVERFLOW, {}).values())
         sums[DROPPED][()] = (sums[DROPPED][()][0] + lost,)
         self._sums = sums
@@ -452,15 +458,19 @@ class MetricsSnapshot:
         return groups
 
 
-def _add_to_series_sums(
-    sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more: Values
-) -> None:
-    series = sums.setdefault(name, {})
-    before = series.get(labels)
-    if before is None:
-        series[labels] = more
-    elif len(before) == len(more):
-        series[labels] = tuple(map(add, before, more))
+def _add_to_series_sums(sums: dict[str, dict[Labels, Values]], name: str, more: dict[Labels, Values]) -> None:
+    """Add one block's series of `name` to `sums`, which may keep and modify `more`."""
+    series = sums.setdefault(name, more)
+    if series is more:
+        return
+    for labels, values in more.items():
+        before = series.get(labels)
+        if before is None:
+            series[labels] = values
+        elif len(values) == 1:
+            series[labels] = (before[0] + values[0],)
+        else:
+            series[labels] = tuple(map(add, before, values))
 
 
 class _WorkerMetricsReader:
@@ -476,30 +486,40 @@ class _WorkerMetricsReader:
             self._memory = None
         # The parsed records and the `EDITS` value they belong to, initially an impossible one. They
         # are replaced as a pair, because several threads may read.
-        self._entries: tuple[list[SeriesTuple], int] = ([], -1)
+        self._layout: tuple[_Layout, int] = ({}, -1)
 
-    def read(self) -> Iterator[tuple[str, Labels, Values]]:
+    def read(self) -> Iterator[tuple[str, dict[Labels, Values]]]:
+        """Yield each name with the current values of its series."""
         if self._memory is None:
             return
         raw, edits = _consistent_copy(self._memory)
-        words = memoryview(raw).cast("q")
-        entries, as_of = self._entries
+        layout, as_of = self._layout
         if edits is None or edits != as_of:
-            walked = _iter_records(raw, words, len(words)) if words[MAGIC_AT] == MAGIC else ()
-            entries = [
-                (record.name, record.labels, record.base, record.slots)
-                for _, record in walked
-                if record is not None
-            ]
-            self._entries = entries, -1 if edits is None else edits
-        for name, labels, base, slots in entries:
-            if base + slots <= len(words):
-                yield name, labels, tuple(words[base : base + slots].tolist())
+            layout = _parse_layout(raw)
+            self._layout = layout, -1 if edits is None else edits
+        for name, (labels, offsets) in layout.items():
+            unpack = struct.Struct(f"{_slot_count(name)}q").unpack_from
+            # The offsets ascend. They exceed the copy only if the block's header is corrupt.
+            within = offsets[: bisect_right(offsets, len(raw) - 8 * _slot_count(name))]
+            yield name, dict(zip(labels, map(unpack, repeat(raw), within), strict=False))
 
     def close(self) -> None:
         if self._memory is not None:
             self._memory.close()
             self._memory = None
+
+
+def _parse_layout(raw: bytes) -> _Layout:
+    """Return where the series are in a copy of a block."""
+    layout: _Layout = {}
+    words = memoryview(raw).cast("q")
+    if words[MAGIC_AT] == MAGIC:
+        for _, record in _iter_records(raw, words, len(words)):
+            if record is not None:
+                labels, offsets = layout.setdefault(record.name, ([], []))
+                labels.append(record.labels)
+                offsets.append(8 * record.base)
+    return layout
 
 
 def _consistent_copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
@@ -565,15 +585,17 @@ def _read_record(
         return None
     name, *rest = text.decode("utf-8", "replace").split("\0")
     labels = tuple(zip(rest[::2], rest[1::2], strict=False))
-    if name == OVERFLOW:
-        expected_slots = OVERFLOW_SLOTS
-    elif name in FAMILIES and FAMILIES[name].labels == tuple(label for label, _ in labels):
-        expected_slots = HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
-    else:
+    is_known = name in FAMILIES and FAMILIES[name].labels == tuple(label for label, _ in labels)
+    if not (is_known or name == OVERFLOW) or head.slots != _slot_count(name):
         return None  # It was written by another version of Accord.
-    return (
-        SeriesLocation(name, labels, at + RECORD_HEAD, head.slots) if head.slots == expected_slots else None
-    )
+    return SeriesLocation(name, labels, at + RECORD_HEAD, head.slots)
+
+
+def _slot_count(name: str) -> int:
+    """Return the number of values in each series of `name`."""
+    if name == OVERFLOW:
+        return OVERFLOW_SLOTS
+    return HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
 
 
 def _checksum(text: bytes, slots: int) -> int:

@@ -593,11 +593,10 @@ def test_read_series_are_not_tracked_by_the_garbage_collector(memory: int) -> No
     for _ in range(3):  # One collection per level of nested tuples.
         gc.collect()
 
-    [block] = reading._blocks
     names = "lb_backend_errors_total", "lb_backend_first_byte_seconds"
     series = {key: values for name in names for key, values in reading.series(name).items()}
     assert len(series) == 20
-    assert not any(map(gc.is_tracked, [*series, *series.values(), *block._entries[0]]))
+    assert not any(map(gc.is_tracked, [*series, *series.values()]))
 
 
 def test_fences_separate_the_edit_word_from_the_records(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -640,3 +639,25 @@ def test_scrape_omits_only_the_process_metrics_if_their_library_cannot_be_import
 ) -> None:
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     assert [each.name for each in build_and_process_metrics("1.2.3")] == ["lb_build_info"]
+
+
+@pytest.mark.parametrize("value", [0, True, 7, 999, 1000, -1, 0.5, 2**53, float("inf")])
+def test_value_is_written_as_a_float(memory: int, value: float) -> None:
+    family = make_family("lb_backend_weight", [({"upstream": "u", "backend": "a"}, value)])
+
+    body, _ = render_metrics(MetricsSnapshot([memory]), [family])
+
+    assert f'\nlb_backend_weight{{backend="a",upstream="u"}} {float(value)!r}\n'.encode() in body
+
+
+def test_histogram_keeps_format_characters_in_its_labels(memory: int) -> None:
+    meters, labels = MetricsWriter(memory), {"upstream": "u", "backend": 'unix:/%d{0}"%s'}
+    base = meters.histogram("lb_backend_first_byte_seconds", **labels)
+    for seconds in (0.002, 0.002, 60):
+        meters.observe(base, seconds)
+
+    body, _ = render_metrics(MetricsSnapshot([memory, memory]))
+
+    samples = parsed_as("", body)["lb_backend_first_byte_seconds"].samples
+    assert all(sample.labels.items() >= labels.items() for sample in samples)
+    assert [sample.value for sample in samples] == pytest.approx([0, *[4] * 13, 6, 6, 120.008])
