@@ -60,7 +60,7 @@ from lb.discovery.resolver import Resolver, names_to_resolve
 from lb.errors import AccordError
 from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides, Forced
-from lb.health.probe import ProbeClient
+from lb.health.probe import run_probe
 from lb.health.prober import Prober, ProbeTargetCollector
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
@@ -287,8 +287,7 @@ class Controller:
 
     def _build_components(self, config: Config, saved: ConfigSnapshot | None) -> None:
         """Create the components and subscribe them to each other's changes."""
-        probes = ProbeClient()
-        self._prober = Prober(probes.probe, self._on_health_change, wall_time, random.Random(), self._loop)
+        self._prober = Prober(run_probe, self._on_health_change, wall_time, random.Random(), self._loop)
         self._dns, self._kubernetes = DnsClient(), KubernetesClient()
         self._resolver = Resolver(self._on_backends_change, self._dns, self._kubernetes.watch_service)
         self._overrides = BackendOverrides(self._on_health_change)
@@ -318,7 +317,7 @@ class Controller:
         self._cluster.subscribe(self._on_registry_change)
         self._cluster.subscribe_applied(write_audit_lines)
         self._cluster.subscribe_applied(self._changes.on_applied)
-        self._closers += [probes.close, self._prober.close, self._resolver.close, self._dns.close]
+        self._closers += [self._prober.close, self._resolver.close, self._dns.close]
         parts = ReloaderDeps(
             parse=self._watcher.read_config,
             prepare=self._certificates.preload,

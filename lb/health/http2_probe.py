@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass, field
 from typing import Final
 
+from lb.health.connection import ProbeConnection, ProbeError
 from lb.http2.events import (
     ConnectionClosed,
     DataReceived,
@@ -22,10 +22,6 @@ GRPC_CHECK: Final = b"/grpc.health.v1.Health/Check"
 SERVING: Final = b"\x08\x01"  # An encoded HealthCheckResponse with status SERVING.
 GRPC_UNIMPLEMENTED: Final = "12"  # UNIMPLEMENTED
 GRPC_NOT_FOUND: Final = "5"  # NOT_FOUND
-
-
-class ProbeError(Exception):
-    """No valid response was received. The message gives the reason."""
 
 
 @dataclass(slots=True)
@@ -57,8 +53,7 @@ class ProbeResponse:
 
 
 async def send_request(
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
+    connection: ProbeConnection,
     headers: list[tuple[bytes, bytes]],
     body: bytes | None = None,
 ) -> ProbeResponse:
@@ -67,19 +62,18 @@ async def send_request(
     stream = engine.send_request(headers, end_stream=body is None)
     if body is not None:
         engine.send_data(stream, body, end_stream=True)
-    writer.write(engine.data_to_send())
+    await connection.send(engine.data_to_send())
     response = ProbeResponse()
     while len(response.body) < BODY_BYTES_MAX:
-        data = await reader.read(BODY_BYTES_MAX)
+        data = await connection.receive()
         if not data:
             raise ProbeError("the backend closed the connection without a response")
         if data.startswith(b"HTTP/1"):
             raise ProbeError("the backend uses HTTP/1.1: remove the upstream's `protocol` setting")
         engine.receive_data(data)
-        writer.write(engine.data_to_send())
+        await connection.send(engine.data_to_send())
         if any(response.handle_event(event) for event in engine.events()):
             break
-        await writer.drain()  # Otherwise replies pile up for a backend that does not read.
     return response
 
 

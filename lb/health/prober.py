@@ -45,6 +45,7 @@ log = logging.getLogger(__name__)
 
 PROBES_MAX = 256  # Maximum concurrent probes, over all upstreams.
 ADDRESS_LOCK_S = 0.1  # How long an unresponsive address delays other upstreams' probes of it.
+BATCH_S = 0.1  # Probes that are due within this many seconds start together.
 RESTORE_JITTER_S = 1.0  # Endpoints with a known status are probed again within this many seconds.
 CRASH_RESTART_S = 5.0  # Seconds until a crashed probe task is restarted.
 RECOVERY_LOGS_MAX = 20  # Maximum recoveries logged individually per `LOG_WINDOW_S`.
@@ -245,6 +246,7 @@ class Prober:
         self._slots = asyncio.Semaphore(PROBES_MAX)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._states: dict[Key, _ProbeState] = {}
+        self._batches: dict[int, list[asyncio.Future[None]]] = {}  # By due time, in units of `BATCH_S`.
         self._cancelled: set[asyncio.Task[None]] = set()
         self._restored: dict[Key, SavedCheck] = {}
         self._statuses: dict[str, dict[str, Health]] = {}
@@ -389,10 +391,27 @@ class Prober:
         if self._states.get((target.upstream, target.endpoint)) is watch:
             self._spawn_task(watch, CRASH_RESTART_S)
 
+    def _sleep(self, delay: float) -> Awaitable[None]:
+        """Sleep for about `delay` seconds. Probes share a wake-up, which costs more than one of them."""
+        if delay < 5 * BATCH_S:  # Rounding would change such a delay by more than a tenth.
+            return asyncio.sleep(delay)
+        due = round((self._loop.time() + delay) / BATCH_S)
+        if due not in self._batches:
+            self._batches[due] = []
+            self._loop.call_at(due * BATCH_S, self._wake_batch, due)
+        sleeper: asyncio.Future[None] = self._loop.create_future()
+        self._batches[due].append(sleeper)
+        return sleeper
+
+    def _wake_batch(self, due: int) -> None:
+        for sleeper in self._batches.pop(due):
+            if not sleeper.cancelled():
+                sleeper.set_result(None)
+
     async def _probe_loop(self, watch: _ProbeState, delay: float) -> None:
         check = watch.target.check
         while True:
-            await asyncio.sleep(delay)
+            await self._sleep(delay)
             await watch.lock.acquire()
             with ExitStack() as lock:
                 lock.callback(watch.lock.release)

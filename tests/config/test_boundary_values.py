@@ -37,7 +37,7 @@ from lb.config.sites.schema import SiteHandling
 from lb.config.validate import _flatten_annotations
 from lb.config.value_types import FileName, Integer, LogOutput, Size, Text
 from lb.control.parser_process import config_to_dict
-from lb.health.probe import ProbeClient
+from lb.health.probe import run_probe
 from lb.health.prober import ProbeTargetCollector
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.model import Endpoint
@@ -281,11 +281,7 @@ class ConfigRunner:
     async def probe(self, inputs: SnapshotInputs) -> None:
         for target in ProbeTargetCollector(lambda *_: self.tls).collect(inputs):
             check = target.check.model_copy(update={"port": None})
-            client = ProbeClient()
-            try:
-                await client.probe(replace(target, address=self.on_loopback(target.address), check=check))
-            finally:
-                await client.close()
+            await run_probe(replace(target, address=self.on_loopback(target.address), check=check))
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from lb.config.load import load
 from lb.config.schema import Config
 from lb.config.schema import Health as Check
 from lb.control.certificates import CertificateStore
-from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
+from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotAssembler, SnapshotBuilder, SnapshotInputs, pack
 from lb.ipc.snapshot_files import SnapshotFiles, read_snapshot
 from lb.ipc.worker_config import NO_CERTIFICATES, LoadedCertificates, build_worker_config
@@ -412,13 +412,11 @@ async def probe(origin_cert: trustme.LeafCert, name: str, **fields: Any) -> Prob
     server = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=context)
     port = server.sockets[0].getsockname()[1]
     trusting = ssl.create_default_context(cadata=CA.cert_pem.bytes().decode())
-    client = ProbeClient()
     try:
         check = Check.model_validate({"path": "/", **fields})
         address = f"https://127.0.0.1:{port}"
-        return await client.probe(ProbeTarget("app", address, "a.example:443", check, trusting, name))
+        return await run_probe(ProbeTarget("app", address, "a.example:443", check, trusting, name))
     finally:
-        await client.close()
         server.close()
         await server.wait_closed()
 
@@ -446,10 +444,8 @@ async def test_tls_probe_of_a_plain_port_reports_the_mismatch() -> None:
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         address = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         check = Check.model_validate({"path": "/"})
-        client = ProbeClient()
         subject = ProbeTarget("app", address, "a", check, ssl.create_default_context(), "a")
-        reason = (await client.probe(subject)).reason
-        await client.close()
+        reason = (await run_probe(subject)).reason
     assert reason.startswith("TLS handshake failed: ")
     assert reason.endswith("remove https:// or set health.tls = false")
 

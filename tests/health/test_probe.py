@@ -17,10 +17,11 @@ import pytest
 import trustme
 
 from lb.config.schema import Health as Check
-from lb.health import http2_probe
-from lb.health.probe import REASON_MAX, ProbeClient, ProbeResult, ProbeTarget
+from lb.health import connection, http2_probe
+from lb.health.probe import REASON_MAX, ProbeResult, ProbeTarget, run_probe
 from lb.health.prober import Prober
 from lb.model import Health
+from lb.net.tls import client_context
 
 
 def check_of(**fields: Any) -> Check:
@@ -66,6 +67,7 @@ class Backend:
 
 # The text that nginx sends.
 PLAIN = b"<center>The plain HTTP request was sent to HTTPS port</center>"
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 def reply(status: int, body: bytes = b"", *more: bytes) -> bytes:
@@ -83,8 +85,8 @@ async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
                 one.setblocking(False)
                 one.connect_ex(where)
             addresses = {busy.address: "no response within", f"127.0.0.1:{where[1]}": "no connection"}
-            client, notified = ProbeClient(), asyncio.Event()
-            prober = Prober(client.probe, notified.set, lambda: 0.0, random.Random(7))
+            notified = asyncio.Event()
+            prober = Prober(run_probe, notified.set, lambda: 0.0, random.Random(7))
             check = check_of(timeout="200ms", fall=1)
             prober.update([ProbeTarget("app", each, "a", check) for each in addresses])
             for address, reason in addresses.items():
@@ -93,7 +95,6 @@ async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
                     await asyncio.wait_for(notified.wait(), 30)
                 assert known.last_check["reason"].startswith(reason)
             await prober.close()
-            await client.close()
 
 
 @pytest.mark.parametrize("kind", ["http", "tcp"])
@@ -102,26 +103,20 @@ async def test_local_resource_shortage_is_not_a_backend_failure(kind: str) -> No
     async with Backend(reply(200)).listening() as backend:
         before = await ask(backend, type=kind)
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-        client = ProbeClient()
         free = os.dup(0)
         os.close(free)
         resource.setrlimit(resource.RLIMIT_NOFILE, (free, limits[1]))
         try:
-            lacking = await client.probe(ProbeTarget("app", backend.address, "a", check_of(type=kind)))
+            lacking = await run_probe(ProbeTarget("app", backend.address, "a", check_of(type=kind)))
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-            await client.close()
 
     assert (before.ok, before.inconclusive) == (True, False)
     assert lacking == ProbeResult(False, "too many open files", inconclusive=True)
 
 
 async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> ProbeResult:
-    client = ProbeClient()
-    try:
-        return await client.probe(ProbeTarget("app", backend.address, host, check_of(**fields)))
-    finally:
-        await client.close()
+    return await run_probe(ProbeTarget("app", backend.address, host, check_of(**fields)))
 
 
 @pytest.mark.parametrize(
@@ -142,6 +137,17 @@ async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> 
         (reply(400), {"host": "a"}, False, "status 400, expected 200-399"),
         (reply(400, PLAIN), {}, False, "the backend requires TLS: prefix its address with https://"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe", {"body": "well"}, False, "invalid response"),
+        (b"HTTP/1.1 103 Early Hints\r\n\r\n" + reply(200), {}, True, "status 200"),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" * 20, {}, False, "more than 16 interim responses"),
+        (b"HTTP/1.0 200 OK\n\nwell", {"body": "well"}, True, "status 200"),
+        (b"HTTP/1.0 200 OK\r\n\r\nill", {"body": "well"}, False, "the body does not contain"),
+        (b"HTTP/1.1 200 OK\r\n\nContent-Type: text/plain\r\n\n", {}, True, "status 200"),
+        (b"HTTP/1.1 204\r\n\r\nwell", {"body": "well"}, False, "the body does not contain"),
+        (CHUNKED + b"2\r\nwe\r\n2\r\nll\r\n0\r\n\r\n", {"body": "well"}, True, "status 200"),
+        (CHUNKED + b"well\r\n", {"body": "well"}, False, "invalid response: malformed chunk size"),
+        (b"HTTP/1.1 200 OK\r\nServer: a", {}, False, "closed before the end of the headers"),
+        (reply(200, b"", b"Link: " + b"a" * 70_000), {}, False, "the headers are larger than 64 KiB"),
+        (reply(200, b"", b"Content-Length: 7"), {}, False, "invalid response"),
     ],
 )
 async def test_response_is_classified(response: bytes, fields: dict[str, Any], ok: bool, reason: str) -> None:
@@ -177,6 +183,55 @@ async def test_https_redirect_is_retried_with_x_forwarded_proto(
         ][:asked]
 
 
+@pytest.mark.parametrize("tls", [False, True])
+async def test_response_may_arrive_one_byte_at_a_time(tls: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "RECEIVE_BYTES_MAX", 1)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trustme.CA().issue_cert("a.example").configure_cert(server_context)
+    answer = b"HTTP/1.1 103 Early Hints\r\n\r\n" + CHUNKED + b"2\r\nwe\r\n2\r\nll\r\n0\r\n\r\n"
+    async with Backend(answer).listening(tls=server_context if tls else None) as backend:
+        context = client_context(verify=False) if tls else None
+        target = ProbeTarget("app", backend.address, "a", check_of(body="well"), context, "a.example")
+
+        assert await run_probe(target) == ProbeResult(True, "status 200")
+
+
+@pytest.mark.parametrize(
+    ("tls", "reason"),
+    [
+        (False, "the backend closed the connection without a response; if the backend uses TLS"),
+        (True, "TLS handshake failed: the backend closed the connection"),
+    ],
+)
+async def test_backend_that_closes_without_a_response_fails(tls: bool, reason: str) -> None:
+    async def close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(65536)
+        writer.close()
+
+    async with await asyncio.start_server(close, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        context = client_context(verify=False) if tls else None
+        found = await run_probe(ProbeTarget("app", address, "a", check_of(), context, "a"))
+
+    assert not found.ok
+    assert found.reason.startswith(reason)
+
+
+async def test_probe_waits_for_room_in_the_backlog_of_a_unix_socket(tmp_path: Path) -> None:
+    path = str(tmp_path / "app.sock")
+    with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as queued:
+        server.bind(path)
+        server.listen(0)
+        queued.connect(path)
+        probe = asyncio.create_task(run_probe(ProbeTarget("app", f"unix:{path}", "a", Check(type="tcp"))))
+        await asyncio.sleep(0)
+        assert not probe.done()
+
+        server.accept()[0].close()
+
+        assert (await probe).ok
+
+
 async def test_probe_sends_the_expected_request() -> None:
     async with Backend(reply(200)).listening() as backend:
         await ask(backend, path="/up?a=%2F&b")
@@ -197,9 +252,7 @@ async def test_probe_sends_the_expected_request() -> None:
 )
 async def test_probe_sends_the_expected_host(host: str, check: str | None, sent: bytes) -> None:
     async with Backend(reply(200)).listening() as backend:
-        client = ProbeClient()
-        await client.probe(ProbeTarget("app", backend.address, host, check_of(host=check)))
-        await client.close()
+        await run_probe(ProbeTarget("app", backend.address, host, check_of(host=check)))
         assert sent in backend.header_blocks[0].split(b"\r\n")
 
 
@@ -224,11 +277,9 @@ async def test_misdirected_request_reports_the_host_used(host: str, name: str, h
     unverified_context = ssl.create_default_context()
     unverified_context.check_hostname, unverified_context.verify_mode = False, ssl.CERT_NONE
     async with Backend(reply(421)).listening(tls=context) as backend:
-        client = ProbeClient()
-        found = await client.probe(
+        found = await run_probe(
             ProbeTarget("app", f"https://{backend.address}", host, check_of(), unverified_context, name)
         )
-        await client.close()
         assert hint in found.reason
 
 
@@ -256,13 +307,12 @@ async def test_tcp_probe_only_connects() -> None:
 @pytest.mark.parametrize("proxy_header", [b"", b"PROXY UNKNOWN\r\n"])
 async def test_tcp_probe_is_not_accepted_by_the_server(proxy_header: bytes) -> None:
     """MySQL and MariaDB block an address after 100 connections that end without a login."""
-    probes, accepted, client = 20, 0, ProbeClient()
+    probes, accepted = 20, 0
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         target = ProbeTarget("app", address, "a", Check(type="tcp"), proxy_header=proxy_header)
         for _ in range(probes):
-            assert (await client.probe(target)).ok
-        await client.close()
+            assert (await run_probe(target)).ok
         server.setblocking(False)
         with suppress(BlockingIOError):
             while True:
@@ -285,15 +335,13 @@ async def test_unix_sockets_are_probed(tmp_path: Path) -> None:
 
 async def test_hanging_backend_times_out_and_is_disconnected() -> None:
     async with Backend(b"").listening() as backend:
-        client = ProbeClient()
         notified = asyncio.Event()
-        prober = Prober(client.probe, notified.set, lambda: 1_000.0, random.Random(7))
+        prober = Prober(run_probe, notified.set, lambda: 1_000.0, random.Random(7))
         prober.update([ProbeTarget("app", backend.address, "a", check_of(timeout="50ms"))])
         notified.clear()
         await notified.wait()
         assert prober.statuses["app"][backend.address] is Health.STARTING
         await prober.close()
-        await client.close()
 
 
 async def test_long_grpc_message_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -251,6 +251,25 @@ async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
     await prober.close()
 
 
+async def test_probes_that_are_due_together_share_a_wake_up() -> None:
+    loop, timers = asyncio.get_running_loop(), []
+    targets = [subject(f"10.0.0.{number}:80", interval="1s") for number in range(100)]
+    finished = asyncio.Event()
+
+    async def probe(_: ProbeTarget) -> ProbeResult:
+        timers.append(len(prober._batches))
+        if len(timers) == 2 * len(targets):
+            finished.set()
+        return GOOD
+
+    prober = Prober(probe, lambda: None, lambda: 0.0, random.Random(7), loop)
+    prober.update(targets)
+    await finished.wait()
+    await prober.close()
+
+    assert 0 < max(timers) < len(targets) / 4
+
+
 async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probers, "PROBES_MAX", 3)
     async with scene_of() as rig:

@@ -16,7 +16,7 @@ from h2.events import RequestReceived
 
 from http2.harness import h2_script, send_ok
 from lb.config.schema import Health
-from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
+from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.model import Buffer, Endpoint, ListenerLimits, Upstream, UpstreamTimeouts
 from lb.proxy.clients import client
 from wire.harness import LISTENER, Origin, Proxy, response, response_script, until
@@ -286,13 +286,7 @@ def misdirected(h2: H2Connection, event: RequestReceived, _: int) -> None:
 
 def probe(address: str, check: dict[str, str]) -> ProbeResult:
     async def ask() -> ProbeResult:
-        client = ProbeClient()
-        try:
-            return await client.probe(
-                ProbeTarget("app", address, "a", Health.model_validate(check), http2=True)
-            )
-        finally:
-            await client.close()
+        return await run_probe(ProbeTarget("app", address, "a", Health.model_validate(check), http2=True))
 
     return asyncio.run(ask())
 

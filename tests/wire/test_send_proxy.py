@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from lb.config.upstreams import Health
-from lb.health.probe import ProbeClient, ProbeResult, ProbeTarget
+from lb.health.probe import ProbeResult, ProbeTarget, run_probe
 from lb.model import Endpoint, Upstream
 from lb.net.proxy_protocol import ProxyAddresses, encode_proxy_header, parse_proxy_header
 from wire.harness import (
@@ -193,11 +193,9 @@ def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> Non
             subject = replace(subject, address=address, tls=trusting_context(), server_name="127.0.0.1")
 
         async def probe() -> ProbeResult:
-            client = ProbeClient()
             try:
-                return await client.probe(subject)
+                return await run_probe(subject)
             finally:
-                await client.close()
                 await no_sockets_left()
 
         result = asyncio.run(probe())
