@@ -10,6 +10,7 @@ from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 from lb.plugin.external import reject_dollar_variables
 
 STATUSES: Final = (301, 302, 303, 307, 308)
+HTTPS_PORT: Final = 443
 _PLACEHOLDER: Final = re.compile(r"\{([A-Za-z_.]*)\}")
 _VARIABLES: Final = ("scheme", "host", "port", "path", "query")
 _SUBSTITUTION: Final = re.compile(r"\{(scheme|host|port|path|query)\}|\\([0-9])")
@@ -19,7 +20,6 @@ _ABSOLUTE: Final = re.compile(
     r"(?=[/?#]|\{path\}|\Z)"
 )
 """Matches a URL whose host is a literal or `{host}`, so no other request data can change it."""
-_PORT: Final = re.compile(r":([0-9]{1,5})\Z")
 _RELATIVE: Final = re.compile(r"/(?!/|\\(?![0-9]))")
 _UNSAFE_CHAR: Final = re.compile(r"[^!-~]")  # Characters that must be percent-encoded in Location.
 
@@ -42,6 +42,10 @@ class Redirect(Plugin["Redirect.Config"]):
             "Redirect status code: 301, 302, 303, 307 or 308.", 308, schema={"enum": list(STATUSES)}
         )
         https: bool = option("Redirect HTTP requests to the same URL with HTTPS.", False)
+        https_port: int = option(
+            "With https, the target port for requests whose host has a port. Others go to port 443.",
+            HTTPS_PORT,
+        )
         match: str | None = option("Redirect only paths that match this regular expression.", None)
 
         def __post_init__(self) -> None:
@@ -49,6 +53,10 @@ class Redirect(Plugin["Redirect.Config"]):
                 raise ValueError(f"status must be one of {', '.join(map(str, STATUSES))}")
             if self.https == (self.to is not None):
                 raise ValueError("exactly one of `https = true` and `to` must be set")
+            if not 0 < self.https_port < 65_536:
+                raise ValueError("https_port must be between 1 and 65535")
+            if self.https_port != HTTPS_PORT and not self.https:
+                raise ValueError("https_port has no effect without `https = true`; write the port in `to`")
             try:
                 groups = re.compile(self.match or "").groups
             except re.error as error:
@@ -60,7 +68,7 @@ class Redirect(Plugin["Redirect.Config"]):
         """Compile the pattern and prepare the target template."""
         config = self.config
         self._pattern = re.compile(config.match or "")
-        to = "https://{host}{path}?{query}" if config.to is None else config.to
+        to = "https://{host}:{port}{path}?{query}" if config.to is None else config.to
         self._to = to.encode().decode("latin-1")  # One character per byte, like the request's values.
         self._uses_host = "{host}" in self._to
         self._is_path = self._to.startswith("/")
@@ -72,17 +80,18 @@ class Redirect(Plugin["Redirect.Config"]):
         found = self._pattern.search(req.path_with_params) or self._pattern.search(req.path)
         if found is None or not req.target.startswith("/"):
             return None  # `OPTIONS *` has no URL to redirect.
-        host = _strip_port(req.host)
+        host, port = _split_port(req.host)
+        if self.config.https and port:
+            port = "" if self.config.https_port == HTTPS_PORT else str(self.config.https_port)
         if self._uses_host and not host:
             return reply(400, body="400 Bad Request: the Host header is missing\n")
-        location = self._expand_target(req, host, found)
+        location = self._expand_target(req, host, port, found)
         return reply(self.config.status, {"Location": _UNSAFE_CHAR.sub(_percent_encode, location)})
 
-    def _expand_target(self, req: Request, host: str, found: re.Match[str]) -> str:
+    def _expand_target(self, req: Request, host: str, port: str, found: re.Match[str]) -> str:
         path, _, query = req.target.partition("?")
-        values = {"scheme": req.scheme, "host": host, "path": _collapse_leading_slashes(path), "query": query}
-        port = _PORT.search(req.host)
-        values["port"] = port[1] if port else ""
+        path = _collapse_leading_slashes(path)
+        values = {"scheme": req.scheme, "host": host, "port": port, "path": path, "query": query}
         template = self._to if port else self._to.replace(":{port}", "")
 
         def fill(placeholder: re.Match[str]) -> str:
@@ -121,9 +130,12 @@ def _collapse_leading_slashes(path: str) -> str:
     return re.sub(r"^[/\\]+", "/", path)
 
 
-def _strip_port(host: str) -> str:
-    """Remove the port from a host, because it applies only to the original listener."""
-    return host if host.endswith("]") else host.rpartition(":")[0] or host
+def _split_port(host: str) -> tuple[str, str]:
+    """Return the name and the port of a host. The port is "" unless it is a number."""
+    name, _, port = host.rpartition(":")
+    if not name or host.endswith("]"):
+        return host, ""
+    return name, port if port.isdecimal() else ""
 
 
 def _percent_encode(char: re.Match[str]) -> str:

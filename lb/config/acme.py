@@ -180,6 +180,7 @@ class Certificate(SectionWithInternalFields):
     directory: str = internal_field("", "*directory")  # the directory for ACME or self-signed certificates
     # A site's certificate is never presented to a client that asks for an unknown name.
     named_only: bool = internal_field(False, "*named_only")
+    site_hosts: list[str] = internal_field([], "*site_hosts")  # The names of the sites that list these files.
 
     @model_validator(mode="after")
     def _require_acme_or_files(self) -> Certificate:
@@ -204,6 +205,8 @@ class Certificate(SectionWithInternalFields):
         """Omit empty keys, so that the output is a valid config again."""
         for key in [key for key, value in dump.items() if not value]:
             del dump[key]
+        if marked and self.site_hosts:  # Two sites may swap their certificates and change nothing else.
+            dump["hosts"] = self.site_hosts
 
     @property
     def managed_names(self) -> list[str]:

@@ -41,7 +41,8 @@ def describe_protection(route: RouteHandling) -> str:
     if route.client_auth == "require":
         return "client_auth"
     # With a plugin such as `redirect`, the fixed response is only a fallback.
-    is_fallback = any(each.use in ("redirect", "cors") for each in route.plugins)
+    answering = (each.use for each in route.plugins if not each.settings.get("https"))
+    is_fallback = any(use in ("redirect", "cors") for use in answering)
     if route.respond is not None and route.respond.status >= 400 and not is_fallback:
         return f"{route.respond.status} response"
     return ""

@@ -17,6 +17,7 @@ import orjson
 
 from lb import model
 from lb.http.static_paths import non_hidden_file_name
+from lb.ipc.site_certificates import FilePair, reserve_site_hosts
 from lb.model import WorkerConfig
 
 if TYPE_CHECKING:
@@ -217,17 +218,27 @@ def _build_listener_tls(
     served = [
         files for files in served if files not in outdated or not covered.issuperset(pairs[files].names)
     ]
+    chosen = ((files, host) for files, host in _site_certificates(listener) if files not in outdated)
     named_only = {files for each in listener.tls if each.named_only for files in each.file_pairs()}
     named_only -= {files for each in listener.tls if not each.named_only for files in each.file_pairs()}
     return model.ListenerTls(
         has_default=named_only.isdisjoint(served[:1]),
-        certificates=tuple(pairs[pair] for pair in served),
+        certificates=tuple(reserve_site_hosts({each: pairs[each] for each in served}, chosen)),
         tls_min=listener.tls_min,
         tls_ciphers=tuple(listener.tls_ciphers),
         client_auth=listener.client_auth,
         client_ca=certificates.ca_digest(listener.client_ca),
         pass_client_cert=listener.pass_client_cert,
     )
+
+
+def _site_certificates(listener: schema.Listener) -> Iterator[tuple[FilePair, str]]:
+    """Yield the files of each certificate that a site chose, with each host that it was chosen for."""
+    for entry in listener.tls:
+        if entry.named_only and entry.managed_names:
+            yield from zip(entry.file_pairs(), entry.managed_names, strict=True)
+        for host in entry.site_hosts:
+            yield (entry.cert, entry.key), host
 
 
 def _build_static_files(route: schema.Route, node: schema.Node, internal: list[str]) -> model.Files | None:

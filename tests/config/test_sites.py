@@ -70,20 +70,20 @@ def test_sites_share_one_redirect_and_one_acme_entry(workdir: ConfigDir) -> None
 @pytest.mark.parametrize(
     ("host", "acme", "self_signed", "target"),
     [
-        ("example.com", "", False, "https://{host}{path}?{query}"),
+        ("example.com", "", False, None),
         ("shop.internal", "", True, "https://{host}:8443{path}?{query}"),
-        ("shop.internal", 'acme.directory = "https://ca.internal/"', False, "https://{host}{path}?{query}"),
+        ("shop.internal", 'acme.directory = "https://ca.internal/"', False, None),
         ("127.0.0.1", "", True, "https://{host}:8443{path}?{query}"),
     ],
 )
 def test_the_name_decides_the_certificate_and_the_redirect_port(
-    workdir: ConfigDir, host: str, acme: str, self_signed: bool, target: str
+    workdir: ConfigDir, host: str, acme: str, self_signed: bool, target: str | None
 ) -> None:
     config = workdir.load(f'{TWO_LISTENERS}{acme}\n[site.a]\nhost = "{host}"\n').config
 
     [entry] = config.listener["b"].tls
     assert (entry.self_signed, entry.acme) == (([host], []) if self_signed else ([], [host]))
-    assert config.route["_https"].plugins[0].settings == {"to": target}
+    assert config.route["_https"].plugins[0].settings == ({"to": target} if target else {"https": True})
     assert not (workdir.path / "lb-data").exists(), "checking a config creates no files"
 
 

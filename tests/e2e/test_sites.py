@@ -194,9 +194,10 @@ def test_routes_keep_the_password_of_their_site(sites: Sites, path: str) -> None
 def test_redirects(sites: Sites) -> None:
     target = f"https://example.com:{sites.secure}/a?b=1"
 
-    assert sites.http("example.com", "/a?b=1").headers["location"] == target
+    assert sites.http(f"example.com:{sites.daemon.port}", "/a?b=1").headers["location"] == target
     moved = sites.https("www.example.com", "/a?b=1")
-    assert (moved.status, moved.headers["location"], moved.headers["x-site"]) == (308, target, "main")
+    assert (moved.status, moved.headers["x-site"]) == (308, "main")
+    assert moved.headers["location"] == "https://example.com/a?b=1"
     assert sites.https("blog.example.com", "/2020/a").headers["location"] == "/posts/a"
 
 

@@ -34,6 +34,10 @@ def where(head: str, config: dict[str, Any], **more: Any) -> tuple[int, str | No
         ({"https": True}, "GET /\nHost: x.example:8080", (308, "https://x.example/")),
         ({"https": True, "match": "^/(?!open)"}, "GET /open/x", (200, None)),
         ({"https": True, "match": "^/(?!open)"}, "GET /shut", (308, "https://example.com/shut")),
+        ({"https": True, "https_port": 8443}, "GET /\nHost: a.test:8080", (308, "https://a.test:8443/")),
+        ({"https": True, "https_port": 8443}, "GET /\nHost: a.test", (308, "https://a.test/")),
+        ({"https": True, "https_port": 0}, "GET /", "refused"),
+        ({"to": "/a", "https_port": 8443}, "GET /", "refused"),
         ({"https": True}, "OPTIONS *", (200, None)),
         (
             {"to": "https://{host}:8443{path}"},

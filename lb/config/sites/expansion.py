@@ -21,7 +21,7 @@ from lb.config.sites.listeners import (
     add_certificates,
     add_implicit_listeners,
     http_listeners,
-    https_port_suffix,
+    https_redirect,
     place_site,
 )
 from lb.config.sites.output import Expansion, Table, Written
@@ -74,16 +74,17 @@ def _check_names(expansion: Expansion, name: str, site: Site) -> None:
 
 def _add_https_redirects(expansion: Expansion) -> None:
     """Add as few redirect routes as possible, because each plugin entry takes time to load."""
-    groups: dict[tuple[tuple[str, ...], str, bool], dict[str, Path]] = {}
+    groups: dict[tuple[tuple[str, ...], tuple[tuple[str, object], ...], bool], dict[str, Path]] = {}
     for site in expansion.sites if not expansion.errors else ():
-        for host, path in site.written_names() if site.redirects_to_https and site.plain else ():
-            port = https_port_suffix(expansion.tree, site, host)
-            groups.setdefault((tuple(site.plain), port, host == ANY_HOST), {})[host] = path
-    for number, ((listeners, port, any_host), hosts) in enumerate(groups.items(), 1):
+        listeners = tuple(site.redirecting)
+        for host, path in site.written_names() if listeners else ():
+            entry = tuple(https_redirect(expansion.tree, site, host, listeners).items())
+            groups.setdefault((listeners, entry, host == ANY_HOST), {})[host] = path
+    for number, ((listeners, entry, any_host), hosts) in enumerate(groups.items(), 1):
         table = {
             "listener": list(listeners),
             "host": [] if any_host else list(hosts),
-            "plugins": [{"use": "redirect", "to": f"https://{{host}}{port}{{path}}?{{query}}"}],
+            "plugins": [dict(entry)],
         }
         name = "_https" if number == 1 else f"_https.{number}"
         expansion.add("route", name, table | NOT_FOUND, next(iter(hosts.values())))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from lb.config.acme import Acme, needs_self_signed_cert
@@ -52,7 +52,15 @@ def place_site(
             "add a listener with tls = true, or set tls = false on the site",
             at_key=True,
         )
-    return PlacedSite(name, site, written, secure, [each for each in own if not listeners[each]])
+    plain = [each for each in own if not listeners[each]]
+    proxied = [each for each in plain if _is_behind_proxy(expansion.tree["listener"][each])]
+    if any(each.client_auth == "require" for each in (site, *site.route.values())):
+        proxied = []  # Its clients must connect to a TLS listener to present their certificates.
+    return PlacedSite(name, site, written, secure, plain, proxied)
+
+
+def _is_behind_proxy(listener: Table) -> bool:
+    return bool(listener.get("trusted_proxies"))
 
 
 @dataclass(slots=True)
@@ -65,6 +73,7 @@ class _Certificates:
 
     default: list[Written] = field(default_factory=list)  # These may be presented for unknown names.
     files: dict[tuple[str, str], Written] = field(default_factory=dict)
+    hosts: dict[tuple[str, str], list[str]] = field(default_factory=dict)  # The sites' names, by `files`.
     names: dict[str, dict[str, Path]] = field(default_factory=lambda: {"acme": {}, "self_signed": {}})
 
     def add(self, site: PlacedSite, *, custom_ca: bool) -> None:
@@ -87,6 +96,7 @@ class _Certificates:
         for entry, written in zip(site.settings.tls or (), site.written.get("tls").items(), strict=True):
             if not entry.managed_names:
                 self.files.setdefault((entry.cert, entry.key), written)
+                self.hosts.setdefault((entry.cert, entry.key), []).extend(site.settings.names)
             for kind, names in self.names.items():
                 for name, item in zip(getattr(entry, kind), written.get(kind).items(), strict=True):
                     names.setdefault(name, item.path)
@@ -118,30 +128,39 @@ def add_certificates(expansion: Expansion) -> None:
 def _iter_entries(certificates: _Certificates) -> Iterator[Written]:
     named_only = internal_keys(named_only=True)
     yield from certificates.default
-    for entry in certificates.files.values():
-        yield Written(entry.value | named_only, entry.path)
+    for files, entry in certificates.files.items():
+        hosts = internal_keys(site_hosts=certificates.hosts[files])
+        yield Written(entry.value | named_only | hosts, entry.path)
     for kind, names in certificates.names.items():
         if names:
             yield Written({kind: list(names)} | named_only, next(iter(names.values())))
 
 
-def https_port_suffix(tree: Table, site: PlacedSite, host: str) -> str:
+def https_redirect(tree: Table, site: PlacedSite, host: str, listeners: Sequence[str]) -> Table:
     """
-    Return the port for a redirect to HTTPS on `host`, as in ":8443", or "" for the default port.
+    Return the plugin entry that redirects requests for `host` on these plain listeners to HTTPS.
 
-    A name with an ACME certificate is assumed to be public on port 443, whichever port is forwarded there.
+    The target is port 443 if the name has an ACME certificate, or if the client used port 80 although
+    no listener has it. Both suggest that the standard ports are forwarded to the listeners.
     """
     entries = site.settings.tls
     if entries:
         uses_acme = any(each.acme for each in entries)
     else:
         uses_acme = not needs_self_signed_cert(host, custom_ca=_has_custom_ca(tree))
-    if uses_acme:
-        return ""
-    addresses = (Written(tree["listener"][each].get("address"), ()).items() for each in site.secure)
-    ports = [split_host_port(str(each.value))[1] for items in addresses for each in items]
-    ports = [each for each in ports if each.isdigit()]
-    return "" if not ports or "443" in ports else f":{ports[0]}"
+    ports = [] if uses_acme else _ports(tree, site.secure)
+    if not ports or 443 in ports:
+        return {"use": "redirect", "https": True}
+    if 80 in _ports(tree, [each for each in listeners if each not in site.proxied]):
+        return {"use": "redirect", "to": f"https://{{host}}:{ports[0]}{{path}}?{{query}}"}
+    return {"use": "redirect", "https": True, "https_port": ports[0]}
+
+
+def _ports(tree: Table, listeners: Sequence[str]) -> list[int]:
+    addresses = (Written(tree["listener"][each].get("address"), ()).items() for each in listeners)
+    ports = (split_host_port(str(each.value))[1] for items in addresses for each in items)
+    # Validation reports any other port at the listener.
+    return [int(each) for each in ports if each.isdecimal() and len(each) <= 5 and 0 < int(each) < 65_536]
 
 
 def _has_custom_ca(tree: Table) -> bool:

@@ -43,6 +43,7 @@ class PlacedSite:
     Attributes:
         secure: The site's TLS listeners.
         plain: The site's other listeners.
+        proxied: Those of `plain` on which a proxy in front may report that the client used HTTPS.
     """
 
     name: str
@@ -50,6 +51,7 @@ class PlacedSite:
     written: Written
     secure: list[str]
     plain: list[str]
+    proxied: list[str]
 
     @property
     def listeners(self) -> list[str]:
@@ -58,13 +60,18 @@ class PlacedSite:
 
     @property
     def redirects_to_https(self) -> bool:
-        """Whether the site's plain listeners only redirect."""
+        """Whether the site redirects the requests of clients that use plain HTTP."""
         return self.settings.tls is not None and self.settings.https_redirect and bool(self.secure)
 
     @property
     def serving(self) -> list[str]:
         """The listeners on which the site's routes apply."""
-        return self.secure if self.redirects_to_https else self.listeners
+        return [*self.secure, *self.proxied] if self.redirects_to_https else self.listeners
+
+    @property
+    def redirecting(self) -> list[str]:
+        """The listeners that only redirect to HTTPS."""
+        return [each for each in self.plain if each not in self.serving]
 
     def written_names(self) -> list[tuple[str, Path]]:
         """Return each of the site's host names with its key path."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from lb.config.plugin_sections import PluginEntry
-from lb.config.sites.listeners import https_port_suffix
+from lb.config.sites.listeners import https_redirect
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.sites.plugins import inherited_plugins, site_plugins
 from lb.config.sites.protection import check_nested_route
@@ -38,6 +38,18 @@ NOT_FOUND: Final = {"respond": {"status": 404}}
 _BEFORE_MAINTENANCE: Final = internal_keys(skipped=[MAINTENANCE])  # For refusals and redirects.
 
 
+def _https_redirect_behind_proxy(tree: Table, site: PlacedSite) -> list[Written]:
+    """
+    Return the plugin entry that each route of a site behind a proxy runs first, if it needs one.
+
+    A proxy that terminates TLS sends all requests to a plain listener, so redirecting all would loop.
+    """
+    if not site.redirects_to_https or not site.proxied:
+        return []
+    entry = https_redirect(tree, site, site.settings.host[0], site.proxied)
+    return [Written(entry | internal_keys(owner=f"site.{site.name}#https"), site.written.path)]
+
+
 class SiteRoutes:
     """Adds the routes and upstreams of one site to an expansion."""
 
@@ -46,6 +58,7 @@ class SiteRoutes:
         self._site = site
         self._written = site.written
         self._plugins = site_plugins(site)
+        self._https_redirect = _https_redirect_behind_proxy(expansion.tree, site)
         self._hosts = [] if site.settings.takes_any_host else site.settings.host
 
     def add_all(self, http_listeners: Sequence[str]) -> None:
@@ -119,7 +132,7 @@ class SiteRoutes:
             self._expansion.origins.add(("route", name, key), self._written.get(key).path)
         plugins = inherited_plugins(self._plugins, entries, skipped, has_upstream="upstream" in table)
         table |= settings | internal_keys(inherited=inherited)
-        self._add(name, self._with_error_pages(name, table), origin, [*plugins, *own])
+        self._add(name, self._with_error_pages(name, table), origin, [*self._https_redirect, *plugins, *own])
 
     def _with_error_pages(self, name: str, table: Table) -> Table:
         shared, own = self._written.get("error_pages"), table.get("error_pages", {})
@@ -134,15 +147,15 @@ class SiteRoutes:
         table = {"path": paths.value, "respond": {"status": 403}} | internal_keys(refusal=DENIED)
         table |= _BEFORE_MAINTENANCE
         self._expansion.origins.add(("route", name, "path"), paths.path)
-        self._add(name, self._with_error_pages(name, table), paths.path, self._headers_entries())
+        plugins = [*self._https_redirect, *self._headers_entries()]
+        self._add(name, self._with_error_pages(name, table), paths.path, plugins)
 
     def _add_redirect(self) -> None:
         site = self._site
         name, target = f"{site.name}._redirect", site.settings.host[0]
         url = f"{{scheme}}://{target}:{{port}}"  # The client stays on the listener that it reached.
-        if site.redirects_to_https:
-            url = f"https://{target}{https_port_suffix(self._expansion.tree, site, target)}"
-        origin, plugins = self._written.get("redirect_from").path, self._headers_entries()
+        origin = self._written.get("redirect_from").path
+        plugins = [*self._https_redirect, *self._headers_entries()]
         # The target is sent to clients, which matters if it came from an environment variable.
         self._expansion.origins.add(
             ("route", name, "plugins", len(plugins), "to"), site.written_names()[0][1]
