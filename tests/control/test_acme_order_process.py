@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -64,7 +62,7 @@ async def test_orders_pass_a_stalled_one_and_share_a_session(
 async def test_killed_process_fails_its_order_and_is_replaced(faulty_ca: FaultyCa) -> None:
     async with process_with_stalled_order(faulty_ca) as (orders, stalled):
         assert orders._process is not None
-        os.killpg(orders._process.pid, signal.SIGKILL)
+        orders._process.kill()
 
         with pytest.raises(OperatorError, match="process died"):
             await stalled

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
-import signal
 import socket
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
@@ -97,8 +95,10 @@ class OrderProcess:
         self._disconnect()
         if process is not None and process.returncode is None:
             with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+                process.kill()
             await process.wait()
+        if self._stderr is not None:  # The pipe closes when the last fork has exited.
+            await asyncio.wait([self._stderr], timeout=CLEANUP_S)
 
     async def _run_on_connection(
         self, request: msg.Request, on_record: RecordHandler | None
@@ -153,7 +153,6 @@ class OrderProcess:
                 stdin=theirs.fileno(),
                 stdout=DEVNULL,
                 stderr=PIPE,
-                start_new_session=True,  # So that `close` can kill the forks too.
             )
         assert self._process.stderr is not None
         self._stderr = asyncio.get_running_loop().create_task(_last_line(self._process.stderr))

@@ -29,7 +29,7 @@ from lb.control.acme import order_messages as msg
 from lb.control.acme.dns_providers import COMMAND_TIMEOUT_S
 from lb.control.acme.order import ORDER_TIMEOUT_S, CaSession, run_order
 from lb.ipc.message import Message, decode_message, encode_message
-from lb.support.linux import create_memfd
+from lb.support.linux import create_memfd, set_parent_death_signal
 
 CLEANUP_MAX_S: Final = COMMAND_TIMEOUT_S + 5  # How long a fork may outlive its connection.
 
@@ -39,6 +39,7 @@ def main() -> int:
     control, registration_lock = socket.socket(fileno=sys.stdin.fileno()), create_memfd("registration")
     control.setblocking(True)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the forks.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Exiting would kill the forks before their cleanup.
     gc.freeze()  # Forks share these pages only until a collection writes to them.
     while fds := socket.recv_fds(control, 1, 1)[1]:
         with socket.socket(fileno=fds[0]) as connection:
@@ -46,11 +47,14 @@ def main() -> int:
             if os.fork() == 0:
                 os.dup2(os.open(os.devnull, os.O_RDONLY), control.detach())
                 _serve_and_exit(connection, CaSession(partial(_locked, registration_lock)))
+    with suppress(ChildProcessError):
+        os.wait()  # While SIGCHLD is ignored, this waits for all forks.
     return 0
 
 
 def _serve_and_exit(connection: socket.socket, session: CaSession) -> NoReturn:
     try:
+        set_parent_death_signal(signal.SIGKILL)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # A DNS provider's command has an exit status.
         signal.signal(signal.SIGALRM, _raise_timeout)
         signal.signal(signal.SIGTERM, _exit_after_cleanup)
