@@ -52,7 +52,11 @@ from lb.config.schema import Config
 from lb.discovery.admin_address_guard import AdminEndpointTracker
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/peer-protocol.md"
-CALLS: list[Any] = [each for each in Call.__subclasses__() if each.__module__.startswith("lb.")]
+# Parallel test processes import modules in different orders, but must collect the same list.
+CALLS: list[Any] = sorted(
+    (each for each in Call.__subclasses__() if each.__module__.startswith("lb.")),
+    key=lambda each: each.__name__,
+)
 MESSAGES = list(dict.fromkeys([*CALLS, *(each.reply_type for each in CALLS)]))
 STAMP = registry.ChangeStamp(BY, 0, 0.0)
 
