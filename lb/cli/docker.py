@@ -289,7 +289,7 @@ class DockerWatcher:
     async def _list(self, session: aiohttp.ClientSession) -> list[str]:
         # The host name of this process would change with its container, so Docker's is used.
         self.agent = self.agent or default_agent_name((await self._get(session, "/info"))["Name"])
-        expected = self.containers.known_ids()
+        expected = self.containers.known_runs()
         ids = self.containers.apply_list(await self._get(session, "/containers/json"), expected)
         self.changed.set()
         return ids

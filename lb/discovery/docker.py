@@ -98,6 +98,8 @@ class ContainerTracker:
         # When each signal was last sent. Docker's details do not show that a container is stopping.
         self._signalled_at: dict[str, dict[int, float]] = {}
         self._unlisted: set[str] = set()  # Podman shows a stop only by omitting the container from its list.
+        self._start_count = 0
+        self._latest_start: dict[str, int] = {}  # The value of `_start_count` after a container's start.
 
     def apply_event(self, event: JsonDict) -> list[str]:
         """
@@ -125,6 +127,8 @@ class ContainerTracker:
                 del self._containers[container_id]  # Its new run may have another address and health.
             self._signalled_at.pop(container_id, None)
             self._unlisted.discard(container_id)
+            self._start_count += 1
+            self._latest_start[container_id] = self._start_count
         elif action in ("kill", "die"):
             # Podman omits the signal; see `apply_list`.
             number = _signal_number(attributes.get("signal", "")) if action == "kill" else EXITED
@@ -140,21 +144,28 @@ class ContainerTracker:
         """Return the IDs of the containers that are running or were recently signalled."""
         return list({**self._containers, **self._signalled_at})
 
+    def known_runs(self) -> dict[str, int]:
+        """Return `known_ids`, each with a number that changes when the container is started again."""
+        return {each: self._latest_start.get(each, 0) for each in self.known_ids()}
+
     def has_exited(self, container_id: str) -> bool:
         """Whether the container's exit was reported, and no later start."""
         return EXITED in self._signalled_at.get(container_id, {})
 
-    def apply_list(self, summaries: Iterable[JsonDict], expected: Iterable[str] = ()) -> list[str]:
+    def apply_list(
+        self, summaries: Iterable[JsonDict], expected: Mapping[str, int] | None = None
+    ) -> list[str]:
         """
         Record the list of running containers. Return the IDs whose details must be read.
 
-        `expected` is the result of `known_ids` from before the list was requested. Each of these
-        containers that the list lacks is stopping.
+        `expected` is the result of `known_runs` from before the list was requested. Each of these
+        containers that the list lacks is stopping, unless it has been started again since then.
         """
         listed = [each["Id"] for each in summaries if _has_lb_label(each.get("Labels") or {})]
         for container_id in listed:
             self._containers.setdefault(container_id, None)
-        self._unlisted = set(expected).difference(listed)
+        same_run = {each for each, run in (expected or {}).items() if run == self._latest_start.get(each, 0)}
+        self._unlisted = same_run.difference(listed)
         return self.known_ids()
 
     def apply_details(
@@ -176,6 +187,7 @@ class ContainerTracker:
             self._signalled_at.get(container_id, {}).pop(EXITED, None)  # It has been restarted.
         else:
             self._containers.pop(container_id, None)
+            self._latest_start.pop(container_id, None)
             self._signalled_at.pop(container_id, None)
 
     def plan(

@@ -205,15 +205,27 @@ def test_podman_names_the_container_as_the_actor_of_a_network_event() -> None:
         assert tracker.apply_event(event) == expected
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_list_from_the_middle_of_a_restart_does_not_remove_the_container(engine: str) -> None:
+    step = load_steps(engine)["restart"]
+    tracker = tracker_after(step)
+
+    expected = tracker.known_runs()
+    apply_events(tracker, step)  # The events overtake the response.
+    tracker.apply_list([], expected)
+
+    assert addresses(tracker)
+
+
 def test_a_container_that_leaves_the_list_is_stopping() -> None:
     step = load_steps("podman")["restart"]
     tracker = tracker_after(step)
 
-    tracker.apply_list([], expected=[])  # This list was requested before the container started.
+    tracker.apply_list([], expected={})  # This list was requested before the container started.
     assert addresses(tracker)
-    tracker.apply_list([], tracker.known_ids())
+    tracker.apply_list([], tracker.known_runs())
     assert plan_of(tracker).waiting == [("web", "stopping")]
-    tracker.apply_list(step["list"], tracker.known_ids())
+    tracker.apply_list(step["list"], tracker.known_runs())
     assert addresses(tracker)
 
 
