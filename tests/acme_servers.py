@@ -33,7 +33,9 @@ from store_servers import Server
 
 ZONE = "example.test"
 CHALLENGE_ZONE = "challenges.test"  # A second zone, as the target of CNAME delegations.
+DELEGATED_ZONE = f"_acme-challenge.child.{ZONE}"  # A challenge record that is a zone of its own.
 READ_ONLY_ZONE = "read-only.test"  # The key must not update this zone.
+ZONES = (ZONE, CHALLENGE_ZONE, DELEGATED_ZONE, READ_ONLY_ZONE)
 KEY_NAME = "accord"
 KEY_SECRET = base64.b64encode(b"the TSIG secret of the ACME tests").decode()
 EAB_KEY = "a2V5" * 16
@@ -153,7 +155,7 @@ class Bind(Server):
 
     def answers(self) -> bool:
         with suppress(dns.exception.Timeout):
-            return all(self.lookup(zone, "SOA") for zone in (ZONE, CHALLENGE_ZONE, READ_ONLY_ZONE))
+            return all(self.lookup(zone, "SOA") for zone in ZONES)
         return False
 
     def lookup(self, name: str, record_type: str = "TXT") -> list[str]:
@@ -204,10 +206,12 @@ class ReplicatedZone:
         notify = "" if lagging else f"also-notify {{ {secondary.host} port {secondary.port}; }};"
         on_primary = f'key "{KEY_NAME}" {{ algorithm hmac-sha256; secret "{KEY_SECRET}"; }};\n'
         on_secondary = ""
-        for zone in (ZONE, CHALLENGE_ZONE, READ_ONLY_ZONE):
+        records += f"\n{DELEGATED_ZONE}. NS ns1\n{DELEGATED_ZONE}. NS ns2"
+        for zone in ZONES:
             own = f"ns1 A {primary.host}\nns2 A {secondary.host}\n{records}\n" if zone == ZONE else ""
             (primary.folder / zone).write_text(
-                f"$TTL 1\n@ {negative_ttl_s} SOA ns1.{ZONE}. admin 1 3600 3600 86400 {negative_ttl_s}\n"
+                f"$TTL 1\n@ {negative_ttl_s} SOA ns1.{ZONE}. admin.{ZONE}."
+                f" 1 3600 3600 86400 {negative_ttl_s}\n"
                 f"@ NS ns1.{ZONE}.\n@ NS ns2.{ZONE}.\n{own}"
             )
             policy = "" if zone == READ_ONLY_ZONE else f"update-policy {{ grant {KEY_NAME} zonesub TXT; }};"

@@ -19,7 +19,15 @@ from urllib.parse import parse_qsl, urlsplit
 
 import dns.name
 import pytest
-from acme_servers import CHALLENGE_ZONE, KEY_SECRET, READ_ONLY_ZONE, ZONE, CachingResolver, ReplicatedZone
+from acme_servers import (
+    CHALLENGE_ZONE,
+    DELEGATED_ZONE,
+    KEY_SECRET,
+    READ_ONLY_ZONE,
+    ZONE,
+    CachingResolver,
+    ReplicatedZone,
+)
 from soak.netns import ip, isolate_thread_network
 
 from e2e.harness import free_ports
@@ -106,6 +114,12 @@ def test_cname_delegation_is_followed_into_another_zone(zone: ReplicatedZone) ->
     with publish(zone, f"*.delegated.{ZONE}"):
         assert zone.secondary.lookup(f"delegated.{CHALLENGE_ZONE}") == ["value"]
     assert zone.primary.lookup(f"delegated.{CHALLENGE_ZONE}") == []
+
+
+def test_ns_delegation_makes_the_record_its_own_zone(zone: ReplicatedZone) -> None:
+    with publish(zone, f"*.child.{ZONE}"):
+        assert zone.secondary.lookup(DELEGATED_ZONE) == ["value"]
+    assert zone.primary.lookup(DELEGATED_ZONE) == []
 
 
 def test_wildcard_cname_is_not_a_delegation(zone: ReplicatedZone) -> None:

@@ -10,6 +10,7 @@ from lb.config.schema import Config
 from lb.discovery.admin_address_guard import AdminEndpoints, AdminEndpointTracker
 from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints, explain_endpoint_denial
 from lb.ipc.dial_policy import is_endpoint_allowed
+from lb.proxy.own_sockets import CONTROL, OwnSockets
 from lb.registry import Actor, BackendEntry, ChangeStamp, Member
 
 NEAR = [
@@ -120,6 +121,21 @@ def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
 
     assert "10.0.0.2:9000" in known.current
     assert "10.0.0.2:9000" in meanwhile[0]
+
+
+@pytest.mark.parametrize(("secret", "refused"), [(None, True), ("s" * 32, False)])
+def test_cluster_ports_are_no_relay_targets_unless_they_need_credentials(
+    secret: str | None, refused: bool
+) -> None:
+    cluster = {"listen": "127.0.0.1:7000", "members": {"a": "127.0.0.1:7000", "b": "127.0.0.1:7001"}}
+    credentials = {"secret": secret} if secret else {}
+    config = Config.model_validate({"node": {"name": "a"}, "cluster": cluster | credentials})
+    members = {2: Member(2, "b", "127.0.0.1:7001", voter=True, changed=ChangeStamp(Actor(), 1, 1.0))}
+    own = OwnSockets()
+    own.configure({}, AdminEndpointTracker(lambda: (config, {}, {}, members)).current.control_addresses)
+
+    for endpoint in ("127.0.0.1:7000", "0.0.0.0:7000", "[::ffff:127.0.0.1]:7000", "127.0.0.1:7001"):
+        assert (own.owner_of(endpoint) == CONTROL) is refused, endpoint
 
 
 def test_other_members_tcp_listeners_and_admin_sockets_are_recognised() -> None:
