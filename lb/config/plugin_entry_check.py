@@ -109,18 +109,25 @@ class EntryCheck:
         return self._setting_of(finding) in settings and removed.isdisjoint(words)
 
     def _locate(self, message: str, settings: Mapping[str, Any]) -> ConfigErrorAtKey | None:
-        """Return an error at the setting that a message starts with, or whose value it quotes."""
+        """Return an error at the setting that a message starts with, or else the only one it refers to."""
         first = _FIRST_WORD.match(message)
         text = self._redact(message)
         if first and first[1] in settings:
             key = first[1]
         else:
             keys = [key for key, value in settings.items() if self._quotes(message, value)]
+            if len(keys) == 1:
+                text = f"{keys[0]}: {text}"
+            elif not keys:
+                keys = [key for key in settings if self._names(message, key)]
             if len(keys) != 1:
                 return None
             key = keys[0]
-            text = f"{key}: {text}"
         return ConfigErrorAtKey((*self.key_path, key), text, secret=self._is_secret((key,)))
+
+    def _names(self, message: str, key: str) -> bool:
+        """Whether a message names a setting. Its value cannot identify a secret, so a plain word does."""
+        return f"`{key}`" in message or (self._is_secret((key,)) and key in re.findall(r"\w+", message))
 
     def _quotes(self, message: str, value: object) -> bool:
         """Whether a message has one of the strings in `value`, as written or as the path of a file."""
@@ -129,7 +136,7 @@ class EntryCheck:
             return any(self._quotes(message, each) for each in inner)
         if not isinstance(value, str) or not value:
             return False
-        spellings = [f'"{value}"', os.path.join(self.directory, value)]
+        spellings = [f'"{value}"', repr(value), os.path.join(self.directory, value)]
         if not value.isalnum():  # A plain word may be part of the sentence by chance.
             spellings.append(value)
         return any(re.search(rf"(?<!\S){re.escape(each)}(?![^\s:;,])", message) for each in spellings)

@@ -70,3 +70,19 @@ def test_all_errors_are_reported_in_one_run(workdir: ConfigDir) -> None:
 def test_removing_a_faulty_setting_causes_no_further_error(workdir: ConfigDir) -> None:
     entry = '{ use = "jwt", algorithms = "RS256", jwks_url = "a.example", refresh = "1h" }'
     assert len(workdir.errors(route(entry))) == 1
+
+
+@pytest.mark.parametrize(
+    ("entry", "values"),
+    [
+        ('{ use = "sticky", secret = ["short"] }', ['["*****"]']),
+        ('{ use = "jwt", algorithms = "HS256", secret = "short" }', ['"*****"']),
+        ('{ use = "redirect", to = "nope", status = 200 }', ['"nope"', "200"]),
+        ('{ use = "cors", origins = ["*"], methods = ["A B"] }', ['["A B"]']),
+    ],
+)
+def test_an_error_points_at_a_setting_that_it_only_mentions(
+    workdir: ConfigDir, entry: str, values: list[str]
+) -> None:
+    problems = workdir.errors(route(entry))
+    assert [each.source_line[each.column - 1 :][: each.width] for each in problems] == values
