@@ -422,10 +422,16 @@ class Controller:
                 self._request_exit()
             case msg.Standby():
                 self._pause_for_upgrade()
+            case msg.SnapshotSaved(number):
+                self._on_snapshot_saved(number)
             case _:
                 self._supervisor.on_message(message, fds)
                 if isinstance(message, msg.WorkerList) and self._started:
                     self._publisher.on_running_workers_change()
+
+    def _on_snapshot_saved(self, number: int) -> None:
+        if self._started:  # Otherwise it responds to the previous controller of this process.
+            self._publisher.on_saved(number)
 
     def _pause_for_upgrade(self) -> None:
         finish = functools.partial(self._request_exit, again=True)

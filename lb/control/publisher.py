@@ -87,6 +87,7 @@ class SnapshotPublisher:
         self._extra = extra
         self._running = running
         self._number = 0 if last is None else last.number
+        self._saved_number = 0  # The latest snapshot that the supervisor has confirmed.
         self._snapshot: ConfigSnapshot | None = None
         self._history: deque[tuple[float, ConfigSnapshot]] = deque(maxlen=HISTORY_MAX)
         self._registry: Registry | None = None  # The registry of the latest config snapshot.
@@ -137,8 +138,14 @@ class SnapshotPublisher:
         return await self._wait_for_all_workers(lambda: self.routed_revision() >= revision, seconds)
 
     async def wait_applied(self, number: int, seconds: float) -> bool:
-        """Wait like `wait_routed`, until every worker has applied config snapshot `number`."""
-        return await self._wait_for_all_workers(lambda: not self.lagging_worker_slots(number), seconds)
+        """
+        Wait like `wait_routed`, until every worker has applied config snapshot `number`.
+
+        The supervisor must have saved it too. Otherwise the next controller would undo it after a crash.
+        """
+        return await self._wait_for_all_workers(
+            lambda: self._saved_number >= number and not self.lagging_worker_slots(number), seconds
+        )
 
     async def _wait_for_all_workers(self, applied: Callable[[], bool], seconds: float) -> bool:
         """Wait until `applied` holds and no worker is unattached, because such a worker also serves."""
@@ -151,6 +158,11 @@ class SnapshotPublisher:
         return await self._wait_until(confirmed, seconds)
 
     # Updates
+
+    def on_saved(self, number: int) -> None:
+        """Record that the supervisor holds config snapshot `number`."""
+        self._saved_number = number
+        self._wake_waiters()
 
     def on_running_workers_change(self) -> None:
         """Stop waiting for any worker process that has exited."""

@@ -137,7 +137,8 @@ class SupervisorClient:
 
     def save_snapshot(self, snapshot: ConfigSnapshot) -> None:
         """Send the latest config snapshot, for processes that start later."""
-        self._snapshot_files.send(snapshot, lambda fds: self._channel.send_latest(msg.Snapshot(), fds))
+        message = msg.SaveSnapshot(snapshot.number)
+        self._snapshot_files.send(snapshot, lambda fds: self._channel.send_latest(message, fds))
 
     def replace_worker(self, slot: int) -> None:
         self._channel.send(msg.ReplaceWorker(slot))

@@ -17,11 +17,12 @@ from string import punctuation
 from typing import Final, NamedTuple
 from urllib.parse import quote, urljoin
 
+from lb.errors import ClientError
 from lb.http.conditional import parse_http_date
 from lb.http.header_policy import is_url_override_header, is_user_identity_header, punctuation_to_dashes
 from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values
 from lb.http.name_folding import fold_names
-from lb.http.paths import percent_decode
+from lb.http.paths import normalise_path, percent_decode
 from lb.http.routing import normalise_host
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
@@ -498,7 +499,7 @@ def invalidated_targets(host: bytes, target: bytes, lines: bytes) -> list[bytes]
             except ValueError:  # An invalid URL cannot name a stored response.
                 continue
             authority, slash, rest = url.partition(b"//")[2].partition(b"/")
-            if authority.lower() == here[2:]:
+            if _site_name(authority) == _site_name(host):  # Backends often add or omit the port.
                 changed.add(slash + rest or b"/")
     return sorted(changed)
 
@@ -510,4 +511,18 @@ def invalidation_key(host: bytes, target: bytes) -> bytes:
     Spellings of one URL get the same key (RFC 9110 4.2.3). Some distinct URLs do too, such as those that
     differ only in the port, but invalidating too much is harmless.
     """
-    return normalise_host(host).removesuffix(".").encode() + percent_decode(target.decode("latin-1"))
+    query = target.partition(b"?")[2].decode("latin-1")
+    return _site_name(host).encode() + percent_decode(f"{lenient_path(target)}?{query}")
+
+
+def lenient_path(target: bytes) -> str:
+    """Return the normalised path of a target, or its path as written if that is malformed."""
+    path = target.partition(b"?")[0].decode("latin-1")
+    try:
+        return normalise_path(path)
+    except ClientError:
+        return path
+
+
+def _site_name(host: bytes) -> str:
+    return normalise_host(host).removesuffix(".")

@@ -46,6 +46,12 @@ class Snapshot(Message):
     """The latest config snapshot, as one descriptor. Workers get it only while there is no controller."""
 
 
+class SaveSnapshot(Message):
+    """Hold this config snapshot, whose descriptors are attached. The response is a `SnapshotSaved`."""
+
+    number: int
+
+
 class Bind(Message):
     """Bind and hold the sockets for these addresses. The response is a `BindResult`."""
 
@@ -219,16 +225,22 @@ class Standby(Message):
     """Release all resources, send `Hello` again, and wait for another `InitController`."""
 
 
+class SnapshotSaved(Message):
+    """The next controller would start from the config snapshot with this number."""
+
+    number: int
+
+
 class HandoverComplete(Message):
     """An upgrade has finished, and the receiver now owns the instance."""
 
 
 FromWorker = Hello | Heartbeat | Serving
 FromController = (
-    (Hello | Heartbeat | Settings | Snapshot | ControllerReady | ReloadStarted | ReloadFinished)
+    (Hello | Heartbeat | Settings | SaveSnapshot | ControllerReady | ReloadStarted | ReloadFinished)
     | (Bind | Unbind | ReplaceWorker | StopRequest | Upgrade)
 )  # fmt: skip
 ToChild = Link | FailReadiness | ReopenLogs | StopNow
 ToWorker = ToChild | InitWorker | Settings | Snapshot | OpenQueues | ReturnQueues | CloseQueues | DrainClients
 ToSupervisorClient = BindResult | UpgradeResult | MetricsMemory | WorkerList | HandoverComplete
-ToController = ToChild | ToSupervisorClient | InitController | Reload | Standby
+ToController = ToChild | ToSupervisorClient | InitController | Reload | Standby | SnapshotSaved

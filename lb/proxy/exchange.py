@@ -230,6 +230,9 @@ class Exchange(FilterExchange):
         now: float = 0.0,
     ) -> None:
         """Try the route's static files, then its cache, and otherwise call `start`."""
+        watch_write = self._route.watch_write
+        if watch_write is not None and self._outgoing_head.method != b"GET":
+            watch_write(self)
         if not self._route.has_files_or_cache:
             self.start(key, preferred, excluded, now)
             return

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance import POLICIES
 from lb.balance.outlier import Ejection
+from lb.http.cached_urls import CachedUrls
 from lb.http.maintenance import SitesInMaintenance
 from lb.http.routing import MatchKind, Router
 from lb.http2.grpc import HEALTH_WATCH
@@ -154,6 +155,7 @@ class LiveConfig:
             cache = None if view is None else view.try_serve
             context = RouteContext(self._worker.meters, listener, route, upstream, chain, files, cache)
             context.accel_redirects = self._static_roots.accel_redirect_targets_for(listener, route)
+            context.watch_write = None if self.cache.urls.is_empty else self.cache.watch_if_unsafe
             context.requests_client_cert = known.tls is not None and known.tls.client_auth != "none"
             self._route_contexts[key] = context
         return context
@@ -323,6 +325,7 @@ class LiveConfig:
         }
         body_max = max((route.cache.body_max for route in config.routes if route.cache), default=0)
         self.cache.set_memory_limit(config.cache_memory, body_max)
+        self.cache.urls = CachedUrls(config.routes)
         self._series_marked_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
             client.set_listener(self.listener_of(client.address) or client.listener)

@@ -18,6 +18,7 @@ PREALLOCATED_CODES: Final = (200, 500, 502, 503, 504)
 # A hook returns True if it has taken over the request, and False if the request must be proxied.
 StaticHook = Callable[[FilterExchange, bytes], bool]  # Takes the request and its target.
 CacheHook = Callable[[FilterExchange, float], bool]  # Takes the request and the monotonic time.
+WriteHook = Callable[[FilterExchange], None]  # Only observes the request.
 
 
 class _StatusCounters(CounterSlotsByLabel[tuple[bytes, int]]):
@@ -57,6 +58,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         "timeout",
         "upgrade",
         "upstream",
+        "watch_write",
     )
 
     def __init__(
@@ -72,6 +74,7 @@ class RouteContext(BufferedResponseStats[tuple[bytes, int]]):
         self.files = files  # Serves the request from static files if it can: `StaticHandler.try_serve`.
         self.has_files_or_cache = files is not None or cache is not None
         self.cache = cache  # Serves the request from the cache if it can: `RouteCacheView.try_serve`.
+        self.watch_write: WriteHook | None = None  # `WorkerCache.watch_if_unsafe`, if any route has `cache`.
         self.accel_redirects = AccelRedirectTargets()  # Replaced if the route sets `x_accel_redirect`.
         self.requests_client_cert = False  # Set if the listener has `client_auth`.
         self.chain = chain  # The plugin chain, if any.

@@ -268,8 +268,9 @@ class ControllerManager:
                 self._supervisor.on_heartbeat(child, message)
             case msg.Settings():
                 self._on_settings(message)
-            case msg.Snapshot():
+            case msg.SaveSnapshot(number):
                 self._on_config_snapshot(fds)
+                child.channel.send_latest(msg.SnapshotSaved(number))
             case msg.Bind():
                 self._on_bind(child, message)
             case msg.Unbind(addresses):

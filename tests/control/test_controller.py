@@ -86,7 +86,7 @@ async def test_local_purge_is_not_confirmed_while_a_serving_worker_is_unconnecte
     controller._publisher = SnapshotPublisher(
         SnapshotBuilder("n", "lb-00000000", controller._purges),
         lambda: SnapshotInputs(Config(), Registry("x")),
-        lambda *_: None,
+        lambda snapshot: controller._publisher.on_saved(snapshot.number),
         running=lambda: [0] if serving else [],
     )
 

@@ -140,6 +140,23 @@ def test_old_workers_serve_no_cached_responses_after_an_upgrade(
     client.close()
 
 
+def test_local_purge_is_confirmed_only_if_it_would_survive_the_controller(
+    daemon: Make, backends: list[Backend]
+) -> None:
+    one = daemon(config_of(backends) + '[route.all]\nupstream = "app"\ncache = true\n', workers=1).start()
+
+    def is_confirmed() -> bool:
+        return bool(one.admin("/v1/cache/purges?local=true", "POST", body={"path": "/"}).json()["routed"])
+
+    until(is_confirmed, "a confirmed purge")
+    one.send(signal.SIGSTOP)
+    try:
+        assert not is_confirmed()
+    finally:
+        one.send(signal.SIGCONT)
+    until(is_confirmed, "a confirmed purge")
+
+
 def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Path) -> None:
     def pages() -> set[int]:
         return {int(one.ask("/page").text) for _ in range(40)}

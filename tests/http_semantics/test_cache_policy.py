@@ -277,6 +277,7 @@ def test_revalidation_uses_the_stored_validators() -> None:
         ("b", [b"/a", b"/b"]),
         ("http://Shop.example/b", [b"/a", b"/b"]),
         ("http://shop.example", [b"/", b"/a"]),
+        ("https://shop.example:443/b", [b"/a", b"/b"]),
         ("https://other.example/b", [b"/a"]),
         ("/größe", [b"/a", b"/gr%C3%B6%C3%9Fe"]),  # Many backends send the path unencoded.
         ("//[", [b"/a"]),

@@ -347,13 +347,43 @@ def test_successful_write_invalidates_the_affected_urls() -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "target"), [("A", "/~one"), ("a:80", "/~one"), ("a.", "/~one"), ("a", "/%7Eone")]
+    ("host", "target"),
+    [("A", "/~one"), ("a:80", "/~one"), ("a.", "/~one"), ("a", "/%7Eone"), ("a", "/x/../~one?")],
 )
 def test_write_invalidates_other_spellings_of_its_url(host: str, target: str) -> None:
     with caching(counting_script(MINUTE)) as (proxy, _):
         ask(proxy, "/~one")
         ask(proxy, target, method="DELETE", host=host)
         assert body(ask(proxy, "/~one")) == b"3"
+
+
+@pytest.mark.parametrize("hosts", [(), ("www.a",), ("*.a",)])
+@pytest.mark.parametrize("writer_cache", [None, RouteCache()])
+def test_write_on_another_route_invalidates(hosts: tuple[str, ...], writer_cache: RouteCache | None) -> None:
+    reader = replace(ROUTE, hosts=hosts, path="/p", methods=("GET",), cache=RouteCache(ignore_query=("utm",)))
+    writer = replace(ROUTE, name="writes", hosts=hosts, cache=writer_cache)
+    with caching(counting_script(MINUTE)) as (proxy, _):
+        proxy.install(replace(proxy._plans, routes=(reader, writer)))
+        assert [body(ask(proxy, "/p", host="www.a")) for _ in range(2)] == [b"1", b"1"]
+        ask(proxy, "/p?utm=1", method="POST", host="www.a")
+        assert body(ask(proxy, "/p", host="www.a")) == b"3"
+
+
+@pytest.mark.parametrize(("host", "path"), [("a", "/api/1"), ("b", "/static/1")])
+def test_write_to_a_url_that_no_route_caches_is_not_recorded(host: str, path: str) -> None:
+    """Such writes would only crowd the table, and so cause cache misses."""
+    with caching(counting_script(), replace(ROUTE, hosts=("a",), path="/static")) as (proxy, origin):
+        routes = (*proxy._plans.routes, replace(ROUTE, name="rest", cache=None))
+        proxy.install(replace(proxy._plans, routes=routes))
+        ask(proxy, path, method="POST", host=host)
+        assert (len(origin.requests), proxy.server.config.cache.invalidations.last) == (1, 0)
+
+
+@pytest.mark.parametrize("method", ["HEAD", "POST", "OPTIONS"])
+def test_headers_for_the_cache_are_removed_if_the_request_bypasses_it(method: str) -> None:
+    with caching(response(b"", b"X-Accel-Expires: 60", b"Cache-Tag: a", b"X-More: 1")) as (proxy, _):
+        reply = ask(proxy, method=method)
+    assert [name in reply for name in (b"X-Accel", b"Cache-Tag", b"X-More")] == [False, False, True]
 
 
 def test_purge_also_invalidates_in_flight_fetches() -> None:

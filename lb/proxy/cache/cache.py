@@ -23,6 +23,7 @@ from lb.http.cache_policy import (
     strip_conditionals,
     variant_key,
 )
+from lb.http.cached_urls import CachedUrls
 from lb.http.conditional import strip_range_headers
 from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead
@@ -35,10 +36,11 @@ from lb.ipc.invalidations import Invalidations, create_invalidation_memory
 from lb.ipc.worker_reports import CachedEntry, CacheLookup
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
+from lb.proxy.cache.bypass import ProxyHeaderRemover, WriteInvalidator
 from lb.proxy.cache.claims import FetchClaims
 from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, PendingFetch, Waiter
 from lb.proxy.cache.entry import CHUNK_BYTES, CachedBodyStream, CacheEntry
-from lb.proxy.cache.fill import BACKGROUND, CacheFill, WriteInvalidator
+from lb.proxy.cache.fill import BACKGROUND, CacheFill
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.cache.store import CacheKey, CacheSlot, CacheStore, find_variant
 from lb.telemetry.local_counters import CounterSlotsByLabel
@@ -102,6 +104,7 @@ class WorkerCache:
         self._bytes = meters.gauge("lb_cache_bytes")
         self._evicted = meters.counter("lb_cache_evicted_total")
         self.purges = purges
+        self.urls = CachedUrls(())  # Replaced for each config.
         private = create_invalidation_memory(owner=0)  # `use_shared_memory` replaces it.
         self.invalidations = Invalidations(private, supervisor=0)
         os.close(private)
@@ -185,6 +188,16 @@ class WorkerCache:
             self._parsed[received] = forwarded, request
         return request
 
+    def watch_if_unsafe(self, exchange: FilterExchange) -> None:
+        """Let an unsafe request on any route invalidate what the caching routes have stored."""
+        if exchange.outgoing_head.method in SAFE_METHODS:
+            return
+        cached, public_host = self.urls.paths_of(exchange.host), exchange.client_info.host
+        if public_host and public_host != exchange.host:  # A trusted proxy has reported it.
+            cached += self.urls.paths_of(public_host)
+        if cached:
+            exchange.prepend_filter(WriteInvalidator(self.invalidations, cached, exchange))
+
     def validate_or_evict(self, entry: CacheEntry) -> bool:
         """Whether an entry is still valid. If a purge or a write has invalidated it, drop it."""
         purges, last = self.purges, self.invalidations.last
@@ -264,9 +277,7 @@ class RouteCacheView:
         """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
         found = self._look_up(exchange, now)
         if found is None:
-            if exchange.outgoing_head.method not in SAFE_METHODS:
-                exchange.prepend_filter(WriteInvalidator(self, exchange))
-            self.record_status(exchange, "pass")
+            self._pass(exchange)
             return False
         key, identity, entry = found
         if entry is not None:
@@ -373,16 +384,16 @@ class RouteCacheView:
     def _strip_ignored_cookies_and_query(self, exchange: FilterExchange) -> tuple[bytes, bytes]:
         """Strip the forwarded request. Return the received headers and target, stripped likewise."""
         head, received, cookies = exchange.outgoing_head, exchange.head.fields.block, self._ignored_cookies
-        lines, target = head.fields.forwarded, self.strip_ignored_query(head.target)
+        lines, target = head.fields.forwarded, self._strip_ignored_query(head.target)
         if cookies is not None:
             received, lines = cookies.remove_cookies(received), cookies.remove_cookies(lines)
         if lines is not head.fields.forwarded or target is not head.target:
             head = with_headers(head, lines)
             head.target = target
             exchange.replace_request_head(head)
-        return received, self.strip_ignored_query(exchange.target)
+        return received, self._strip_ignored_query(exchange.target)
 
-    def strip_ignored_query(self, target: bytes) -> bytes:
+    def _strip_ignored_query(self, target: bytes) -> bytes:
         """Return a request target without the ignored query parameters."""
         return target if self._ignored_query is None else self._ignored_query.remove_query_params(target)
 
@@ -390,6 +401,12 @@ class RouteCacheView:
         """Record the request's cache status, such as "hit", for the access log and metrics."""
         exchange.cache = result
         self._view[self._counters[result]] += 1
+
+    def _pass(self, exchange: FilterExchange) -> None:
+        """Prepare a request to be forwarded without the cache."""
+        self.record_status(exchange, "pass")
+        if not exchange.client_info.trusted and not exchange.upgrade:
+            exchange.prepend_filter(ProxyHeaderRemover(exchange))
 
     def _serve_entry(self, exchange: FilterExchange, entry: CacheEntry, status: str) -> None:
         self.record_status(exchange, status)
@@ -468,7 +485,7 @@ class RouteCacheView:
         action = self._decide_miss(exchange, slot, identity, stale, now, fetching=fetching)
         if action is MissAction.PASS:
             self.shared.store.release_slot(slot)
-            self.record_status(exchange, "pass")
+            self._pass(exchange)
             return False
         if stale is not None and action in (MissAction.SERVE_STALE, MissAction.REFRESH):
             if action is MissAction.REFRESH and self.admit_background_fetch(exchange, abandoned=False):

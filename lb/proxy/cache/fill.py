@@ -1,4 +1,4 @@
-"""Response filters that update the cache: storing, revalidation, stale-if-error and invalidation."""
+"""The response filter that updates the cache: storing, revalidation and stale-if-error."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ from lb.http.cache_policy import (
     effective_vary,
     freshness_or_no_store_reason,
     headers_to_store,
-    invalidated_targets,
-    invalidation_key,
     is_304_without_cache_headers,
     merge_304_headers,
     parse_cache_tags,
@@ -623,30 +621,6 @@ class CacheFill(ResponseFilter):
     def _finish_fetch(self) -> None:
         fetch, self._fetch = self._fetch, None
         self._cache.shared.claims.finish_fetch(self._slot, fetch)
-
-
-class WriteInvalidator(ResponseFilter):
-    """Invalidates cached responses after a successful unsafe request (RFC 9111 4.4)."""
-
-    __slots__ = ("_cache", "_exchange")
-    __deletable__ = ("_exchange",)  # For mypyc.
-
-    def __init__(self, cache: RouteCacheView, exchange: FilterExchange) -> None:
-        self._cache = cache
-        self._exchange = exchange
-
-    def send_head(self, head: ResponseHead, body: BodyReader | None, payload: BytesLike, now: float) -> None:
-        exchange = self._exchange
-        if 200 <= head.status < 400:
-            host = exchange.client_info.host or exchange.host
-            for changed in invalidated_targets(host, exchange.target, head.fields.forwarded):
-                url = invalidation_key(host, self._cache.strip_ignored_query(changed))
-                self._cache.shared.invalidations.record_write(url)
-        exchange.remove_filter(self)
-        self.next_filter.send_head(head, body, payload, now)
-
-    def close(self) -> None:
-        del self._exchange
 
 
 def _has_other_validator(stale: CacheEntry, lines: bytes) -> bool:

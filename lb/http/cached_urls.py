@@ -1,0 +1,70 @@
+"""
+Finds the keys under which the caching routes may have stored a URL.
+
+A request that modifies a URL can take another route than the requests that read it, for example if
+routes select by method. Each caching route also ignores its own set of query parameters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from lb.http.cache_ignore import CookieAndQueryFilter
+from lb.http.cache_policy import invalidation_key, lenient_path
+from lb.http.host_readings import HOST_LENGTH_MAX
+from lb.http.routing import normalise_host, path_matches
+from lb.model import Route
+
+_ANY_HOST: Final = ""
+
+
+class CachedPaths(NamedTuple):
+    """The path pattern of a caching route, or None for any path, and the parameters that it ignores."""
+
+    pattern: str | None
+    ignored_query: CookieAndQueryFilter | None
+
+
+class CachedUrls:
+    """The hosts and paths of the routes that have `cache`. Their other conditions are disregarded."""
+
+    __slots__ = ("_by_host",)
+
+    def __init__(self, routes: Iterable[Route]) -> None:
+        self._by_host: dict[str, list[CachedPaths]] = {}
+        for route in routes:
+            if route.cache is None:
+                continue
+            ignored = route.cache.ignore_query
+            is_regex = route.path is not None and route.path.startswith("~")  # Not worth a search per write.
+            paths = CachedPaths(
+                None if is_regex else route.path, CookieAndQueryFilter(ignored) if ignored else None
+            )
+            for host in route.hosts or (_ANY_HOST,):
+                self._by_host.setdefault(host, []).append(paths)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no route has `cache`."""
+        return not self._by_host
+
+    def paths_of(self, host: bytes) -> list[CachedPaths]:
+        """Return the paths that may be cached for a Host value."""
+        name = normalise_host(host).removesuffix(".")
+        patterns = {_ANY_HOST, name}
+        if len(name) <= HOST_LENGTH_MAX:
+            labels = name.split(".")
+            patterns.update("*." + ".".join(labels[start:]) for start in range(1, len(labels)))
+        return [each for pattern in patterns for each in self._by_host.get(pattern, [])]
+
+
+def invalidation_keys(cached: Iterable[CachedPaths], host: bytes, target: bytes) -> set[bytes]:
+    """Return the `invalidation_key` of a URL for each of `cached` that matches its path."""
+    path = lenient_path(target)
+    targets = {
+        target if each.ignored_query is None else each.ignored_query.remove_query_params(target)
+        for each in cached
+        if path_matches(each.pattern, path)
+    }
+    return {invalidation_key(host, each) for each in targets}
