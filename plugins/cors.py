@@ -156,7 +156,7 @@ def _validate_method(method: str) -> None:
     if not _METHOD.fullmatch(method):
         raise ValueError(f"{method!r} is not a valid HTTP method")
     if method != method.upper() and method.upper() in _STANDARD_METHODS:
-        raise ValueError(f'browsers compare methods case-sensitively; write "{method.upper()}"')
+        raise ValueError(f'methods are case-sensitive in browsers; write "{method.upper()}"')
 
 
 def _validate_origin(origin: str) -> None:
