@@ -105,7 +105,8 @@ class RolloutHandlers:
                 rollout=rollout_dict(rollout),
             )
         data = await self._rollout_dict_with_member_states(rollout, APPLY_TIMEOUT_S)
-        return respond({**data, "skipped_sections": own}, 201)
+        changed = self._changes_by_rollout([rollout]).get(rollout.id, "")
+        return respond({**data, "changed": changed, "skipped_sections": own}, 201)
 
     @Operation("POST", "/v1/rollouts/{id}/confirm", Permission.ADMIN, params="note key")
     async def confirm(self, request: web.Request) -> JsonResponse[api.Rollout]:

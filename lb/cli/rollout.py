@@ -10,11 +10,12 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import ApiProblemError, Body, resolve_admin_client, send_write_request
-from lb.cli.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.options import admin_options, get_option, note_option, output_option, query_param_option
 from lb.cli.output import echo, echo_err, format_short_duration, format_utc, print_result, print_table
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.cli.root import SuggestingCommandGroup
-from lb.config.rollout import inline_includes
+from lb.config.find_file import find_config
+from lb.config.rollout import inline_includes, is_partial_config
 from lb.errors import OperatorError, UsageError
 
 ROLLOUT_TIMEOUT_S = 60.0  # For every instance to vote and then apply the config.
@@ -53,6 +54,9 @@ def rollout() -> None:
 def apply(file: str, confirm_within: float | None) -> None:
     """Apply a config file to all instances, or to none if any instance rejects it.
 
+    FILE replaces the whole config, so name the main config file. The files that it includes are
+    sent with it, but certificates, password files and static files are not.
+
     Each instance validates FILE with its own environment variables and certificates, and then
     votes. A single rejection cancels the rollout.
 
@@ -64,6 +68,7 @@ def apply(file: str, confirm_within: float | None) -> None:
       lb rollout apply new.toml
       lb rollout apply --confirm-within 5m new.toml
     """
+    _require_whole_config(file)
     body: api.Config = {"config": _read_config_text(file), "name": os.path.basename(file)}
     if confirm_within is not None:
         if not confirm_within:
@@ -84,7 +89,8 @@ def apply(file: str, confirm_within: float | None) -> None:
     since = f" as of revision {data['revision']}"
     replaced = f", but has since been {data['state']}: {data['reason']}" if data["ended"] else ""
     message = f"rollout {data['id']} became active{since}{replaced}"
-    print_result(data, *skipped_sections, message, lambda: _print_confirm_deadline(data))
+    changed = [f"changed: {data['changed']}"] if data.get("changed") else []
+    print_result(data, *skipped_sections, *changed, message, lambda: _print_confirm_deadline(data))
     if not data["ended"]:
         _exit_nonzero_if_members_behind(data["members"], data["id"])
 
@@ -222,6 +228,19 @@ def _print_status(data: api.Rollouts) -> None:
         for name, each in data["members"].items()
     ]
     print_table(("INSTANCE", "CONFIG SOURCE", "PROBLEM"), rows)
+
+
+def _require_whole_config(file: str) -> None:
+    """Refuse one part of the local config, because it may be valid alone and would replace the rest."""
+    try:
+        main = find_config(get_option("config"), os.environ)
+    except UsageError:
+        return
+    if os.path.isfile(main) and is_partial_config(file, main):
+        raise UsageError(
+            f"{file} is only a part of {main}, so this rollout would remove the other parts",
+            f"run `lb rollout apply {main}`, which also sends the included files",
+        )
 
 
 def _read_config_text(file: str) -> str:

@@ -164,6 +164,23 @@ def inline_includes(path: str, ancestors: tuple[str, ...] = (), top: str = "") -
     return rest
 
 
+def is_partial_config(path: str, main: str) -> bool:
+    """
+    Whether the config file `main` includes `path`, and has further settings that a rollout replaces.
+
+    The result is false if either file is unreadable or invalid.
+    """
+    try:
+        whole = inline_includes(main)
+        included = (os.path.join(os.path.dirname(main), each[1]) for each in _INCLUDED.finditer(whole))
+        if os.path.realpath(path) not in map(os.path.realpath, included):
+            return False
+        shared = [tomllib.loads(strip_local_sections(text)[0]) for text in (whole, inline_includes(path))]
+    except (OSError, ValueError, ScanError, RecursionError):
+        return False
+    return shared[0] != shared[1]
+
+
 def original_line(text: str, name: str, line: int) -> tuple[str, int]:
     """Given a line of a text that `inline_includes` made of the file `name`, return its file and line."""
     before = "\n".join(text.split("\n", line - 1)[: line - 1])

@@ -27,6 +27,7 @@ def test_config_is_rolled_out_shown_and_rolled_back(admin_api: AdminHarness) -> 
     assert (rollout["state"], rollout["skipped_sections"]) == ("unconfirmed", ["admin"])
     assert rollout["votes"] == {"a": {"vote": "yes"}, "b": {"vote": "yes"}}
     assert rollout["confirm_by"] == 1.0 + 300
+    assert rollout["changed"] == admin_api.ask("GET", "/v1/rollouts").plain["rollouts"][0]["changed"]
     path = f"/v1/rollouts/{rollout['id']}"
     assert admin_api.ask("GET", path).plain["members"]["b"] == {"rollout": rollout["id"], "problem": ""}
     assert admin_api.ask("POST", f"{path}/detach").code == "rollout-finished"
