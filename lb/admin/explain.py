@@ -271,6 +271,8 @@ def describe_inheritance(name: str | None, config: Config) -> dict[str, Any]:
     route = config.route.get(name or "")
     if route is None or not route.site or name == route.site:
         return {}
+    if name is not None and name.startswith(f"{route.site}._"):  # Generated, such as `shop._deny`.
+        return {}
     inherited = route.model_dump(mode="json", include=set(route.inherited))
     return {"inherited": inherited, "skipped": list(route.skipped)}
 
@@ -468,6 +470,8 @@ def add_plugin_results(result: dict[str, Any], outcomes: list[api.PluginResult])
     if first is None:
         return result
     reason = f"plugin {first['name']} ({first['config_path']}) responds before the request reaches a backend"
+    if result["route"]:
+        reason += f"; the request matches route {result['route']}"
     no_upstream: dict[str, Any] = {"upstream": None, "split": None, "candidates": []}
     return result | no_upstream | {"action": "respond", "status": first["status"], "reason": reason}
 

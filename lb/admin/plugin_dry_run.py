@@ -9,6 +9,7 @@ external services. The state of the live plugins, such as their counters, is not
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
@@ -30,6 +31,7 @@ from lb.testing import FakeContext, FakeRequestSource, request_head
 
 TIMEOUT_S: Final = 10.0
 PASSES: Final = "allows the request"
+DECIDES_LATER: Final = "not evaluated, because it handles this request asynchronously"
 
 
 class DryRunJob(Message):
@@ -73,6 +75,18 @@ async def dry_run_plugins(
 
 def run_request_hooks(job: DryRunJob) -> DryRunResult:
     """Call each plugin's `on_request` in order, as a worker does, and return the results."""
+
+    async def run() -> DryRunResult:
+        # A synchronous hook may create futures and tasks, which needs a running event loop.
+        result = _call_request_hooks(job)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()  # It has not started yet, and may call an external service.
+        return result
+
+    return asyncio.run(run())
+
+
+def _call_request_hooks(job: DryRunJob) -> DryRunResult:
     request = job.request
     origin = FakeRequestSource(
         request_head(request.head),
@@ -102,6 +116,11 @@ def run_request_hooks(job: DryRunJob) -> DryRunResult:
         if isinstance(reply, Reply):
             results.append(_result(name, location, f"returns {reply.status}", reply.status))
             break
+        if inspect.isawaitable(reply):
+            if inspect.iscoroutine(reply):
+                reply.close()
+            results.append(_result(name, location, DECIDES_LATER))
+            continue
         results.append(_result(name, location, PASSES))
         changes = _request_changes(req)
     return DryRunResult(results, changes)

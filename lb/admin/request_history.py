@@ -70,12 +70,17 @@ class RecentRequestHandlers:
         if record := next((each.record for each in replies.received.values() if each.record), None):
             return respond(record)
         unreachable = ", ".join(sorted(replies.errors))
+        hint = (
+            "each worker remembers its last 2,000 requests; if access_log.output is off, "
+            "it remembers only failed ones"
+        )
+        if not set(id_).isdisjoint("./:"):
+            hint = f"to explain a URL, include its scheme, as in https://example.com/; {hint}"
         raise ApiProblem(
             "not-found",
             f"no record of request {id_[:80]} was found"
             + (f"; these members could not be reached: {unreachable}" if unreachable else ""),
-            "each worker remembers its last 2,000 requests; if access_log.output is off, "
-            "it remembers only failed ones",
+            hint,
         )
 
     async def find_local_request_record(self, request: FindRequest) -> RequestRecord:

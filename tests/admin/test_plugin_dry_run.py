@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from lb.admin.plugin_dry_run import DryRunJob, run_request_hooks
+import pytest
+
+from lb.admin.plugin_dry_run import DECIDES_LATER, DryRunJob, run_request_hooks
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.ipc.worker_config import build_worker_config
@@ -60,3 +62,21 @@ def test_request_changes_are_separated_from_the_results(tmp_path: Path) -> None:
     assert result.changes is not None
     assert result.changes["target"] == "/x"
     assert not any("changes" in each for each in result.plugins)
+
+
+@pytest.mark.parametrize(
+    "plugin",
+    [
+        '{ use = "basic_auth", users = { a = "$apr1$saltsalt$0123456789012345678901" } }',
+        '{ use = "fault", delay_share = "100%" }',
+    ],
+)
+def test_an_asynchronous_decision_is_not_guessed(tmp_path: Path, plugin: str) -> None:
+    path = tmp_path / "lb.toml"
+    path.write_text(CONFIG.replace('{ use = "maintenance" }', plugin))
+    config = load(str(path), {}).config
+    uses = build_worker_config(config, "a", "lb-1").routes[0].plugins
+
+    result = run_request_hooks(job_for(config, uses, "GET /x\nAuthorization: Basic YTpi"))
+
+    assert (result.plugins[1]["message"], result.plugins[1]["status"]) == (DECIDES_LATER, None)

@@ -150,3 +150,20 @@ def test_explain_during_maintenance(
     assert result["status"] == status
     assert reason in result["reason"]
     assert {each["name"].partition(".")[0] for each in result["routes"]} == {url.partition(".")[0]}
+
+
+def test_explain_shows_no_skip_for_a_denied_path(sites: AdminHarness) -> None:
+    output = run(sites, "explain", "http://shop.example/.git/a").stdout
+
+    assert "site.shop.deny" in output
+    assert "skips" not in output
+
+
+def test_explain_asks_for_the_scheme_of_a_url(sites: AdminHarness) -> None:
+    assert "include its scheme" in run(sites, "explain", "shop.example/a").stderr
+
+
+def test_explain_names_the_route_if_a_plugin_responds(sites: AdminHarness) -> None:
+    output = run(sites, "explain", "http://shop.example/api/", "--client", "192.0.2.1").stdout
+
+    assert "the request matches route shop.api" in output
