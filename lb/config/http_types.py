@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from ipaddress import IPv6Address, ip_network
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from lb.config.addresses import is_host_name, is_host_name_or_ip
 from lb.config.value_types import (
@@ -46,6 +46,7 @@ _PATH_SAFE_CHARS = "%/:@!$&'()*+,;=~?"
 _BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?:\.{0,2}/)*")
 _PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # Traefik's rule syntax
 _RULE_PREFIXES = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
+_DOTFILES_HINT = '"~/[.]" for names that start with a dot'
 _NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _ANCHORED_WITHOUT_SLASH = re.compile(r"~\^\w(?![?*{])[^|]*")
 _HOST_AND_PORT = re.compile(r"(?:\[([^\]%:]*:[^\]%]*)\]|([^:]+))(?::[0-9]{1,5})?")
@@ -143,6 +144,7 @@ class PathPattern(ValueType):
                 normalise_path_pattern(text)
             except ClientError as error:
                 raise value_error(f"no request can match this path: {error.message}") from None
+            _reject_dot_segment(text)
             return text
         try:
             re.compile(text[1:])
@@ -159,11 +161,27 @@ class PathPattern(ValueType):
         return {"type": "string", "pattern": "^(=?/|~)"}
 
 
+def _reject_dot_segment(pattern: str) -> None:
+    """Reject a pattern that normalisation would widen: "/." looks like dotfiles, but is "/"."""
+    if {".", ".."}.isdisjoint(unquote(pattern).split("/")):
+        return
+    normal = normalise_path_pattern(pattern)
+    raise value_error(
+        f"{quote_value(pattern)} has a dot segment, so it means {quote_value(normal)}",
+        f"write {quote_value(normal)} if you mean that, or {_DOTFILES_HINT}",
+    )
+
+
 def _suggest_prefix_or_regex(text: str) -> str:
     """Suggest a prefix or a regular expression in place of a path with `*` wildcards."""
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
-        return f'{suggestion_hint(prefix)}: a path matches as a prefix without "*"'
+        if prefix.endswith("/."):  # Either the regular expression `.*`, or a glob for dotfiles.
+            return f"{suggestion_hint(prefix[:-1])} for all paths below it, or {_DOTFILES_HINT}"
+        hint = f'{suggestion_hint(prefix)}: a path matches as a prefix without "*"'
+        if not prefix.endswith("/"):
+            hint += f"; to match longer names too, {suggestion_hint(f'~^{re.escape(prefix)}')}"
+        return hint
     start = "^" if text.startswith("/") else ""
     pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.lstrip("*")))
     pattern = re.sub(r"\\\*", "[^/]*", pattern)

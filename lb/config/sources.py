@@ -536,6 +536,8 @@ def _toml_hint(message: str, line: str, at: int) -> str:
         return 'use "=" between a key and its value'
     if message.startswith(("Expected newline", "Invalid value")) and _UNQUOTED_STRING.search(line):
         return "put strings in quotes"
+    if message.startswith("Unescaped"):
+        return r"put a regular expression in single quotes, as in '~\.php$', or double each backslash"
     return ""
 
 

@@ -298,6 +298,8 @@ def _unknown_key_finding(path: Path, section: type[Section], value: object) -> C
     hint = KEY_HINTS.get(section.noun, {}).get(key) or did_you_mean(
         key, [*config_keys(section), *section.planned_keys]
     )
+    if key == "include" and len(path) > 1:
+        hint = "move include to the top of the file, before the first [table]"
     if not hint:
         # The key may belong in a nested table, such as header_size in limits.
         for name, field in section.model_fields.items():

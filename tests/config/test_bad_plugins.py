@@ -314,3 +314,13 @@ def test_permissions_are_checked_on_the_opened_file(tmp_path: Path, monkeypatch:
 
     with pytest.raises(PluginError, match="this file is writable by other users"):
         plugins.read_plugin_file(str(ours))
+
+
+def test_a_missing_file_is_not_reported_as_a_fault_of_the_plugin(workdir: ConfigDir) -> None:
+    [problem] = workdir.errors(
+        '[site.a]\nhost = "a.example"\nbackends = "127.0.0.1:9"\n'
+        'plugins = { use = "basic_auth", file = "users.htpasswd" }'
+    )
+
+    assert problem.message.startswith("file: /")
+    assert problem.message.endswith("users.htpasswd cannot be read: No such file or directory")

@@ -38,6 +38,16 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         ('[admin]\ntls = { cert = "a", key = "a", client_ca = "a" }', "set client_ca in [admin]"),
         ('[frontend.a]\nbind = ":80"', "write [listener.NAME]"),
         ('[route.a]\npath = "/static/*"', 'write "/static/": a path matches as a prefix without "*"'),
+        ('[site.a]\nserver_name = "a.example"', "write host"),
+        ('[site.a]\nproxy_pass = "http://10.0.0.1"', "write backends"),
+        ('[site.a]\nroot = "/srv"', "write files"),
+        ("[site.a]\nlisten = 443", "set address in [listener.NAME]"),
+        ('[site.a.route.b]\nclient_max_body_size = "1m"', "write body_max"),
+        ('[site.a.route.b]\ndeny = "/x"', "set deny in the site"),
+        ('[site.a]\ninclude = "sites/*.toml"', "before the first [table]"),
+        ('[site.a]\ndeny = "~/\\.git"', "in single quotes"),
+        ('[site.a]\ndeny = "/.*"', 'write "/" for all paths below it, or "~/[.]" for names'),
+        ('[site.a]\ndeny = "/.env*"', r'to match longer names too, write "~^/\\.env"'),
         ('[route.a]\npath = "/a/*/b"', r'write "~^/a/[^/]*/b$", which is a regular'),
         ('[route.a]\npath = "~* \\\\.php$"', r'write "~(?i)\\.php$"'),
         ('[route.a]\npath = "~ ^/x"', 'write "~^/x"'),
@@ -98,3 +108,12 @@ def test_location_is_sent_verbatim(workdir: ConfigDir, location: str) -> None:
 
     assert respond is not None
     assert respond.location == location
+
+
+@pytest.mark.parametrize(
+    ("pattern", "meaning"), [("/.", "/"), ("/%2e", "/"), ("/a/..", "/"), ("/a/./b", "/a/b"), ("=/.", "=/")]
+)
+def test_a_pattern_with_a_dot_segment_is_rejected(workdir: ConfigDir, pattern: str, meaning: str) -> None:
+    [problem] = workdir.errors(f'[site.a]\nhost = "a.example"\ndeny = ["/.git", "{pattern}"]')
+
+    assert problem.message == f'"{pattern}" has a dot segment, so it means "{meaning}"'
