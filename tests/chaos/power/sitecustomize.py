@@ -31,6 +31,8 @@ def _notes_of_this_process() -> int:
 
 def _pwrite(descriptor: int, data: Any, offset: int) -> int:
     path = os.readlink(f"/proc/self/fd/{descriptor}").encode()
+    if path.startswith(b"/memfd:"):  # Shared memory is not on the disk.
+        return _write(descriptor, data, offset)
     with open(path, "rb") as file:
         file.seek(offset)
         before = file.read(len(data))
