@@ -364,7 +364,6 @@ class RefusalCode(StrEnum):
     ROLLOUT_FINISHED = "rollout-finished"
     LOCK_HELD = "lock-held"
     LOCK_LOST = "lock-lost"
-    HOST_TAKEN = "host-taken"
     MOVED = "store-migrated"
 
 
