@@ -27,8 +27,10 @@ import mmap
 import os
 import struct
 import zlib
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import islice, repeat
 from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -77,7 +79,6 @@ OWNER_LABELS = frozenset({"listener", "route", "upstream", "plugin"})
 # Plain tuples, because there are tens of thousands. The garbage collector untracks a tuple of
 # numbers and strings after one pass, but traverses other objects on every collection.
 Values = tuple[int, ...]
-_Layout = dict[str, tuple[list[Labels], list[int]]]  # The labels and byte offsets of each name's series.
 Memory = int | mmap.mmap
 
 
@@ -216,9 +217,9 @@ class MetricsWriter:
                 return self._overflow_slot(name)
             self._free_series_of_removed_object(next(iter(self._removed)))  # Live series take priority.
         self._write_record(at, size, slots, text)
-        entry = SeriesLocation(name, labels, at + RECORD_HEAD, slots)
-        self._index_series(entry)
-        return entry.base
+        base = at + RECORD_HEAD
+        self._index_series(SeriesLocation(name, labels, base, slots), owners)
+        return base
 
     def _overflow_slot(self, name: str) -> int:
         """Return the fallback slot for a series that does not fit. It counts towards `DROPPED`."""
@@ -236,7 +237,7 @@ class MetricsWriter:
         """Return a word index for a record of `size` words, reusing a hole if possible, or None."""
         if self._slots_used + slots > SLOTS_MAX:
             return None
-        for hole_size in range(size, 2 * size + 1, RECORD_STEP):
+        for hole_size in range(size, 2 * size + 1, RECORD_STEP) if self._holes else ():
             holes = self._holes.get(hole_size)
             if holes:
                 return holes.pop()
@@ -245,17 +246,18 @@ class MetricsWriter:
 
     def _write_record(self, at: int, size: int, slots: int, text: bytes) -> None:
         view = self.view
-        if at < view[END]:
+        end = view[END]
+        if at < end:
             # Keep the hole's size, which `_iter_records` depends on.
             size = _unpack_record_header(view[at]).size
-        text_at = (at + RECORD_HEAD + slots) * 8
+        else:
+            end = at + size
+        body, body_at = bytes(8 * slots) + text, (at + RECORD_HEAD) * 8
         self._begin_edit()
-        for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):
-            view[slot] = 0
-        self._memory[text_at : text_at + len(text)] = text
+        self._memory[body_at : body_at + len(body)] = body
         view[at + 1] = _checksum(text, slots) | len(text) << 32
         view[at] = _pack_record_header(LIVE, slots, size)
-        view[END] = max(view[END], at + size)
+        view[END] = end
         self._end_edit()
 
     def _begin_edit(self) -> None:
@@ -267,10 +269,11 @@ class MetricsWriter:
         memory_fence()
         self.view[EDITS] += 1
 
-    def _index_series(self, entry: SeriesLocation) -> None:
-        self._bases[entry.name, entry.labels] = entry.base
-        self._slots_used += entry.slots
-        if owners := _config_objects_in_labels(entry.labels):
+    def _index_series(self, entry: SeriesLocation, owners: tuple[OwnerKey, ...]) -> None:
+        name, labels, base, slots = entry
+        self._bases[name, labels] = base
+        self._slots_used += slots
+        if owners:
             self._by_owners.setdefault(owners, []).append(entry)
 
     def _release_series(self, entry: SeriesLocation) -> None:
@@ -292,10 +295,9 @@ class MetricsWriter:
             view[END] = HEADER_WORDS
             view[MAGIC_AT] = MAGIC
         end = HEADER_WORDS
-        for at, record in _iter_records(self._memory, view, view[END]):
-            size = _unpack_record_header(view[at]).size
+        for at, size, record in _iter_records(self._memory, view, HEADER_WORDS, view[END]):
             if record is not None and (record.name, record.labels) not in self._bases:
-                self._index_series(record)
+                self._index_series(record, _config_objects_in_labels(record.labels))
                 if record.name != OVERFLOW and FAMILIES[record.name].kind is MetricType.GAUGE:
                     view[record.base] = 0
             else:
@@ -473,6 +475,34 @@ def _add_to_series_sums(sums: dict[str, dict[Labels, Values]], name: str, more: 
             series[labels] = tuple(map(add, before, values))
 
 
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """
+    Where the series are in a block. It is never modified, because several threads may read it.
+
+    Attributes:
+        edits: The block's `EDITS` value, or None if the layout must not be used for another copy.
+        series: The labels and the byte offsets of each name's series.
+        head_indexes: The word indexes of the heads of all records, including the holes.
+        heads: The words at those indexes.
+        end: The word index that follows the last record.
+    """
+
+    edits: int | None = None
+    series: Mapping[str, tuple[list[Labels], list[int]]] = field(default_factory=dict)
+    head_indexes: array[int] = field(default_factory=lambda: array("q"))
+    heads: array[int] = field(default_factory=lambda: array("q"))
+    end: int = HEADER_WORDS
+
+    def is_prefix_of(self, words: memoryview) -> bool:
+        """Whether a block still starts with these records. A record's head has the checksum of its text."""
+        return (
+            self.edits is not None
+            and self.end <= len(words)
+            and self.heads == array("q", map(words.__getitem__, self.head_indexes))
+        )
+
+
 class _WorkerMetricsReader:
     """A reader's view of one worker's block. It validates everything that it reads."""
 
@@ -484,20 +514,17 @@ class _WorkerMetricsReader:
             self._memory = mmap.mmap(memory, 0, prot=mmap.PROT_READ)
         else:
             self._memory = None
-        # The parsed records and the `EDITS` value they belong to, initially an impossible one. They
-        # are replaced as a pair, because several threads may read.
-        self._layout: tuple[_Layout, int] = ({}, -1)
+        self._layout = _Layout()
 
     def read(self) -> Iterator[tuple[str, dict[Labels, Values]]]:
         """Yield each name with the current values of its series."""
         if self._memory is None:
             return
         raw, edits = _consistent_copy(self._memory)
-        layout, as_of = self._layout
-        if edits is None or edits != as_of:
-            layout = _parse_layout(raw)
-            self._layout = layout, -1 if edits is None else edits
-        for name, (labels, offsets) in layout.items():
+        layout = self._layout
+        if edits is None or edits != layout.edits:
+            layout = self._layout = _parse_layout(raw, edits, layout)
+        for name, (labels, offsets) in layout.series.items():
             unpack = struct.Struct(f"{_slot_count(name)}q").unpack_from
             # The offsets ascend. They exceed the copy only if the block's header is corrupt.
             within = offsets[: bisect_right(offsets, len(raw) - 8 * _slot_count(name))]
@@ -509,17 +536,24 @@ class _WorkerMetricsReader:
             self._memory = None
 
 
-def _parse_layout(raw: bytes) -> _Layout:
-    """Return where the series are in a copy of a block."""
-    layout: _Layout = {}
+def _parse_layout(raw: bytes, edits: int | None, known: _Layout) -> _Layout:
+    """Return the layout of a copy of a block. If records were only appended to `known`, parse only those."""
     words = memoryview(raw).cast("q")
-    if words[MAGIC_AT] == MAGIC:
-        for _, record in _iter_records(raw, words, len(words)):
-            if record is not None:
-                labels, offsets = layout.setdefault(record.name, ([], []))
-                labels.append(record.labels)
-                offsets.append(8 * record.base)
-    return layout
+    if words[MAGIC_AT] != MAGIC:
+        return _Layout()
+    if not known.is_prefix_of(words):
+        known = _Layout()
+    series = {name: (labels[:], offsets[:]) for name, (labels, offsets) in known.series.items()}
+    head_indexes, heads, end = known.head_indexes[:], known.heads[:], known.end
+    for at, size, record in _iter_records(raw, words, known.end, len(words)):
+        head_indexes.extend((at, at + 1))
+        heads.extend((words[at], words[at + 1]))
+        end = at + size
+        if record is not None:
+            labels, offsets = series.setdefault(record.name, ([], []))
+            labels.append(record.labels)
+            offsets.append(8 * record.base)
+    return _Layout(edits, series, head_indexes, heads, end)
 
 
 def _consistent_copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
@@ -561,15 +595,15 @@ def _record_size(slots: int, text: bytes) -> int:
 
 
 def _iter_records(
-    raw: mmap.mmap | bytes, words: memoryview, end: int
-) -> Iterator[tuple[int, SeriesLocation | None]]:
-    """Yield each record's word index and series, with None for a hole or an unusable record."""
-    at = HEADER_WORDS
+    raw: mmap.mmap | bytes, words: memoryview, start: int, end: int
+) -> Iterator[tuple[int, int, SeriesLocation | None]]:
+    """Yield each record's word index, size and series, with None for a hole or an unusable record."""
+    at = start
     while at + RECORD_HEAD <= end:
         head = _unpack_record_header(words[at])
         if head.mark != MARK or head.size < RECORD_STEP or at + head.size > end:
             return
-        yield at, _read_record(raw, words, at, head) if head.state == LIVE else None
+        yield at, head.size, _read_record(raw, words, at, head) if head.state == LIVE else None
         at += head.size
 
 

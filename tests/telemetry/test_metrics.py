@@ -599,6 +599,43 @@ def test_read_series_are_not_tracked_by_the_garbage_collector(memory: int) -> No
     assert not any(map(gc.is_tracked, [*series, *series.values()]))
 
 
+def test_reader_parses_only_the_appended_records(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    meters = MetricsWriter(memory)
+    meters.view[backend_slot(meters, "old")] = 1
+    snapshot = MetricsSnapshot([memory])
+    meters.view[backend_slot(meters, "new")] = 2
+    parsed: list[bytes] = []
+    checksum = metrics._checksum
+
+    def record(text: bytes, slots: int) -> int:
+        parsed.append(text)
+        return checksum(text, slots)
+
+    monkeypatch.setattr(metrics, "_checksum", record)
+
+    assert snapshot.refresh().sum_by("lb_backend_requests_total", "backend") == {("old",): 1, ("new",): 2}
+    assert len(parsed) == 1
+
+
+def test_reader_that_has_seen_earlier_edits_agrees_with_a_new_one(memory: int) -> None:
+    """The names have equal lengths, so a reused hole differs from its old record only in the text."""
+    rng, name = random.Random(1), "lb_backend_requests_total"
+    meters, snapshot = MetricsWriter(memory), MetricsSnapshot([memory])
+    backends: set[str] = set()
+    for step in range(200):
+        if rng.random() < 0.3:
+            backends = {each for each in sorted(backends) if rng.random() < 0.8}
+            meters.set_existing_config_objects({("backend", "app", each) for each in backends}, 0.0)
+            meters.free_expired_series(metrics.REMOVED_TTL_S)
+        for added in rng.sample([f"{step:03}a", f"{step:03}b"], rng.randrange(3)):
+            backends.add(added)
+            meters.view[backend_slot(meters, added)] = step
+
+        fresh = MetricsSnapshot([memory])
+        assert snapshot.refresh().series(name) == fresh.series(name)
+        fresh.close()
+
+
 def test_fences_separate_the_edit_word_from_the_records(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """On ARM64, the stores between two fences may become visible in any order."""
     with mmap.mmap(memory, 4096) as block:
