@@ -313,7 +313,9 @@ class Controller:
             self._supervisor.running_slots,
         )
         self._links = WorkerConnections(self._publisher, self._ejections, self._replace_unlinked_worker)
-        self._watcher = FileWatcher(self._parser.parse, self._on_file_change, wall_time)
+        self._watcher = FileWatcher(
+            self._parser.parse, self._on_file_change, self._wait_for_reloads, wall_time
+        )
         self._cluster.subscribe(self._on_registry_change)
         self._cluster.subscribe_applied(write_audit_lines)
         self._cluster.subscribe_applied(self._changes.on_applied)
@@ -530,6 +532,9 @@ class Controller:
         if self._checked_upstreams is not self._cluster.registry.upstreams:
             self._update_dns_and_health_targets()
         return self._overrides.apply_to(self._current_snapshot_inputs())
+
+    async def _wait_for_reloads(self) -> None:
+        await self._reloader.call_after_pending_reloads(lambda: None)
 
     async def _on_file_change(self) -> None:
         """Reload if `node.watch` is enabled. Errors propagate so that the watcher retries."""

@@ -59,6 +59,7 @@ class FileWatcher:
         on_change: Called after each `changed` or `invalid` result, except for files that an
             operator rolled back. `node.watch` reloads from it. If it fails, for example because a
             port is in use, the check is repeated later.
+        wait_for_reloads: Returns when the reloads that have been requested so far have ended.
         wall: Returns Unix time, the clock of file timestamps.
     """
 
@@ -66,11 +67,13 @@ class FileWatcher:
         self,
         parse: Callable[[], Awaitable[LoadedConfig]],
         on_change: Callable[[], Awaitable[None]],
+        wait_for_reloads: Callable[[], Awaitable[None]],
         wall: Callable[[], float],
         interval: float = POLL_S,
     ) -> None:
         self._parse = parse
         self._on_change = on_change
+        self._wait_for_reloads = wait_for_reloads
         self._wall_clock = wall
         self._interval = interval
         self._files: tuple[str, ...] = ()
@@ -140,6 +143,13 @@ class FileWatcher:
         stable, self._polled_stamp = stamp == self._polled_stamp, stamp
         if not stable or stamp == self._parsed_stamp:
             return
+        # A reload usually follows an edit. If it activates these files, they need no second parse.
+        await self._wait_for_reloads()
+        if stamp != self._parsed_stamp and files == self._files:
+            await self._check_changed_files(files, stamp)
+
+    async def _check_changed_files(self, files: tuple[str, ...], stamp: FileStamps) -> None:
+        """Parse the files, whose stamp is `stamp`, update `on_disk`, and report a change."""
         before, digest = self.on_disk, self._digest
         found, disk_digest, used = await self._compare_on_disk(digest)
         if digest != self._digest or files != self._files:

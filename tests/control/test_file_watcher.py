@@ -32,7 +32,9 @@ class WatchedFile:
         self.lacks = ""
         self.port_in_use = False
         self.told: list[str] = []
-        self.watcher = FileWatcher(self.validate, self.on_change, wall_time, interval)
+        self.reloading = asyncio.Lock()
+        self.awaits_reload = asyncio.Event()
+        self.watcher = FileWatcher(self.validate, self.on_change, self.wait_for_reloads, wall_time, interval)
 
     def read(self) -> LoadedConfig:
         text = self.path.read_text()
@@ -52,6 +54,11 @@ class WatchedFile:
         self.told.append(self.watcher.on_disk)
         if self.port_in_use:
             raise OperatorError("127.0.0.1:80 is in use")
+
+    async def wait_for_reloads(self) -> None:
+        self.awaits_reload.set()
+        async with self.reloading:
+            pass
 
     def follow(self) -> None:
         self.watcher.set_active_config(self.read())
@@ -94,6 +101,24 @@ async def test_only_a_new_name_in_the_directory_causes_a_parse(watched_file: Wat
     draft.replace(certificate)
     await watched_file.rest()
     assert watched_file.validations == 2
+
+
+@pytest.mark.parametrize(
+    ("activates", "on_disk", "validations"), [(True, "same", 1), (False, "changed", 2)], ids=["ok", "dry-run"]
+)
+async def test_poll_during_a_reload_parses_only_if_the_reload_does_not_activate_the_files(
+    watched_file: WatchedFile, activates: bool, on_disk: str, validations: int
+) -> None:
+    watched_file.path.write_text("two!")
+    async with watched_file.reloading:
+        read = await watched_file.watcher.read_config()
+        polls = asyncio.create_task(watched_file.rest())
+        await asyncio.wait_for(watched_file.awaits_reload.wait(), 30)
+        if activates:
+            watched_file.watcher.set_active_config(read)
+
+    assert (await polls, watched_file.validations) == (on_disk, validations)
+    assert watched_file.told == ([] if activates else ["changed"])
 
 
 async def test_applied_config_is_not_validated_again(watched_file: WatchedFile) -> None:
@@ -262,7 +287,7 @@ async def test_deleted_file_is_validated(watched_file: WatchedFile) -> None:
     async def gone() -> LoadedConfig:
         raise ConfigErrors([Problem("lb.toml", 0, 0, "no such file")])
 
-    watched_file.watcher = FileWatcher(gone, watched_file.on_change, wall_time)
+    watched_file.watcher = FileWatcher(gone, watched_file.on_change, watched_file.wait_for_reloads, wall_time)
     watched_file.follow()
     watched_file.path.unlink()
     assert await watched_file.rest() == "invalid: lb.toml: no such file"
