@@ -4,6 +4,9 @@ The immutable value types that the rest of the code shares.
 `lb.config` holds the config schema, with units, source positions and documentation. This module
 holds what a worker needs in order to serve, in seconds, bytes and fractions of 1. Config snapshots
 carry these values as JSON, keyed by field name (see `lb.ipc.config_snapshot`).
+
+The types of which a config can have thousands use `fast_dataclass`, because each process creates them
+in a reload.
 """
 
 from __future__ import annotations
@@ -165,7 +168,7 @@ class ListenerTls:
         return self.pass_client_cert and self.client_auth != "none"
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class UpstreamTls:
     """
     TLS settings for `https://` backends.
@@ -305,7 +308,7 @@ class RouteCache:
     ignore_query: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Route:
     """
     The conditions that select requests, and the action to take for them.
@@ -384,7 +387,7 @@ class Route:
         ]
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Retries:
     """
     An upstream's retry policy.
@@ -402,7 +405,7 @@ class Retries:
     non_idempotent: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class UpstreamTimeouts:
     """
     Backend timeouts, in seconds.
@@ -417,7 +420,7 @@ class UpstreamTimeouts:
     tunnel: float = 3600.0
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Keepalive:
     """Limits on idle backend connections, per endpoint and worker. `idle` is in seconds."""
 
@@ -425,7 +428,7 @@ class Keepalive:
     idle: float = 4.0
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class UpstreamLimits:
     """
     Concurrency limits per instance, divided among its workers.
@@ -452,7 +455,7 @@ class Buffer:
     disk: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Drain:
     """
     Seconds until a draining backend's requests are asked to end (`soft`) or aborted (`force`).
@@ -462,7 +465,7 @@ class Drain:
     force: float = 300.0
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Outlier:
     """
     Outlier detection (passive health check) settings.
@@ -478,7 +481,7 @@ class Outlier:
     ejected_max: float = 0.5
 
 
-@dataclass(frozen=True, slots=True)
+@fast_dataclass.dataclass(frozen=True, slots=True)
 class Upstream:
     """An upstream's settings. Its backends come separately, from the registry."""
 

@@ -285,8 +285,8 @@ def _non_listener_cert_files(config: Config) -> Iterator[tuple[Path, str, str, s
         yield ("cluster", "store_tls"), store.cert, store.key, "ca", store.ca
     yield ("acme",), "", "", "ca", config.acme.ca
     for name, upstream in config.upstream.items():
-        key_path: Path = ("upstream", name, "tls")
-        yield key_path, upstream.tls.cert, upstream.tls.key, "ca", upstream.tls.ca
+        if upstream.tls.cert or upstream.tls.ca:
+            yield ("upstream", name, "tls"), upstream.tls.cert, upstream.tls.key, "ca", upstream.tls.ca
 
 
 def _client_auth_warnings(config: Config, read: PairReader) -> Iterator[str]:

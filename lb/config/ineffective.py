@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from lb.config.addresses import parse_backend_address
 from lb.config.plugin_sections import PluginEntry, iter_plugin_entries
 from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Upstream
-from lb.config.section import Section, cached_per_section
+from lb.config.section import Section, cached_per_section, fixed_default
 from lb.config.store import parse_store_url
 from lb.config.toml_positions import Path
 from lb.config.value_types import Size, quote_value
@@ -117,7 +117,7 @@ def no_effect_finding(key: str, reason: str, hint: str = _REMOVE) -> Ineffective
 def non_default_keys(section: Section, *keys: str) -> list[str]:
     """Return those of `keys`, or of all keys, whose value differs from the default."""
     fields = type(section).model_fields
-    return [key for key in keys or fields if getattr(section, key) != fields[key].default]
+    return [key for key in keys or fields if getattr(section, key) != fixed_default(fields[key])]
 
 
 def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSetting]:

@@ -25,7 +25,7 @@ from lb.config.schema import (
     Target,
     Upstream,
 )
-from lb.config.section import config_keys, find_section_type
+from lb.config.section import config_keys, find_section_type, fixed_default
 from lb.config.sites.schema import Site
 from lb.config.value_types import Choice, Name, ValueType, enum_or_other_schema, schema_allowing_env_variable
 from lb.errors import OperatorError
@@ -114,10 +114,12 @@ def _section_schema(top: type[Section], prefix: str = "") -> dict[str, Any]:
             if field.alias:
                 properties.pop(field.alias, None)
         for name, field in config_keys(section).items():
-            value_type = _field_value_type(field)
+            value_type, default = _field_value_type(field), fixed_default(field)
+            if field.default_factory is not None and default is not PydanticUndefined:
+                properties[name]["default"] = default  # pydantic omits the result of a function.
             if value_type is not None and "default" in properties[name]:
                 # pydantic emits plain seconds and bytes, but the file requires units.
-                properties[name]["default"] = value_type.serialize_optional(field.default)
+                properties[name]["default"] = value_type.serialize_optional(default)
             if get_origin(field.annotation) is dict:
                 for key_type in _value_types_in(get_args(field.annotation)[0]):
                     properties[name]["propertyNames"] = key_type.schema()
@@ -240,16 +242,15 @@ def _format_default(field: FieldInfo) -> str:
     """Render a field's default as TOML, or return an empty string if it has none."""
     if field.is_required():
         return REQUIRED
-    if field.default is None:
+    default = fixed_default(field)
+    if default is None:
         return ""
-    if field.default_factory is list:
-        return "[]"
-    if field.default is PydanticUndefined:
+    if default is PydanticUndefined:
         return HOST_NAME_DEFAULT
-    if isinstance(field.default, Section):
-        return toml_writer.format_value(field.default.model_dump(mode="json"))
+    if isinstance(default, Section):
+        return toml_writer.format_value(default.model_dump(mode="json"))
     value_type = _field_value_type(field)
-    data = field.default if value_type is None else value_type.serialize(field.default)
+    data = default if value_type is None else value_type.serialize(default)
     return toml_writer.format_value(data)
 
 

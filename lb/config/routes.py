@@ -154,12 +154,12 @@ class _RouteScope(Section):
     """The conditions that a nested route takes from its site."""
 
     listener: OneOrMany[NameStr] = setting(
-        [],
+        list,
         "Match only requests on these listeners. By default, the route applies to all HTTP listeners.",
         ["secure"],
     )
     host: OneOrMany[Annotated[str, HostPattern()]] = setting(
-        [],
+        list,
         'Match only requests for these host names. A name can start with the wildcard "*.". On a TCP'
         " listener or a passthrough route, this is the TLS server name (SNI).",
         ["api.example.com", "*.api.example.com"],
@@ -170,7 +170,7 @@ class RouteMatch(Section):
     """The conditions that both flat and nested routes can have."""
 
     path: OneOrMany[Annotated[str, PathPattern()]] = setting(
-        [],
+        list,
         'Match only requests for these paths: "/v1" is a prefix of whole path segments, "=/x" is'
         ' an exact match, and "~^/x$" is a regular expression. The request path is normalised'
         " before matching.",
@@ -178,13 +178,13 @@ class RouteMatch(Section):
         ["/v1/", "/v2/"],
     )
     method: OneOrMany[Annotated[str, Method()]] = setting(
-        [],
+        list,
         "Match only these HTTP methods. Requests with other methods get a 405 response unless"
         " another route matches them.",
         ["GET", "POST"],
     )
     header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, ValueMatchPattern()]] = setting(
-        {},
+        dict,
         'Match only requests that have all of these headers. A value is exact, or a pattern: "a*" is a'
         ' prefix, "*a" a suffix, "*a*" a substring, "*" any value, and "~^a+$" a regular expression in'
         ' RE2 syntax. If an exact value looks like a pattern, put "=" in front of it.',
@@ -192,12 +192,12 @@ class RouteMatch(Section):
         {"content-type": "application/grpc*"},
     )
     cookie: dict[Annotated[str, CookieName()], Annotated[str, ValueMatchPattern(source="cookie")]] = setting(
-        {},
+        dict,
         "Match only requests that have all of these cookies. A value is exact, or a pattern as in header.",
         {"canary": "always"},
     )
     query: dict[Annotated[str, ParameterName()], Annotated[str, ValueMatchPattern(source="query")]] = setting(
-        {},
+        dict,
         "Match only requests that have all of these query parameters. A value is exact, or a pattern as"
         " in header. Names and values are percent-decoded before matching.",
         {"version": "2"},
@@ -283,7 +283,7 @@ class RouteHandling(Section):
     )
 
     error_pages: dict[Annotated[str, ErrorStatus()], File] = setting(
-        {},
+        dict,
         "Custom HTML pages, by status code, for the errors that Accord generates itself. They take"
         " precedence over the listener's error_pages.",
         {"502": "down.html", "503": "down.html"},
@@ -300,7 +300,7 @@ class RouteHandling(Section):
         " must have client_auth and client_ca.",
     )
     plugins: OneOrMany[PluginEntry] = setting(
-        [],
+        list,
         "Plugins that run, in this order, for requests on this route. They run after the listener's plugins.",
         [{"use": "rate_limit", "rate": "100/s"}],
     )
@@ -323,16 +323,16 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         " server name (SNI), so it can share a listener with routes whose TLS is terminated.",
     )
     allow: OneOrMany[Annotated[str, Network()]] = setting(
-        [],
+        list,
         "Clients that may use a passthrough route or a route of a TCP listener: networks, IP addresses,"
         ' or "unix". By default, all may.',
         ["10.0.0.0/8"],
     )
     # `lb.config.sites` sets the remaining fields on the routes that it generates.
     site: str = internal_field("", "*site")
-    inherited: list[str] = internal_field([], "*inherited")  # The keys whose values come from the site.
+    inherited: list[str] = internal_field(list, "*inherited")  # The keys whose values come from the site.
     inherits_destination: bool = internal_field(False, "*inherits_destination")
-    skipped: list[str] = internal_field([], "*skipped")  # The nested route's `skip`.
+    skipped: list[str] = internal_field(list, "*skipped")  # The nested route's `skip`.
     needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
     refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Annotated, Any, ClassVar, TypeVar, cast, get_args
+from typing import Annotated, Any, ClassVar, Self, TypeVar, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
@@ -45,6 +45,10 @@ class Section(BaseModel):
     noun: ClassVar[str]
     planned_keys: ClassVar[frozenset[str]] = frozenset()
 
+    def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
+        """Return this section, which never changes. pydantic would copy a default for each table."""
+        return self
+
 
 _RESULTS_SLOT: Any = vars(Section)["__results__"]
 
@@ -80,9 +84,13 @@ def require_cert_and_key(cert: str, key: str) -> None:
 
 
 def setting(default: Any, text: str, *examples: Any, **kwargs: Any) -> Any:
-    """Declare a key with its default (`...` if required), description and example values."""
-    keyword = "default_factory" if callable(default) else "default"
-    return Field(**{keyword: default}, description=text, examples=list(examples) or None, **kwargs)
+    """
+    Declare a key with its default (`...` if required), description and example values.
+
+    The default may be a function. `list` and `dict` are faster than `[]` and `{}`, which pydantic
+    deep-copies for each table.
+    """
+    return _field(default, description=text, examples=list(examples) or None, **kwargs)
 
 
 def restart_only_setting(default: Any, text: str, *examples: Any) -> Any:
@@ -92,7 +100,19 @@ def restart_only_setting(default: Any, text: str, *examples: Any) -> Any:
 
 def internal_field(default: Any, alias: str) -> Any:
     """Declare a field that is passed between Accord's processes but is not a config key."""
-    return Field(default, alias=alias, json_schema_extra={"internal": True})
+    return _field(default, alias=alias, json_schema_extra={"internal": True})
+
+
+def _field(default: Any, **kwargs: Any) -> Any:
+    keyword = "default_factory" if callable(default) else "default"
+    return Field(**{keyword: default}, **kwargs)
+
+
+def fixed_default(field: FieldInfo) -> Any:
+    """Return a key's default, or `PydanticUndefined` if it has none or it depends on the machine."""
+    if field.default_factory is list:
+        return []
+    return {} if field.default_factory is dict else field.default
 
 
 def config_keys(section: type[Section]) -> dict[str, FieldInfo]:

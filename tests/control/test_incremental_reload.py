@@ -216,6 +216,12 @@ def test_equal_plugin_entries_get_the_same_settings_as_a_single_one(tmp_path: Pa
     assert first[0].values == second[0].values != third[0].values
 
 
+def test_upstreams_share_a_default_table_that_contains_a_list() -> None:
+    first, second = Config.model_validate(tomllib.loads(APP)).upstream.values()
+
+    assert first.retries is second.retries
+
+
 def test_deleted_files_are_forgotten(tmp_path: Path) -> None:
     instance = Instance(tmp_path)
     for text in ("", None):
