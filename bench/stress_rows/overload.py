@@ -14,7 +14,6 @@ import select
 import socket
 import ssl
 import statistics
-import struct
 import sys
 import time
 from collections import deque
@@ -25,12 +24,13 @@ from typing import Protocol
 
 from compare import family
 from edge_traffic import browser
-from edge_traffic.browser import FRAME_HEADER_SIZE, frame
-from edge_traffic.client import CONTEXTS, STATUS_200, close, connect, run_scripts
+from edge_traffic.browser import frame
+from edge_traffic.client import CONTEXTS, close, connect, run_scripts
 from edge_traffic.testbed import Samples, Server
 
 from stress_rows.configs import Features
 from stress_rows.cost import Results, Workload, cpu_per_operation
+from stress_rows.http2_users import FIRST_BLOCK, LATER_BLOCK, Http2Users
 from stress_rows.testbed import (
     NotMeasurableError,
     StressTestbed,
@@ -48,11 +48,7 @@ _SATURATED_MIN = 0.7  # A proxy that uses less of its CPU share was not overload
 _FILES_FRACTION = 0.8  # The part of the client's file descriptors that users may hold.
 _CPU_PERIOD_US = 20_000
 _NGINX_DEFAULT_BACKLOG = 511
-_HTTP2_CONNECTIONS = 400  # With 100 streams each, these hold all requests that wait.
-_CANCEL = struct.pack("!I", 8)  # An error code (RFC 9113, section 7).
 _REQUEST = encode_request("/1k/")
-# The first header block of a connection fills HPACK's dynamic table, and the later ones refer to it.
-_FIRST_BLOCK, _LATER_BLOCK = map(browser.HpackEncoder().encode, [next(browser.visit(0, ["/1k"]))] * 2)
 
 _Visit = Generator[tuple[socket.socket, int], None, bool]
 
@@ -159,63 +155,6 @@ def _handshake(sock: ssl.SSLSocket) -> bool:
     return True
 
 
-class Http2Users:
-    """The users take turns on a fixed set of connections. A connection that fails is not replaced."""
-
-    def __init__(self, poll: select.epoll, port: int) -> None:
-        self.served: list[int] = []
-        self._poll = poll
-        self._socks = [client.sock for client in connect(port, "h2", _HTTP2_CONNECTIONS)]
-        self._indexes = {sock.fileno(): index for index, sock in enumerate(self._socks)}
-        self._buffers = [b""] * _HTTP2_CONNECTIONS
-        self._waiting: set[int] = set()
-        for sock in self._socks:
-            poll.register(sock, select.EPOLLIN)
-
-    def send(self, number: int) -> None:
-        self._waiting.add(number)
-        block = _FIRST_BLOCK if number < _HTTP2_CONNECTIONS else _LATER_BLOCK
-        self._send_frame(number, browser.HEADERS, browser.END_STREAM | browser.END_HEADERS, block)
-
-    def give_up(self, number: int) -> None:
-        if number in self._waiting:
-            self._waiting.remove(number)
-            self._send_frame(number, browser.RST_STREAM, 0, _CANCEL)
-
-    def on_ready(self, fd: int) -> None:
-        index = self._indexes[fd]
-        try:
-            while data := self._socks[index].recv(65536):
-                self._on_data(index, self._buffers[index] + data)
-        except ssl.SSLWantReadError:
-            return
-        except OSError:
-            pass  # The requests of this connection count as not served.
-        self._poll.unregister(fd)
-
-    def close(self) -> None:
-        for sock in self._socks:
-            sock.close()
-
-    def _send_frame(self, number: int, kind: int, flags: int, payload: bytes) -> None:
-        turn, index = divmod(number, _HTTP2_CONNECTIONS)
-        with contextlib.suppress(OSError):
-            self._socks[index].send(frame(kind, flags, 2 * turn + 1, payload))
-
-    def _on_data(self, index: int, data: bytes) -> None:
-        while len(data) >= (end := FRAME_HEADER_SIZE + int.from_bytes(data[:3], "big")):
-            kind, flags, stream = struct.unpack_from("!BBI", data, 3)
-            number = stream // 2 * _HTTP2_CONNECTIONS + index
-            if kind == browser.SETTINGS and not flags:
-                self._socks[index].send(frame(browser.SETTINGS, browser.ACK, 0))
-            elif kind in (browser.HEADERS, browser.RST_STREAM) and number in self._waiting:
-                self._waiting.remove(number)
-                if kind == browser.HEADERS and STATUS_200 in data[FRAME_HEADER_SIZE:end][:5]:
-                    self.served.append(number)
-            data = data[end:]
-        self._buffers[index] = data
-
-
 def _offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> None:
     """Send `total` requests at `rate` per second, and wait until the last user has given up."""
     start, sent = time.monotonic(), 0
@@ -281,7 +220,7 @@ def _http1_requests(server: Server) -> int:
 def _http2_requests(server: Server) -> int:
     flags = browser.END_STREAM | browser.END_HEADERS
     script = [
-        frame(browser.HEADERS, flags, 2 * turn + 1, _LATER_BLOCK if turn else _FIRST_BLOCK)
+        frame(browser.HEADERS, flags, 2 * turn + 1, LATER_BLOCK if turn else FIRST_BLOCK)
         for turn in range(125)
     ]
     clients = connect(server.ports.web, "h2", 32)
