@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -11,10 +13,13 @@ from dataclasses import replace
 
 import pytest
 
+from http2.harness import Client, connect
 from lb.model import Listener, Upstream
 from lb.net.shedding import BACKLOG_MAX, BACKLOG_MIN, BUDGET_MIN, LoopState
 from lb.proxy import listener as listening
+from lb.proxy.clients import http2_rejections
 from lb.proxy.clients.eviction import accept_queue_length
+from lb.proxy.clients.http2_rejections import DELAYED_REJECTIONS_MAX, UnwrittenRejections
 from lb.proxy.shedder import PROBES_PER_ADDRESS_MAX, QueueShedder
 from wire.harness import (
     DEADLINE_S,
@@ -29,7 +34,7 @@ from wire.harness import (
     response_script,
     until,
 )
-from wire.peers import ProtocolPair
+from wire.peers import ProtocolPair, ReceivedRequest
 from wire.tcp_harness import greeting, logged, read_to_end, tcp_proxy
 from wire.tls_harness import TLS, ask, connected, serving
 
@@ -38,16 +43,16 @@ PROBE = GET_CLOSE.replace(b"/ H", b"/-/ready H")
 
 
 def use_up_budget(proxy: Proxy) -> None:
-    """Make the worker reject every request. Without ticks, it stays in the same iteration."""
+    """Make the worker reject every request. Without its tick, the gate stays in the same iteration."""
 
     def overload() -> None:
-        proxy.server.worker.deadlines.stop()
         gate = proxy.server.shedder.gate
         gate.state = LoopState(BUDGET_MIN)
         while gate.would_admit:
             gate.admit(0.0)
 
-    proxy.call(overload)
+    proxy.call(lambda: proxy.server.worker.deadlines._tasks.remove(proxy.server.shedder.on_tick))
+    proxy.call(overload)  # A tick that was already scheduled has run by now.
 
 
 def shed(proxy: Proxy, kind: str) -> float:
@@ -72,7 +77,7 @@ def test_requests_are_shed_and_counted_until_the_overload_ends(protocol: str) ->
             assert client.ask(b"/-/ready").status == 200
         assert not setup.asked
 
-        proxy.call(proxy.server.worker.deadlines.start)
+        proxy.call(lambda: proxy.server.worker.deadlines.every_tick(proxy.server.shedder.on_tick))
         until(lambda: shed(proxy, "request") == 4, "the rejections to be counted")
         until(lambda: not proxy.server.shedder.gate.state.budget, "the end of the overload")
         assert proxy.reading.refresh().total("lb_requests_total", code="503") == 4
@@ -94,6 +99,69 @@ def test_only_the_first_http2_rejection_of_an_iteration_has_details() -> None:
         assert [b"proxy-status" in client.ask().fields for _ in range(3)] == [True, False, False]
         # A 503 would stop an EventSource permanently.
         assert client.ask(b"/", (b"accept", b"text/event-stream")).status != 503
+
+
+def delay_rejection(proxy: Proxy, client: Client, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Overload the worker, and return a stream whose bare 503 waits until something else is written."""
+    monkeypatch.setattr(http2_rejections, "REJECTION_DELAY_S", 1e6)
+    use_up_budget(proxy)
+    assert client.ask().status == 503  # The first rejection has details, and is not delayed.
+    stream = client.send()
+    until(lambda: delayed_connections(proxy), "the rejection")
+    assert not select.select([client.sock], [], [], 0)[0]
+    return stream
+
+
+def delayed_connections(proxy: Proxy) -> int:
+    watched = proxy.server.worker.deadlines.watched
+    return int(proxy.call(lambda: sum(isinstance(each, UnwrittenRejections) for each in watched)))
+
+
+@pytest.mark.parametrize("trigger", ["ping", "more rejections", "recovery", "shutdown"])
+def test_bare_rejection_is_sent_with_the_next_write(trigger: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with ProtocolPair("h2", "h1").run_proxy() as setup, connect(setup.proxy) as client:
+        proxy = setup.proxy
+        stream = delay_rejection(proxy, client, monkeypatch)
+        if trigger == "ping":
+            client.h2.ping(bytes(8))
+            client.flush()
+        elif trigger == "more rejections":
+            for _ in range(DELAYED_REJECTIONS_MAX - 1):
+                client.send()
+        elif trigger == "recovery":
+            proxy.call(lambda: setattr(proxy.server.shedder.gate, "state", LoopState()))
+            proxy.call(proxy.server.shedder.gate.end_iteration)
+            assert client.ask().status == 200
+        else:
+            proxy.call(lambda: next(iter(proxy.server.clients)).kill("shutdown"))
+        assert client.wait(stream).status == 503
+        client.sock.close()
+        until(lambda: not delayed_connections(proxy), "the timer to be released")
+
+
+def test_delayed_rejection_is_released_if_the_client_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Proxy([]) as proxy:
+        with connect(proxy) as client:
+            delay_rejection(proxy, client, monkeypatch)
+        until(lambda: not delayed_connections(proxy), "the timer to be released")
+
+
+def test_delayed_rejection_does_not_delay_an_open_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_overloaded, body = threading.Event(), bytes(300_000)  # The body needs several window updates.
+
+    def respond_later(request: ReceivedRequest) -> None:
+        is_overloaded.wait(DEADLINE_S)
+        request.respond(body)
+
+    with ProtocolPair("h2", "h1").run_proxy(respond_later) as setup, connect(setup.proxy) as client:
+        download = client.send()
+        until(lambda: setup.asked, "the request to be forwarded")
+        delay_rejection(setup.proxy, client, monkeypatch)
+        is_overloaded.set()
+        while not client.answers[download].ended:
+            client.read()
+            client.send()
+        assert client.answers[download].body == body
 
 
 def test_tcp_connection_is_shed() -> None:

@@ -52,6 +52,7 @@ from lb.proxy.clients.connection_limits import (
     DescriptorShares,
 )
 from lb.proxy.clients.http1 import ClientConnection, Http1Server
+from lb.proxy.clients.http2_rejections import UnwrittenRejections
 from lb.proxy.clients.http2_stream import Http2Stream
 from lb.proxy.shedder import LoadShedder
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, HasDeadline
@@ -157,6 +158,7 @@ class Http2Connection(Http2Socket):
         "_partial_frame",
         "_ping_pending",
         "_read_paused",
+        "_rejections",
         "_reset_refill_at",
         "_reset_tokens",
         "_started",
@@ -227,6 +229,7 @@ class Http2Connection(Http2Socket):
         self._reset_tokens = float(h2_settings.RESET_RATE_LIMIT[0])
         self._flood_refill_at = self._reset_refill_at = now
         self._calm_goaway_sent = False  # The client has been sent a GOAWAY for too many resets.
+        self._rejections: UnwrittenRejections | None = None
         self._host: bytes | None = None  # the last host that was accepted on this connection
 
     @property
@@ -273,8 +276,26 @@ class Http2Connection(Http2Socket):
                 self._process_input(data[offset : offset + PARSE_BATCH_BYTES])
         else:
             self._process_input(data)
-        if not self.end_reason:
+        if self.end_reason:
+            return
+        if self._can_delay_write():
+            self._write_scheduled = False  # Any other frame must schedule a write again.
+            self._handle_events(self.engine.events(), monotonic())
+        else:
             self.write()
+
+    def _can_delay_write(self) -> bool:
+        """Whether a write would only send a few bare 503s, and would not let any stream continue."""
+        return (
+            self._rejections is not None
+            and self._rejections.can_wait(self.engine.unsent_bytes)
+            and not (self.lagging or self._waiting or self.throttled or self.write_paused)
+        )
+
+    def _cancel_delayed_write(self) -> None:
+        if self._rejections is not None:
+            self._rejections.cancel()
+            self._rejections = None
 
     def _process_input(self, data: bytes) -> None:
         if self.end_reason:
@@ -318,6 +339,7 @@ class Http2Connection(Http2Socket):
         self.end_reason = self.end_reason or "client"
         self.deadline = NEVER
         self.worker.deadlines.unwatch(self)
+        self._cancel_delayed_write()
         self.server.on_connection_closed(self)
         self._abort_exchanges("client_closed")
         self.engine.close_and_release_resources()
@@ -480,10 +502,14 @@ class Http2Connection(Http2Socket):
         gate.admit(now)  # This counts the rejection.
         self.worker.view[self.connection_limits.streams] += 1
         self.server.count_unlogged_request(listener.name, method, 503)
+        unsent = self.engine.unsent_bytes
         try:
             self.engine.send_response(stream_id, _OVERLOADED_STATUS, _OVERLOADED_LINES, end_stream=True)
         except H2ClosedError:
             return True  # The client has already reset the stream.
+        if self._rejections is None:
+            self._rejections = UnwrittenRejections(self.worker.deadlines, self.write, now)
+        self._rejections.add(self.engine.unsent_bytes - unsent)
         self.flush_frames_soon()
         return True
 
@@ -733,6 +759,7 @@ class Http2Connection(Http2Socket):
     # Writing.
 
     def _after_write(self) -> None:
+        self._cancel_delayed_write()
         self._throttle_responses()
         if (unsent := self.engine.queued) != self._unsent and not self.end_reason:
             self.worker.buffer_budget -= unsent - self._unsent
