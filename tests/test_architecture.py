@@ -355,6 +355,7 @@ def test_real_worker_imports_no_forbidden_module() -> None:
 
     assert done.returncode == 0, done.stderr
     assert not WORKERS_NEVER & set(done.stdout.split())
+    assert not {"email", "html"} & set(done.stdout.split())  # They would cost each worker 0.7 MiB.
 
 
 @pytest.mark.slow

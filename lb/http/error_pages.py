@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from html import escape
 from typing import Final
 
 from lb.http.local_reply import REASONS, Reply
 
 CONTENT_TYPE: Final = ("Content-Type", "text/html; charset=utf-8")
+# The escapes of `html.escape`. Importing that module costs each worker 0.5 MiB, for its table of entities.
+_ESCAPES: Final = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "'": "&#x27;"})
 
 
 def render_error_page(reply: Reply, page: str, request_id: str, upstream: str) -> Reply:
@@ -21,5 +22,5 @@ def render_error_page(reply: Reply, page: str, request_id: str, upstream: str) -
         ("{detail}", reply.detail),  # Last, because it may contain client input.
     ):
         if placeholder in page:
-            page = page.replace(placeholder, escape(value))
+            page = page.replace(placeholder, value.translate(_ESCAPES))
     return replace(reply, headers=(*reply.headers, CONTENT_TYPE), body=page)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from email.utils import formatdate
 from time import CLOCK_REALTIME, clock_gettime, monotonic
 from typing import TYPE_CHECKING, Final
+from wsgiref.handlers import format_date_time
 
 from lb.http.local_reply import Reply, render_reply
 from lb.http2.memory_budget import MemoryBudget
@@ -83,7 +83,7 @@ class WorkerState:
         """Refresh the cached wall clock and flush metrics and logs. Runs four times per second."""
         wall = clock_gettime(CLOCK_REALTIME)
         self.wall_offset = wall - now
-        self.date = formatdate(wall, usegmt=True).encode()
+        self.date = format_date_time(wall).encode()
         self.budget.enforce_limits(now)
         self.own_sockets.on_tick()
         self.meters.flush()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 from http import HTTPStatus
 
 import h11
@@ -74,3 +75,10 @@ def test_error_page_expands_only_known_placeholders() -> None:
     assert plain.body == "<style>p { color: red }</style>"
     data = render_reply(asked, name=b"lb-0", date=DATE, close=True, method=b"GET")
     assert dict(parse(data, "GET")[0].headers)[b"content-type"] == b"text/html; charset=utf-8"
+
+
+def test_error_page_escapes_like_the_standard_library() -> None:
+    text = "".join(map(chr, range(32, 256))) + "&amp;"
+    reply = render_error_page(Reply(502, "backend_error", ""), "{id}", text, "app")
+
+    assert reply.body == html.escape(text)

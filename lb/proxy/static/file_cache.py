@@ -15,10 +15,10 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from email.utils import formatdate
 from hashlib import blake2b
 from time import monotonic
 from typing import Final
+from wsgiref.handlers import format_date_time
 
 from lb.http.conditional import (
     NOT_MODIFIED,
@@ -561,7 +561,7 @@ def _is_remote_mount(device: int) -> bool:
 def format_mtime(modified: float) -> str:
     """Return an mtime as an HTTP date, or "" if it is a placeholder or out of range."""
     if _PLACEHOLDER_MTIME_MAX < modified < _DATES_END:
-        return formatdate(int(modified), usegmt=True)
+        return format_date_time(int(modified))
     return ""
 
 
