@@ -176,6 +176,8 @@ def _write_included_upstreams(site: Site, features: Features) -> Path:
 def accord(site: Site, features: Features) -> str:
     """Return Accord's config. This also writes its included files."""
     health = 'health.path = "/health"' if features.health_checks else ""
+    # The health row needs an idle worker, and the first request's backend connection would keep it ticking.
+    keepalive_idle = "1s" if features.health_checks else "60s"
     text = f"""
 [node]
 name = "stress"
@@ -186,7 +188,7 @@ address = "127.0.0.1:{site.ports.admin}"
 [access_log]
 output = "{site.stem}.log"
 [upstream_defaults]
-keepalive.idle = "60s"
+keepalive.idle = "{keepalive_idle}"
 timeouts.connect = "60s"
 [upstream.app]
 backends = ["127.0.0.1:{site.backend_port}"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import re
@@ -38,6 +39,7 @@ _REGEX_ROUTES = 1000
 _HTTPS_UPSTREAMS = 20
 _DISTINCT_PATHS = 200
 _CHECK_INTERVAL_S = 5
+_SAMPLE_INTERVAL_S = 10  # Accord's controller samples its statistics this often.
 _PASSED_CHECKS = re.compile(rb'(?m)^lb_health_checks_total\{.*result="ok".*\} (\S+)')
 
 
@@ -150,10 +152,10 @@ def measure_health_checks(testbed: StressTestbed) -> Results:
 
     samples: Samples = {}
     with testbed.proxies(["haproxy"], Features(backends=backends, health_checks=True)) as servers:
-        time.sleep(min(testbed.options.seconds, 2 * _CHECK_INTERVAL_S))  # The first checks cost more.
+        time.sleep(_SAMPLE_INTERVAL_S)  # The first checks and the first sample cost more.
         first_counts = [count_checks(server) for server in servers]
         before, start = [server.cpu_seconds() for server in servers], time.monotonic()
-        time.sleep(max(testbed.options.seconds, _CHECK_INTERVAL_S))
+        time.sleep(math.ceil(testbed.options.seconds / _SAMPLE_INTERVAL_S) * _SAMPLE_INTERVAL_S)
         after, seconds = [server.cpu_seconds() for server in servers], time.monotonic() - start
         for index, server in enumerate(servers):
             (first, first_at), (last, last_at) = first_counts[index], count_checks(server)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Annotated
 
 from pydantic import model_validator
@@ -35,6 +36,7 @@ from lb.model import SNI_FROM_HOST
 WEIGHT_MAX = 1000
 CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
 CHECK_TYPES = ("http", "tcp", "grpc")
+STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
 
 
 class Backend(Section):
@@ -135,8 +137,13 @@ class Health(Section):
     @property
     def expected(self) -> tuple[tuple[int, int], ...]:
         """The expected status codes, as inclusive ranges."""
-        found = (part.split("-") for part in self.expect.split(","))
-        return tuple((int(ends[0]), int(ends[-1])) for ends in found)
+        return _parse_status_ranges(self.expect)
+
+
+@lru_cache(maxsize=STATUS_RANGES_CACHE_SIZE)  # Every health check needs the result.
+def _parse_status_ranges(text: str) -> tuple[tuple[int, int], ...]:
+    found = (part.split("-") for part in text.split(","))
+    return tuple((int(ends[0]), int(ends[-1])) for ends in found)
 
 
 class Outlier(Section):

@@ -14,6 +14,7 @@ import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from lb import __version__
 from lb.config.schema import Health
@@ -92,8 +93,7 @@ class ProbeTarget:
                 check.service]  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class ProbeResult:
+class ProbeResult(NamedTuple):
     """
     The result of a probe, with a human-readable `reason`.
 

@@ -14,11 +14,11 @@ import asyncio
 import logging
 import random
 import ssl
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import TypedDict
-from weakref import WeakValueDictionary
+from typing import NamedTuple, TypedDict
 
 from lb.balance.health import HealthState, SavedHealth
 from lb.config.schema import Config
@@ -65,8 +65,7 @@ class LastCheck(TypedDict):
     duration_ms: float
 
 
-@dataclass(frozen=True, slots=True)
-class CheckStatus:
+class CheckStatus(NamedTuple):
     """
     The health check state of one endpoint.
 
@@ -100,7 +99,6 @@ class _ProbeState:
 
     target: ProbeTarget
     health: HealthState
-    lock: asyncio.Lock  # Shared by all watches of this address.
     last: LastCheck | None = None
     passed: int = 0
     failed: int = 0
@@ -244,7 +242,7 @@ class Prober:
         self._rng = rng
         self._loop = loop or asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(PROBES_MAX)
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks: dict[str, asyncio.Lock] = {}  # For each address that has several endpoints.
         self._states: dict[Key, _ProbeState] = {}
         self._batches: dict[int, list[asyncio.Future[None]]] = {}  # By due time, in units of `BATCH_S`.
         self._cancelled: set[asyncio.Task[None]] = set()
@@ -306,6 +304,9 @@ class Prober:
     def update(self, targets: Iterable[ProbeTarget]) -> None:
         """Check exactly these subjects. An endpoint with an unchanged check retains its status."""
         wanted = {(each.upstream, each.endpoint): each for each in targets}
+        uses = Counter(each.address for each in wanted.values())
+        shared = [address for address, count in uses.items() if count > 1]
+        self._locks = {address: self._locks.get(address) or asyncio.Lock() for address in shared}
         for key in self._states.keys() - wanted.keys():
             self._stop_probing(self._states.pop(key))
         for key, target in wanted.items():
@@ -333,9 +334,9 @@ class Prober:
         before = self._restored.pop(key, None)
         if before is not None and before["target"] == target.fingerprint:
             health = HealthState.from_dict(before["health"], check.rise, check.fall)
-            watch = _ProbeState(target, health, self._address_lock(target), before["last_check"])
+            watch = _ProbeState(target, health, before["last_check"])
         else:
-            watch = _ProbeState(target, HealthState(check.rise, check.fall), self._address_lock(target))
+            watch = _ProbeState(target, HealthState(check.rise, check.fall))
             watch.health.was_healthy = before is not None and before["health"]["was_healthy"]
         self._start_probing(key, watch)
 
@@ -345,9 +346,9 @@ class Prober:
         check = target.check
         if watch.target.fingerprint == target.fingerprint:
             health = HealthState.from_dict(watch.health.to_dict(), check.rise, check.fall)
-            after = _ProbeState(target, health, watch.lock, watch.last)
+            after = _ProbeState(target, health, watch.last)
         else:
-            after = _ProbeState(target, HealthState(check.rise, check.fall), watch.lock)
+            after = _ProbeState(target, HealthState(check.rise, check.fall))
             after.health.was_healthy = watch.health.was_healthy
         after.passed, after.failed = watch.passed, watch.failed
         self._start_probing(key, after)
@@ -358,12 +359,6 @@ class Prober:
         self._spawn_task(
             watch, self._rng.uniform(0.0, RESTORE_JITTER_S) if watch.health.is_status_known else 0.0
         )
-
-    def _address_lock(self, target: ProbeTarget) -> asyncio.Lock:
-        lock = self._locks.get(target.address)
-        if lock is None:
-            lock = self._locks[target.address] = asyncio.Lock()
-        return lock
 
     def _spawn_task(self, watch: _ProbeState, delay: float) -> None:
         watch.task = self._loop.create_task(self._probe_loop(watch, delay))
@@ -409,22 +404,30 @@ class Prober:
                 sleeper.set_result(None)
 
     async def _probe_loop(self, watch: _ProbeState, delay: float) -> None:
-        check = watch.target.check
+        target = watch.target
         while True:
             await self._sleep(delay)
-            await watch.lock.acquire()
-            with ExitStack() as lock:
-                lock.callback(watch.lock.release)
-                lock.callback(self._loop.call_later(ADDRESS_LOCK_S, lock.close).cancel)
-                async with self._slots:
-                    limit = StallAwareTimeout(self._loop, check.timeout)
-                    try:
-                        async with limit:
-                            result = await self._probe(watch.target)
-                    except TimeoutError as error:
-                        result = ProbeResult(False, _describe_timeout(error, check.timeout))
-            self._record_result(watch, result, limit.spent)
-            delay = watch.health.next_check_delay(check.interval, self._rng)
+            if (lock := self._locks.get(target.address)) is None:
+                result, elapsed = await self._probe_with_limits(target)
+            else:
+                await lock.acquire()
+                with ExitStack() as held:
+                    held.callback(lock.release)
+                    held.callback(self._loop.call_later(ADDRESS_LOCK_S, held.close).cancel)
+                    result, elapsed = await self._probe_with_limits(target)
+            self._record_result(watch, result, elapsed)
+            delay = watch.health.next_check_delay(target.check.interval, self._rng)
+
+    async def _probe_with_limits(self, target: ProbeTarget) -> tuple[ProbeResult, float]:
+        """Probe once, within `PROBES_MAX` and the timeout. Return the result and its duration in seconds."""
+        async with self._slots:
+            limit = StallAwareTimeout(self._loop, target.check.timeout)
+            try:
+                async with limit:
+                    result = await self._probe(target)
+            except TimeoutError as error:
+                result = ProbeResult(False, _describe_timeout(error, target.check.timeout))
+        return result, limit.spent
 
     def _record_result(self, watch: _ProbeState, result: ProbeResult, elapsed: float) -> None:
         target = watch.target

@@ -234,6 +234,19 @@ async def test_one_probe_at_a_time_per_address_across_upstreams() -> None:
         assert rig.script.most == 1
 
 
+async def test_address_that_becomes_shared_gets_one_probe_at_a_time() -> None:
+    async with scene_of() as rig:
+        rig.prober.update([subject()])
+        await rig.until(lambda: rig.state() is Health.HEALTHY)
+        rig.prober.update([subject(), subject(upstream="other", interval="1h")])
+        await async_until(lambda: rig.prober.statuses["other"]["10.0.0.1:80"] is Health.HEALTHY)
+        async with rig.prober._locks["10.0.0.1:80"]:
+            rig.script.asked.clear()
+            rig.prober.update([subject(), subject(upstream="other", interval="1h"), subject("10.0.0.2:80")])
+            await async_until(lambda: len(rig.script.asked) >= 5)
+            assert set(rig.script.asked) == {"10.0.0.2:80"}
+
+
 async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
     """Regression: twenty upstreams on one dead server queued their checks for minutes."""
     waiting, all_ask = 0, asyncio.Event()
