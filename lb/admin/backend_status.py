@@ -1,29 +1,31 @@
 """
 A backend's status on this instance: whether it receives new requests and, if not, why.
 
-`lb status`, `lb upstream show`, `lb top`, the dashboard and the metrics all use `backend_status`,
+`lb status`, `lb upstream show`, `lb top`, the dashboard and the metrics all use `StatusReader`,
 so that they never contradict each other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection
 from time import monotonic
 from typing import NamedTuple
 
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
-from lb.balance.outlier import Ejected, Ejection
+from lb.balance.outlier import Ejection
 from lb.health.ejections import CAUSES
 from lb.health.overrides import DOWN, UP
 from lb.health.prober import CheckStatus
-from lb.ipc.backend_endpoints import Resolved, endpoint_ids_of, endpoints_of, needs_resolving
+from lb.ipc.backend_endpoints import endpoint_ids_of, endpoints_of, needs_resolving
 from lb.ipc.worker_config import has_health_check
 from lb.model import Health, State
 from lb.registry import BackendEntry
 
 # Best first. A backend is as healthy as its healthiest endpoint.
 HEALTH_ORDER = (Health.HEALTHY, Health.CHECKING, Health.UNHEALTHY)
+_NOT_CHECKED = CheckStatus(Health.UNCHECKED)
+_NOT_CHECKED_YET = CheckStatus(Health.CHECKING)
 
 
 class BackendStatus(NamedTuple):
@@ -57,132 +59,126 @@ class BackendStatus(NamedTuple):
         }
 
 
-def backend_status(
-    instance: ControllerApi,
-    upstream: str,
-    backend: BackendEntry,
-    problem: str = "",
-    ejected_now: Ejected | None = None,
-) -> BackendStatus:
+class StatusReader:
     """
-    Compute a backend's status. This must be fast, because it runs for thousands of backends.
+    Computes the current status of the backends of one upstream. Create a new one for each query.
 
-    `problem` describes recent failures or slowness seen by the workers; see
-    `RecentStats.problem_backends`. `ejected_now` is the result of `instance.ejected()`, if the
-    caller has already read it.
+    It reads once what the backends have in common, because a query can cover thousands of them.
     """
-    address = backend.address
-    endpoints = _endpoint_check_statuses(instance, upstream, address, instance.resolved())
-    health = _best_health(_has_health_check(instance, upstream), endpoints)
-    ejections = (instance.ejected() if ejected_now is None else ejected_now).get(upstream, {})
-    ejected = bool(ejections) and bool(endpoints) and all(each in ejections for each in endpoints)
-    last = _last_check(endpoints)
-    forced = instance.forced().get(upstream, {}).get(backend.key)
-    barred = instance.barred_endpoints(upstream, backend)
-    unusable = ""
-    if excluded := _reason_excluded_by_operator(instance, upstream, backend, forced):
-        unusable = excluded
-    elif not endpoints:
-        unusable = instance.dns_problem(address) or "its host name has not been resolved yet"
-    elif barred.all:
-        unusable = barred.reason
-    elif forced == UP:
-        problem = problem or "forced up on this instance only"
-    elif health == Health.UNHEALTHY:
-        reason = (last and last["reason"]) or "its health checks are failing"
-        unusable = _append_dns_problem(reason, instance.dns_problem(address))
-    elif ejected:
-        [cause, *_] = [ejections[each].cause for each in endpoints]
-        reason = f"ejected: {CAUSES.get(cause, cause)}"
-        unusable = _append_dns_problem(reason, instance.dns_problem(address))
-    if not unusable and needs_resolving(address):
-        problem = _append_dns_problem(
-            problem, _append_dns_problem(barred.reason, instance.dns_problem(address))
+
+    def __init__(self, instance: ControllerApi, upstream: str) -> None:
+        configured = instance.config.upstream.get(upstream)
+        self._instance = instance
+        self._upstream = upstream
+        self._is_configured = configured is not None
+        self._is_checked = configured is not None and has_health_check(configured.health)
+        self._discovered_tls = configured is not None and configured.tls.discovered
+        self._resolved = instance.resolved()
+        self._ejections = instance.ejected().get(upstream, {})
+        self._forced = instance.forced().get(upstream, {})
+
+    def status(self, backend: BackendEntry, problem: str = "") -> BackendStatus:
+        """
+        Compute a backend's status.
+
+        `problem` describes recent failures or slowness seen by the workers; see
+        `RecentStats.problem_backends`.
+        """
+        instance, address, ejections = self._instance, backend.address, self._ejections
+        endpoints = self._check_statuses(address)
+        health, last, passed, failed, since, down_s = self._backend_check_status(endpoints.values())
+        ejected = bool(ejections and endpoints) and all(each in ejections for each in endpoints)
+        forced = self._forced.get(backend.key)
+        barred = instance.barred_endpoints(self._upstream, backend)
+        unusable = ""
+        if excluded := self._reason_excluded_by_operator(backend, forced):
+            unusable = excluded
+        elif not endpoints:
+            unusable = instance.dns_problem(address) or "its host name has not been resolved yet"
+        elif barred.all:
+            unusable = barred.reason
+        elif forced == UP:
+            problem = problem or "forced up on this instance only"
+        elif health == Health.UNHEALTHY:
+            reason = (last and last["reason"]) or "its health checks are failing"
+            unusable = _append_dns_problem(reason, instance.dns_problem(address))
+        elif ejected:
+            cause = ejections[next(iter(endpoints))].cause
+            reason = f"ejected: {CAUSES.get(cause, cause)}"
+            unusable = _append_dns_problem(reason, instance.dns_problem(address))
+        if not unusable and needs_resolving(address):
+            problem = _append_dns_problem(
+                problem, _append_dns_problem(barred.reason, instance.dns_problem(address))
+            )
+        return BackendStatus(
+            not unusable, unusable or problem, str(health), ejected, last, passed, failed, since, down_s
         )
-    checks = endpoints.values()
-    return BackendStatus(
-        not unusable,
-        unusable or problem,
-        health,
-        ejected,
-        last,
-        sum([each.passed for each in checks]),
-        sum([each.failed for each in checks]),
-        max([each.since for each in checks if each.since and each.health == health], default=None),
-        min([each.down_s for each in checks], default=0.0),
+
+    def endpoint_dicts(self, address: str) -> list[api.Endpoint]:
+        """Return the health and ejection status of each endpoint of a backend."""
+        endpoints = self._check_statuses(address)
+        addresses = endpoints_of(address, self._resolved, self._discovered_tls)
+        return [
+            {
+                "address": address,
+                "health": check.health.value,
+                "last_check": check.last_check,
+                "ejected": endpoint in self._ejections,
+                "ejection": _ejection_dict(self._ejections.get(endpoint)),
+            }
+            for address, (endpoint, check) in zip(addresses, endpoints.items(), strict=True)
+        ]
+
+    def _check_statuses(self, address: str) -> dict[str, CheckStatus]:
+        """Return the health check state of each of a backend's endpoints, by endpoint ID."""
+        found = endpoint_ids_of(address, self._resolved, self._discovered_tls)
+        if not self._is_checked:
+            return dict.fromkeys(found, _NOT_CHECKED)
+        return {each: self._instance.check_status(self._upstream, each) or _NOT_CHECKED_YET for each in found}
+
+    def _backend_check_status(self, checks: Collection[CheckStatus]) -> CheckStatus:
+        if not self._is_checked:
+            return _NOT_CHECKED
+        return next(iter(checks)) if len(checks) == 1 else combine_check_statuses(checks)
+
+    def _reason_excluded_by_operator(self, backend: BackendEntry, forced: str | None) -> str:
+        """Return why the config or an operator's command keeps traffic from a backend, or ""."""
+        if forced == DOWN:
+            return "forced down on this instance only"
+        if backend.state is not State.ACTIVE and forced != UP:
+            note = backend.changed.by.note
+            return f"{backend.state.value}: {note}" if note else backend.state.value
+        if not self._is_configured:  # The registry retains it for the other members.
+            return "its upstream is not in this instance's config"
+        return "" if backend.weight else "its weight is 0"
+
+
+def backend_status(
+    instance: ControllerApi, upstream: str, backend: BackendEntry, problem: str = ""
+) -> BackendStatus:
+    """Compute the status of a single backend; see `StatusReader`."""
+    return StatusReader(instance, upstream).status(backend, problem)
+
+
+def combine_check_statuses(checks: Collection[CheckStatus]) -> CheckStatus:
+    """Return the health check state of a backend, given those of its endpoints."""
+    healths = {each.health for each in checks}
+    # An unresolved name has no endpoints.
+    best = next((health for health in HEALTH_ORDER if health in healths), Health.CHECKING)
+    results = [each.last_check for each in checks if each.last_check is not None]
+    return CheckStatus(
+        health=best,
+        last_check=max(results, key=lambda result: result["at"], default=None),
+        passed=sum(each.passed for each in checks),
+        failed=sum(each.failed for each in checks),
+        since=max((each.since for each in checks if each.since and each.health == best), default=None),
+        down_s=min((each.down_s for each in checks), default=0.0),
     )
-
-
-def _reason_excluded_by_operator(
-    instance: ControllerApi, upstream: str, backend: BackendEntry, forced: str | None
-) -> str:
-    """Return why the config or an operator's command keeps traffic from a backend, or ""."""
-    if forced == DOWN:
-        return "forced down on this instance only"
-    if backend.state is not State.ACTIVE and forced != UP:
-        note = backend.changed.by.note
-        return f"{backend.state.value}: {note}" if note else backend.state.value
-    if upstream not in instance.config.upstream:  # The registry retains it for the other members.
-        return "its upstream is not in this instance's config"
-    return "" if backend.weight else "its weight is 0"
 
 
 def _append_dns_problem(reason: str, dns_problem: str | None) -> str:
     """Append any DNS problem to a failure reason, because the backend may have moved."""
     return "; ".join(filter(None, (reason, dns_problem)))
-
-
-def endpoint_dicts(
-    instance: ControllerApi, upstream: str, address: str, ejected_now: Ejected
-) -> list[api.Endpoint]:
-    """Return the health and ejection status of each endpoint of a backend."""
-    resolved = instance.resolved()  # Read once, because it can change between calls.
-    endpoints = _endpoint_check_statuses(instance, upstream, address, resolved)
-    ejections = ejected_now.get(upstream, {})
-    addresses = endpoints_of(address, resolved, _uses_tls_for_discovered_endpoints(instance, upstream))
-    return [
-        {
-            "address": address,
-            "health": check.health.value,
-            "last_check": check.last_check,
-            "ejected": endpoint in ejections,
-            "ejection": _ejection_dict(ejections.get(endpoint)),
-        }
-        for address, (endpoint, check) in zip(addresses, endpoints.items(), strict=True)
-    ]
-
-
-def _endpoint_check_statuses(
-    instance: ControllerApi, upstream: str, address: str, resolved: Resolved
-) -> dict[str, CheckStatus]:
-    """Return the health check state of each of a backend's endpoints, by endpoint ID."""
-    default = CheckStatus(Health.CHECKING if _has_health_check(instance, upstream) else Health.UNCHECKED)
-    found = endpoint_ids_of(address, resolved, _uses_tls_for_discovered_endpoints(instance, upstream))
-    return {each: instance.check_status(upstream, each) or default for each in found}
-
-
-def _has_health_check(instance: ControllerApi, upstream: str) -> bool:
-    configured = instance.config.upstream.get(upstream)
-    return configured is not None and has_health_check(configured.health)
-
-
-def _uses_tls_for_discovered_endpoints(instance: ControllerApi, upstream: str) -> bool:
-    configured = instance.config.upstream.get(upstream)
-    return configured is not None and configured.tls.discovered
-
-
-def _best_health(checked: bool, endpoints: Mapping[str, CheckStatus]) -> str:
-    if not checked:
-        return Health.UNCHECKED.value
-    verdicts = {check.health for check in endpoints.values()}
-    best = (verdict for verdict in HEALTH_ORDER if verdict in verdicts)
-    return next(best, Health.CHECKING).value  # An unresolved name has no endpoints.
-
-
-def _last_check(endpoints: Mapping[str, CheckStatus]) -> api.CheckResult | None:
-    """Return the most recent health check result among the endpoints."""
-    checks = [check.last_check for check in endpoints.values() if check.last_check is not None]
-    return max(checks, key=lambda check: check["at"], default=None)
 
 
 def _ejection_dict(ejection: Ejection | None) -> api.Ejection | None:

@@ -9,20 +9,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from itertools import chain
-from typing import get_args
+from typing import NamedTuple, get_args
 
 from aiohttp import web
 
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.alarms import ALARMS, AlarmMonitor
-from lb.admin.backend_status import backend_status
+from lb.admin.backend_status import BackendStatus, StatusReader
 from lb.admin.controller_api import ControllerApi, InstanceStatus, compute_from_counters_in_thread
 from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.read_endpoints import upstream_entry
 from lb.cluster.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
+from lb.registry import BackendEntry
 from lb.telemetry.exposition import (
     OPENMETRICS,
     RenderedFamily,
@@ -48,11 +49,6 @@ def controller_metrics(instance: ControllerApi, cluster: ClusterStatus) -> Itera
     yield from _worker_metrics(status)
     yield from _certificate_metrics(status)
     yield from _cluster_metrics(cluster)
-
-
-def backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
-    """Yield the per-backend metric families, which may cover thousands of backends."""
-    yield from _backend_metrics(instance)
 
 
 def _config_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
@@ -131,35 +127,55 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[RenderedFamily]:
     yield make_family("lb_registry_age_seconds", [({}, status.age_s)])
 
 
-def _backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
-    """Yield backend metrics. For speed, this makes one pass and builds labels as strings."""
-    names = "up", "ejected", "weight", "state", "health"
-    found: dict[str, list[tuple[str, float]]] = {name: [] for name in names}
-    checks: list[tuple[str, float]] = []
-    durations: list[tuple[str, float]] = []
-    states, healths = [each.value for each in State], [each.value for each in REPORTED_HEALTHS]
+class _BackendRow(NamedTuple):
+    """A backend and its status. `first` and `last` are the label texts of its key and its upstream."""
+
+    first: str
+    last: str
+    backend: BackendEntry
+    status: BackendStatus
+
+
+def _backend_rows(instance: ControllerApi) -> Iterator[_BackendRow]:
     for upstream in instance.config.upstream:  # The registry may hold many unconfigured upstreams.
+        reader, last = StatusReader(instance, upstream), format_labels((("upstream", upstream),))
         for key, backend in upstream_entry(instance, upstream).backends.items():
-            labels = format_labels((("backend", key), ("upstream", upstream)))
-            first, rest = labels.rsplit(",upstream=", 1)
-            status = backend_status(instance, upstream, backend)
-            found["up"].append((labels, status.usable))
-            found["ejected"].append((labels, status.ejected))
-            found["weight"].append((labels, backend.weight))
-            found["state"] += [
-                (f'{first},state="{each}",upstream={rest}', backend.state == each) for each in states
-            ]
-            found["health"] += [
-                (f'{first},health="{each}",upstream={rest}', status.health == each) for each in healths
-            ]
-            if status.last_check is not None:
-                counts = ("ok", status.passed), ("failed", status.failed)
-                checks += [(f'{first},result="{result}",upstream={rest}', count) for result, count in counts]
-                durations.append((labels, status.last_check["duration_ms"] / 1000))
-    for name, samples in found.items():
-        yield family_from_label_texts(f"lb_backend_{name}", samples)
-    yield family_from_label_texts("lb_health_checks_total", checks)
-    yield family_from_label_texts("lb_health_check_seconds", durations)
+            yield _BackendRow(format_labels((("backend", key),)), last, backend, reader.status(backend))
+
+
+def backend_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
+    """Yield the per-backend metric families. There may be thousands, so the labels are built as text."""
+    rows = list(_backend_rows(instance))
+    plain = [(f"{first},{last}", backend, status) for first, last, backend, status in rows]
+    states, healths = [each.value for each in State], [each.value for each in REPORTED_HEALTHS]
+    families: dict[str, list[tuple[str, float]]] = {
+        "lb_backend_up": [(labels, status.usable) for labels, _, status in plain],
+        "lb_backend_ejected": [(labels, status.ejected) for labels, _, status in plain],
+        "lb_backend_weight": [(labels, backend.weight) for labels, backend, _ in plain],
+        "lb_backend_state": [
+            (f'{first},state="{state}",{last}', backend.state == state)
+            for first, last, backend, _ in rows
+            for state in states
+        ],
+        "lb_backend_health": [
+            (f'{first},health="{health}",{last}', status.health == health)
+            for first, last, _, status in rows
+            for health in healths
+        ],
+        "lb_health_checks_total": [
+            (f'{first},result="{result}",{last}', count)
+            for first, last, _, status in rows
+            if status.last_check is not None
+            for result, count in (("ok", status.passed), ("failed", status.failed))
+        ],
+        "lb_health_check_seconds": [
+            (labels, status.last_check["duration_ms"] / 1000)
+            for labels, _, status in plain
+            if status.last_check is not None
+        ],
+    }
+    for name, samples in families.items():
+        yield family_from_label_texts(name, samples)
     yield make_family(
         "lb_backend_forced",
         [

@@ -14,7 +14,7 @@ from aiohttp import web
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
-from lb.admin.backend_status import backend_status, endpoint_dicts
+from lb.admin.backend_status import StatusReader, backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json
 from lb.admin.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
@@ -433,8 +433,8 @@ def backend_dict(
 ) -> api.Backend:
     """Return a backend in the admin API's JSON format."""
     problem = recent.problem_backends(reading).get((upstream, backend.key), "")
-    ejected_now = instance.ejected()  # Read once, so that the backend and its endpoints agree.
-    status = backend_status(instance, upstream, backend, problem, ejected_now)
+    statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
+    status = statuses.status(backend, problem)
     labels = {"upstream": upstream, "backend": backend.key}
     return {
         "address": backend.address,
@@ -463,7 +463,7 @@ def backend_dict(
         "latency_ms": recent.backend_latency(reading, upstream, backend.key),
         # At revision 0, the backend comes from the config file and is not in the registry yet.
         "changed": to_full_dict(backend.changed) if backend.revision else None,
-        "endpoints": endpoint_dicts(instance, upstream, backend.address, ejected_now),
+        "endpoints": statuses.endpoint_dicts(backend.address),
     }
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from lb.admin import api_types as api
 from lb.admin import failure_summary
 from lb.admin.backend_anomalies import BackendSample, find_anomalies
-from lb.admin.backend_status import backend_status
+from lb.admin.backend_status import StatusReader
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.health.ejections import CAUSES
 from lb.registry import BackendEntry
@@ -101,8 +101,7 @@ class RecentStats:
     def take_sample(self, reading: MetricsSnapshot) -> None:
         """Take the next sample, and update the slow and unusual backends."""
         latency: dict[Labels, Histogram] = {(): reading.histogram(REQUEST)}
-        for labels in reading.series(BACKEND):
-            latency[labels] = reading.histogram(BACKEND, **dict(labels))
+        latency |= reading.histograms(BACKEND)
         lost = reading.total("lb_access_log_dropped_total")
         codes, proxies = (reading.sum_by("lb_requests_total", "code"), reading.sum_by(*UNKNOWN_PROXIES))
         rejected = _connection_limit_rejections(reading)
@@ -120,23 +119,29 @@ class RecentStats:
     def _find_anomalies(self, before: StatsSample, now: StatsSample) -> dict[str, dict[str, dict[str, str]]]:
         """Return, by upstream, the backends that differ from the others."""
         attempts = dict(_attempts_by_backend(_counter_deltas(before.outcomes, now.outcomes)))
+        busy = {name for name, _ in attempts}  # Without traffic, no backend can differ.
         upstreams: defaultdict[str, dict[str, BackendSample]] = defaultdict(dict)
         for name, entry in self._instance.store.registry.upstreams.items():
+            if name not in busy:
+                continue
+            statuses = StatusReader(self._instance, name)
             for key, backend in entry.backends.items():
                 labels = (("upstream", name), ("backend", key))
                 took = now.latency.get(labels, NO_OBSERVATIONS)
                 p50 = took.minus(before.latency.get(labels, NO_OBSERVATIONS)).quantile(0.5)
-                total, failed = attempts.get((name, key), (0, Counter()))
-                weight = self._weight_if_stable_in_window(name, backend)
+                total, failed = attempts.get((name, key), (0, NO_FAILURES))
+                weight = self._weight_if_stable_in_window(name, backend, statuses)
                 upstreams[name][key] = BackendSample(total, failed.total(), p50, weight)
         return {name: found for name, each in upstreams.items() if (found := find_anomalies(each))}
 
-    def _weight_if_stable_in_window(self, upstream: str, backend: BackendEntry) -> int:
+    def _weight_if_stable_in_window(
+        self, upstream: str, backend: BackendEntry, statuses: StatusReader
+    ) -> int:
         """Return the weight that set a backend's share for the whole window, or 0 if none did."""
         configured = self._instance.config.upstream.get(upstream)
         if configured is None or configured.balance == "hash" or backend.backup:
             return 0
-        status = backend_status(self._instance, upstream, backend)
+        status = statuses.status(backend)
         since = max(backend.changed.at, status.since or 0.0) + configured.slow_start
         return backend.weight if status.usable and since < wall_time() - WINDOW_SAMPLES * SAMPLE_S else 0
 
@@ -294,7 +299,10 @@ def _slow_backends(
     """Yield backends that are slow relative to their upstream, whose work may just be slow."""
     upstreams: defaultdict[str, dict[str, float]] = defaultdict(dict)
     for labels, histogram in now.items():
-        delta = histogram.minus(before.get(labels, NO_OBSERVATIONS))
+        earlier = before.get(labels, NO_OBSERVATIONS)
+        if histogram == earlier:
+            continue
+        delta = histogram.minus(earlier)
         if labels and delta.observations >= RESPONSES_MIN:
             (_, upstream), (_, key) = labels
             upstreams[upstream][key] = delta.quantile(0.5) or 0.0

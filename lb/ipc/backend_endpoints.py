@@ -107,9 +107,9 @@ def explain_endpoint_denial(
     """Explain why endpoints of a backend that was registered through the API are not allowed."""
     applied = entry.last_applied if entry is not None else None
     declared = applied.declared.get(backend.key) if applied else None
-    row = make_backend_row(backend.key, backend, declared)
-    if row.from_file:
+    if _is_from_file(backend, declared):
         return NONE_DENIED
+    row = make_backend_row(backend.key, backend, declared)
     endpoints = endpoints_of(row.address, resolved)
     allowed = allowed_endpoints(row, resolved, admins)
     if allowed == endpoints:
@@ -141,16 +141,21 @@ def backend_hostname(address: str) -> str:
 
 def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool) -> list[str]:
     """Return the IDs of a backend's endpoints, which key health statuses and ejections."""
+    if not needs_resolving(address):
+        return [address]
     host = backend_hostname(address)
     return [endpoint_id(each, host) for each in endpoints_of(address, resolved, discovered_tls)]
+
+
+def _is_from_file(backend: BackendEntry, declared: FileBackend | None) -> bool:
+    return declared is not None and declared.address == backend.address
 
 
 def make_backend_row(
     key: str, backend: BackendEntry, declared: FileBackend | None, discovered_tls: bool = False
 ) -> BackendSettingsRow:
     """Build the row of a registry backend. `declared` is its last-applied config, if any."""
-    from_file = declared is not None and declared.address == backend.address
-    policy = from_file, backend.networks, discovered_tls
+    policy = _is_from_file(backend, declared), backend.networks, discovered_tls
     return BackendSettingsRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 

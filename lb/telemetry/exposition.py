@@ -40,6 +40,16 @@ class RenderedFamily(NamedTuple):
     samples: list[tuple[str, float]]
 
 
+class _Template(NamedTuple):
+    """The text of the series with these `labels`, in this order, without their numbers."""
+
+    labels: list[Labels]
+    text: bytes
+
+
+_templates: dict[str, _Template] = {}  # The latest one for each name in `FAMILIES`.
+
+
 def render_metrics(
     snapshot: MetricsSnapshot, extra: Iterable[RenderedFamily] = (), accept: str = ""
 ) -> tuple[bytes, str]:
@@ -57,21 +67,29 @@ def render_metrics(
         elif each.samples:
             joined[each.name] = each
     known = {name for name in FAMILIES if snapshot.series(name)} | joined.keys()
-    lines: list[str] = []
+    parts: list[bytes] = []
     for name, found in FAMILIES.items():
         series = snapshot.series(name)
         more = joined.pop(name, None)
         if series or more:
-            lines += _help_and_type_lines(name, found.kind.value, found.help, known, openmetrics)
-            lines += _series_lines(name, series)
-            lines += _sample_lines(name, more.samples if more else ())
+            parts += (
+                _encode(_help_and_type_lines(name, found.kind.value, found.help, known, openmetrics)),
+                _render_series(name, series),
+                _encode(_sample_lines(name, more.samples if more else ())),
+            )
     for each in joined.values():
-        lines += _help_and_type_lines(each.name, each.kind, each.help, known, openmetrics)
-        lines += _sample_lines(each.name, each.samples)
+        parts += (
+            _encode(_help_and_type_lines(each.name, each.kind, each.help, known, openmetrics)),
+            _encode(_sample_lines(each.name, each.samples)),
+        )
     if openmetrics:
-        lines.append("# EOF\n")
+        parts.append(b"# EOF\n")
     media = f"{OPENMETRICS}; version=1.0.0" if openmetrics else f"{PLAIN}; version=0.0.4"
-    return "".join(lines).encode("utf-8", "replace"), f"{media}; charset=utf-8"
+    return b"".join(parts), f"{media}; charset=utf-8"
+
+
+def _encode(lines: Iterable[str]) -> bytes:
+    return "".join(lines).encode("utf-8", "replace")
 
 
 def make_family(name: str, samples: Iterable[tuple[Mapping[str, str], float]]) -> RenderedFamily:
@@ -90,6 +108,10 @@ def family_from_label_texts(name: str, samples: list[tuple[str, float]]) -> Rend
 @shrinking_cache(LABEL_CACHE_SIZE)
 def format_labels(labels: Labels) -> str:
     """Return the sorted and escaped labels, as they appear between the braces."""
+    return _join_labels(labels)
+
+
+def _join_labels(labels: Labels) -> str:
     return ",".join([f'{name}="{value.translate(_ESCAPES)}"' for name, value in sorted(labels)])
 
 
@@ -149,20 +171,35 @@ def _sample_lines(name: str, samples: Iterable[tuple[str, float]]) -> list[str]:
     ]
 
 
-def _series_lines(name: str, series: Mapping[Labels, Values]) -> list[str]:
+def _render_series(name: str, series: Mapping[Labels, Values]) -> bytes:
+    """Return the lines of a family's series. Between scrapes, usually only their numbers change."""
+    found, labels = FAMILIES[name], list(series)
+    template = _templates.get(name)
+    if template is None or template.labels != labels:
+        template = _templates[name] = _Template(labels, _encode(_template_lines(name, labels)))
+    numbers: list[float] = []
+    if found.kind is MetricType.HISTOGRAM:
+        for values in series.values():
+            numbers += accumulate(values[:SUM])
+            numbers += numbers[-1], values[SUM] * found.scale  # The count equals the last bucket.
+    elif found.scale == 1.0:
+        numbers = [values[0] for values in series.values()]
+    else:
+        numbers = [values[0] * found.scale for values in series.values()]
+    return template.text % tuple(numbers)
+
+
+def _template_lines(name: str, series: Iterable[Labels]) -> Iterator[str]:
+    """Yield the lines of a family's series, with a placeholder of the `%` operator for each number."""
     found = FAMILIES[name]
-    scale, texts = found.scale, map(format_labels, series)
-    if found.kind is not MetricType.HISTOGRAM:
-        numbers = [values[0] * scale for values in series.values()]
-        return _sample_lines(name, zip(texts, numbers, strict=True))
-    # NUL stands for the labels until the numbers are filled in.
-    template = "".join([f'{name}_bucket{{\0,le="{bound}"}} %d.0\n' for bound in _BOUND_TEXTS])
-    template += f"{name}_count{{\0}} %d.0\n{name}_sum{{\0}} %r\n"
-    lines = []
-    for text, values in zip(texts, series.values(), strict=True):
-        counts = tuple(accumulate(values[:SUM]))
-        lines.append((template % (*counts, counts[-1], values[SUM] * scale)).replace("\0", text))
-    return lines
+    number = "%d.0" if found.scale == 1.0 else "%r"  # Integers are faster to format than floats.
+    for labels in series:
+        text = _join_labels(labels).replace("%", "%%")
+        if found.kind is MetricType.HISTOGRAM:
+            yield "".join([f'{name}_bucket{{{text},le="{bound}"}} %d.0\n' for bound in _BOUND_TEXTS])
+            yield f"{name}_count{{{text}}} %d.0\n{name}_sum{{{text}}} %r\n"
+        else:
+            yield f"{name}{{{text}}} {number}\n" if text else f"{name} {number}\n"
 
 
 def wants_openmetrics(accept: str) -> bool:

@@ -433,6 +433,11 @@ class MetricsSnapshot:
             return NO_OBSERVATIONS
         return Histogram(values[:SUM], values[SUM] * MICRO)
 
+    def histograms(self, name: str) -> dict[Labels, Histogram]:
+        """Return every series of a histogram."""
+        series = self.series(name)
+        return {labels: Histogram(values[:SUM], values[SUM] * MICRO) for labels, values in series.items()}
+
     def series(self, name: str) -> Mapping[Labels, Values]:
         """Return the raw values of every series of that name."""
         return self._sums.get(name, {})
@@ -545,13 +550,15 @@ def _parse_layout(raw: bytes, edits: int | None, known: _Layout) -> _Layout:
         known = _Layout()
     series = {name: (labels[:], offsets[:]) for name, (labels, offsets) in known.series.items()}
     head_indexes, heads, end = known.head_indexes[:], known.heads[:], known.end
+    # The series of a backend share their (label, value) pairs, which saves memory and speeds up hashing.
+    pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for at, size, record in _iter_records(raw, words, known.end, len(words)):
         head_indexes.extend((at, at + 1))
         heads.extend((words[at], words[at + 1]))
         end = at + size
         if record is not None:
             labels, offsets = series.setdefault(record.name, ([], []))
-            labels.append(record.labels)
+            labels.append(tuple([pairs.setdefault(pair, pair) for pair in record.labels]))
             offsets.append(8 * record.base)
     return _Layout(edits, series, head_indexes, heads, end)
 

@@ -8,12 +8,16 @@ import pytest
 from admin_harness import AdminHarness
 
 from cli.harness import run
+from lb.admin.backend_status import HEALTH_ORDER, combine_check_statuses
 from lb.balance.outlier import Ejection
 from lb.cli.top_view import TopViewState
+from lb.health.prober import CheckStatus, LastCheck
 from lb.model import Health
 
 KEY = "127.0.0.1:9002"
 PATH = f"/v1/upstreams/app/backends/{KEY}"
+EARLIER = LastCheck(at=10.0, ok=True, reason="status 200", duration_ms=1.0)
+LATER = LastCheck(at=20.0, ok=False, reason="connection refused", duration_ms=2.0)
 
 
 def fails_its_checks(admin_api: AdminHarness) -> None:
@@ -87,3 +91,18 @@ def test_unhealthy_backend_also_shows_its_lookup_failure(
     text = run("status", admin_api=admin_api).stdout
 
     assert "connection refused; 10.0.0.2 does not answer" in text
+
+
+@pytest.mark.parametrize("health", HEALTH_ORDER)
+def test_single_endpoint_needs_no_combining(health: Health) -> None:
+    """`StatusReader` relies on this to skip the call."""
+    for check in (CheckStatus(health), CheckStatus(health, LATER, 3, 4, 5.0, 6.0)):
+        assert combine_check_statuses([check]) == check
+
+
+def test_backend_is_as_healthy_as_its_best_endpoint() -> None:
+    healthy = CheckStatus(Health.HEALTHY, EARLIER, passed=3, failed=1, since=5.0, down_s=2.0)
+    unhealthy = CheckStatus(Health.UNHEALTHY, LATER, passed=1, failed=4, since=9.0, down_s=7.0)
+
+    assert combine_check_statuses([unhealthy, healthy]) == (Health.HEALTHY, LATER, 4, 5, 5.0, 2.0)
+    assert combine_check_statuses([]) == CheckStatus(Health.CHECKING)
