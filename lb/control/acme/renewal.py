@@ -223,7 +223,6 @@ class AcmeManager:
     Obtains and renews the ACME certificates of one instance.
 
     `ready` returns whether the workers can serve the CA's challenges. `wall` returns Unix time.
-    The orders for runtime host names share `orders` and `holds`.
     """
 
     def __init__(

@@ -50,6 +50,7 @@ from lb.cluster.transport.rpc import (
 )
 from lb.config.schema import Config
 from lb.discovery.admin_address_guard import AdminEndpointTracker
+from lb.support.sanitize import sanitize
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/peer-protocol.md"
 # Parallel test processes import modules in different orders, but must collect the same list.
@@ -118,7 +119,7 @@ def test_corrupted_message_is_rejected_or_can_be_encoded_again(kind: Any) -> Non
         try:
             decoded = decode_message(kind, orjson.dumps(root[0]))
         except MalformedMessageError as error:
-            assert error.message.isprintable()  # noqa: PT017  # Either outcome is valid.
+            assert sanitize(error.message) == error.message  # noqa: PT017  # Either outcome is valid.
         else:
             assert isinstance(decoded, kind)
             assert decode_message(kind, encode_message(decoded)) == decoded
