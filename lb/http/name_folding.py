@@ -20,13 +20,14 @@ from lb.http.header_policy import punctuation_to_dashes
 from lb.http.paths import percent_decode_lines
 
 NAMES_CACHED_MAX: Final = 4096  # Folded names. They come from the config.
+SEARCHES_MAX: Final = 4  # Names that are searched for in the whole text before it is split anyway.
 
 _FOLDING: Final = bytes(
     byte if byte in b"\r\n:" or byte > 127 else punctuation_to_dashes(bytes([byte]).lower())[0]
     for byte in range(256)
 )
 _TRAILING_DASHES: Final = re.compile(rb"(?<!-)-++(?=\n)")
-_HEADER: Final = re.compile(rb"\n([^:\r]*+):[ \t]*+([^\r]*+)")
+_HEADER: Final = re.compile(rb"\n([^:\r\n]*+):[ \t]*+([^\r]*+)")
 _COOKIE: Final = re.compile(rb";[ \t=]*+([^;=]*+)=?[ \t]*+([^;]*+)")
 _PARAMETER: Final = re.compile(rb"&([^&=]*+)=?([^&]*+)")
 # Older parsers also separate cookies with a comma or a space, and query parameters with a semicolon.
@@ -42,38 +43,60 @@ def fold_names(text: bytes) -> bytes:
 class FoldedFields:
     """The headers, cookies or query parameters of a request, looked up by folded name."""
 
-    __slots__ = ("_by_depth", "_lines", "_values")
+    __slots__ = ("_by_depth", "_folded_text", "_patterns", "_searches", "_text")
 
-    def __init__(self, pairs: list[tuple[bytes, bytes]]) -> None:
-        names = map(itemgetter(0), pairs)
-        self._values: list[bytes] = list(map(itemgetter(1), pairs))
-        self._lines = percent_decode_lines(b"\n".join((b"", *names)).replace(b"+", b" "))
-        self._by_depth: dict[int, tuple[list[bytes], set[bytes]]] = {}
+    def __init__(self, text: bytes, patterns: tuple[re.Pattern[bytes], ...]) -> None:
+        self._text = text
+        self._patterns = patterns  # Each match has a name and a value.
+        self._folded_text = _fold_text(_decode_names(text))
+        self._searches = 0
+        self._by_depth: dict[int, tuple[list[bytes], set[bytes], list[bytes]]] = {}
 
     @staticmethod
     def of_headers(block: bytes) -> FoldedFields:
         """Return the headers in `block`, in which CRLF precedes each line."""
-        return FoldedFields(_HEADER.findall(block))
+        return FoldedFields(block, (_HEADER,))
 
     @staticmethod
     def of_cookies(header: bytes) -> FoldedFields:
         """Return the cookies in the value of a Cookie header."""
-        text = b";" + header
-        return FoldedFields(_COOKIE.findall(text) + _EMBEDDED_COOKIE.findall(text))
+        return FoldedFields(b";" + header, (_COOKIE, _EMBEDDED_COOKIE))
 
     @staticmethod
     def of_query(query: bytes) -> FoldedFields:
         """Return the parameters of a query string, which has no leading `?`."""
-        return FoldedFields(_PARAMETER.findall(b"&" + query) + _EMBEDDED_PARAMETER.findall(query))
+        return FoldedFields(b"&" + query, (_PARAMETER, _EMBEDDED_PARAMETER))
 
     def values(self, name: bytes) -> list[bytes]:
         """Return the undecoded values of all fields that a backend could read as `name`."""
         wanted, depth = _fold_configured_name(name)
         if depth not in self._by_depth:
-            folded = _fold_lines(self._lines, depth)
-            self._by_depth[depth] = folded, set(folded)
-        names, distinct = self._by_depth[depth]
-        return list(compress(self._values, map(wanted.__eq__, names))) if wanted in distinct else []
+            # Most requests do not contain the name anywhere, so they need not be split into fields.
+            if self._searches < SEARCHES_MAX and wanted not in self._folded_text:
+                self._searches += 1
+                return []
+            self._by_depth[depth] = self._split(depth)
+        names, distinct, values = self._by_depth[depth]
+        return list(compress(values, map(wanted.__eq__, names))) if wanted in distinct else []
+
+    def _split(self, depth: int) -> tuple[list[bytes], set[bytes], list[bytes]]:
+        """Return the folded names, the same as a set, and the values."""
+        pairs: list[tuple[bytes, bytes]] = []
+        for pattern in self._patterns:
+            pairs += pattern.findall(self._text)
+        names = _fold_lines(_decode_names(b"\n".join([b"", *map(itemgetter(0), pairs)])), depth)
+        return names, set(names), list(map(itemgetter(1), pairs))
+
+
+def _decode_names(text: bytes) -> bytes:
+    return percent_decode_lines(text.replace(b"+", b" "))
+
+
+def _fold_text(text: bytes) -> bytes:
+    """Fold each character. `a[b][c]` becomes `a-b-c`, like `a.b.c`."""
+    if not text.isascii():  # Some letters equal an ASCII letter only in upper case.
+        text = text.decode(errors="replace").upper().lower().encode()
+    return fold_names(text.replace(b"]", b""))
 
 
 @lru_cache(maxsize=NAMES_CACHED_MAX)
@@ -85,10 +108,8 @@ def _fold_configured_name(name: bytes) -> tuple[bytes, int]:
 
 def _fold_lines(lines: bytes, depth: int) -> list[bytes]:
     """Fold names that each follow a line feed, ignoring the subscripts after the first `depth`."""
-    if not lines.isascii():  # Some letters equal an ASCII letter only in upper case.
-        lines = lines.decode(errors="replace").upper().lower().encode()
     names = b"\n".join([*_significant_part(depth).findall(lines), b""])
-    return _TRAILING_DASHES.sub(b"", fold_names(names.replace(b"]", b""))).split(b"\n")[:-1]
+    return _TRAILING_DASHES.sub(b"", _fold_text(names)).split(b"\n")[:-1]
 
 
 @lru_cache(maxsize=NAMES_CACHED_MAX)
