@@ -41,7 +41,7 @@ _STRING: Final = re.compile(
 _REST_OF_LINE: Final = re.compile(r"[^\n]*")
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
-_SECRET_FILE_KEY: Final = re.compile(r"(?:secret|token|password|credential|_key)\w*_file$")
+_SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key")
 _URL_USER: Final = re.compile(r"://[^/:@]*@")
 
 
@@ -114,7 +114,7 @@ def _is_non_secret_key(section: type[Section], path: Path, literal: str) -> bool
         # Only the plugin knows which of its settings are secrets, but "100/s" is not one.
         return section is PluginEntry and _QUANTITY.fullmatch(literal) is not None
     # A secret is sometimes pasted in place of the name of its file.
-    if _SECRET_FILE_KEY.search(key) or _has_secret_annotation(field.metadata):
+    if (key.endswith("_file") and _SECRET_WORD.search(key)) or _has_secret_annotation(field.metadata):
         return False
     return _is_non_secret_key_path(field.annotation, path[1:], literal)
 

@@ -27,7 +27,7 @@ from lb.support.safe_open import OUTPUTS, ProtectedFileError, ProtectedFiles
 # The file settings of local sections that hold no secret. Every other one is protected.
 PUBLIC_FILE_KEYS: Final = ("cert", "ca", "client_ca")
 OVERLAP_CHARS_MIN: Final = 8  # A shorter string may be part of a secret by chance.
-_URL_PASSWORD: Final = re.compile(r"://[^/:@]*:(.+)@")
+_URL_PASSWORD: Final = re.compile(r"\A[^:]*+://[^/:@]*+:(.+)@")
 
 
 def protected_paths(config: Config, config_files: Iterable[str]) -> list[str]:
