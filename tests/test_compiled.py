@@ -18,5 +18,6 @@ def test_constants_patched_by_tests_are_not_final() -> None:
         for path in map(TESTS.parent.joinpath, MODULES)
         for name in re.findall(r"^([A-Z][A-Z_0-9]+): Final", path.read_text(), re.MULTILINE)
     }
+    final.remove(("fast_parser", "COMPILED"))  # The test that patches it is skipped in a compiled build.
     for path in TESTS.rglob("test_*.py"):
         assert not final.intersection(SET.findall(path.read_text())), path

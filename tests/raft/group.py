@@ -123,8 +123,8 @@ class Group:
             self.said.append(f"{number} refuses: {refusal}")
 
     def change(self, number: int, what: str, whom: int) -> None:
-        """Request a membership change: `add-learner`, `promote` or `remove`."""
-        change = ConfChange(MemberChange[what.upper().replace("-", "_")], whom)
+        """Request a membership change: `add`, `promote` or `remove`."""
+        change = ConfChange(MemberChange[what.upper()], whom)
         self.ask(number, lambda node: node.propose_conf(change, what.encode()))
 
     def compact(self, number: int, index: int) -> None:

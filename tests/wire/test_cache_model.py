@@ -252,6 +252,8 @@ def results_with_all_memos(route: str, size: int) -> list[tuple[Result, bool]]:
 @pytest.fixture(autouse=True)
 def fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the fast parser, as a compiled build does. It has its own way to collect the conditions."""
+    if fast_parser.COMPILED:
+        pytest.skip("a compiled build cannot switch to the plain parser")
     monkeypatch.setattr(fast_parser, "COMPILED", True)
 
 
