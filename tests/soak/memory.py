@@ -27,7 +27,7 @@ from e2e.cluster_harness import NODE, Cluster
 from e2e.harness import ROOT, Backend, until
 from soak.churn import Churn
 
-ROUNDS = 300  # The cluster log and the idempotency results each take about 90 rounds to fill.
+ROUNDS = 300  # The cluster log is longest just before its second snapshot, after about 180 rounds.
 # The change history fills for as long as the test runs, by about 25 KiB per round.
 GROWTH_KIB_PER_ROUND_MAX = 80
 GARBAGE_OBJECTS_MAX = 30_000  # A few minutes of failed health checks leave this many.
