@@ -713,3 +713,10 @@ def test_raises_sections_name_existing_exceptions() -> None:
                         unknown.append(f"{source.path}: {name}")
     assert documented > 50, "the pattern no longer finds the sections"
     assert not unknown
+
+
+def test_exchange_does_not_grow() -> None:
+    """New behaviour belongs in a filter or a pure function (decision 50)."""
+    [source] = [each for each in sources("lb") if str(each.path).endswith("lb/proxy/exchange.py")]
+
+    assert 100 < sum(name.startswith("Exchange.") for name, _ in functions(source)) <= 113

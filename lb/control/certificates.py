@@ -60,6 +60,8 @@ log = logging.getLogger(__name__)
 PART: Final = "control/certificates"
 CONTROLLER_ONLY: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
 POLL_S: Final = 1.0  # Polling interval, in seconds.
+# Self-signed certificates of removed names are retained, because clients may have been told to trust them.
+UNUSED_SELF_SIGNED_MAX = 100
 POLLED_MAX: Final = 32  # Certificates per poll while inotify reports no change.
 WATCH_RETRY_POLLS = 300  # Polls until inotify is tried again after a failure. Not Final: tests patch it.
 STATUS_CACHE_S: Final = 600.0  # The status gives the time until an expiry in tenths of a day.
@@ -185,7 +187,10 @@ class CertificateStore:
     ) -> dict[Key, _CertEntry]:
         """Return the entries for `config`, reading only the files that differ from `known`."""
         acme_account_for(config)
-        _ensure_self_signed(_self_signed_files(config), lenient=lenient)
+        self_signed = _self_signed_files(config)
+        _ensure_self_signed(self_signed, lenient=lenient)
+        if self_signed:
+            _remove_unused_self_signed([*self_signed.values(), *self._self_signed.values()])
         ordered = set(acme_cert_paths(config).values())
         protected = protected_from_certificates(config)
         entries = {}
@@ -578,3 +583,17 @@ def _ensure_self_signed(files: Mapping[str, tuple[str, str]], *, lenient: bool) 
             if not lenient:
                 raise BadCertificateError(message, "make node.data_dir writable") from None
             log.error("%s", message)
+
+
+def _remove_unused_self_signed(in_use: list[tuple[str, str]]) -> None:
+    """Delete the oldest unused certificates and keys in the directory of the pairs `in_use`."""
+    used = {cert for cert, _ in in_use}
+    directory = Path(in_use[0][0]).parent
+    try:
+        unused = [path for path in directory.glob("*.pem") if str(path) not in used]
+        unused.sort(key=lambda path: path.stat().st_mtime, reverse=True)
+        for path in unused[UNUSED_SELF_SIGNED_MAX:]:
+            path.with_suffix(".key").unlink(missing_ok=True)
+            path.unlink()
+    except OSError as error:
+        log.warning("cannot remove unused certificates from %s: %s", directory, error_reason(error))

@@ -458,3 +458,24 @@ async def test_previous_config_can_be_restored(files: Files) -> None:
     store.activate(Config())
     store.activate(files.config)
     assert store.current == before
+
+
+async def test_only_the_newest_unused_self_signed_certificates_are_retained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.control.certificates.UNUSED_SELF_SIGNED_MAX", 1)
+    store, path = CertificateStore(lambda: NOW, lambda: None), tmp_path / "lb.toml"
+    directory = tmp_path / "data/self-signed"
+
+    for number, name in enumerate(["active", "oldest", "newer", "candidate"]):
+        path.write_text(f'[node]\ndata_dir = "data"\n[site.a]\nhost = "{name}.localhost"\nbackends = "a:1"\n')
+        config = load(str(path), {}).config
+        await store.preload(config)
+        os.utime(directory / f"{name}.localhost.pem", (number, number))
+        if name == "active":
+            store.activate(config)
+
+    expected = {
+        f"{name}.localhost.{kind}" for name in ("active", "newer", "candidate") for kind in ("pem", "key")
+    }
+    assert set(os.listdir(directory)) == expected
