@@ -45,8 +45,10 @@ PATIENCE_S = 2.0
 LOAD_FACTOR = 2
 _GOODPUT_MIN = 1.0  # Percent. This keeps the ratio finite if a proxy serves nobody.
 _SATURATED_MIN = 0.7  # A proxy that uses less of its CPU share was not overloaded.
-_FILES_FRACTION = 0.8  # The part of the client's file descriptors that users may hold.
+# The part of the client's file descriptors that waiting users may hold. Idle connections need the rest.
+_FILES_FRACTION = 0.4
 _CPU_PERIOD_US = 20_000
+_CPU_QUOTA_US_MIN = 1000  # The kernel accepts no smaller quota.
 _NGINX_DEFAULT_BACKLOG = 511
 _REQUEST = encode_request("/1k/")
 
@@ -161,12 +163,12 @@ def _offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> No
     deadlines: deque[tuple[float, int]] = deque()
     while sent < total or deadlines:
         now = time.monotonic()
+        while deadlines and deadlines[0][0] < now:  # First, to free their file descriptors.
+            users.give_up(deadlines.popleft()[1])
         while sent < min(total, (now - start) * rate):
             users.send(sent)
             deadlines.append((start + sent / rate + PATIENCE_S, sent))
             sent += 1
-        while deadlines and deadlines[0][0] < now:
-            users.give_up(deadlines.popleft()[1])
         for fd, _ in poll.poll(0.004):
             users.on_ready(fd)
 
@@ -174,13 +176,14 @@ def _offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> No
 @contextlib.contextmanager
 def _cpu_limit(server: Server, share: float) -> Iterator[None]:
     """Limit all processes of a proxy to a share of one core, with cgroups of either version."""
-    quota = int(_CPU_PERIOD_US * share)
+    quota = max(_CPU_QUOTA_US_MIN, int(_CPU_PERIOD_US * share))
+    period = int(quota / share)
     if Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us").exists():
         root, controller = Path("/sys/fs/cgroup/cpu"), r"[:,]cpu[:,]"
-        settings = {"cpu.cfs_period_us": str(_CPU_PERIOD_US), "cpu.cfs_quota_us": str(quota)}
+        settings = {"cpu.cfs_period_us": str(period), "cpu.cfs_quota_us": str(quota)}
     else:
         root, controller = Path("/sys/fs/cgroup"), "^0::"
-        settings = {"cpu.max": f"{quota} {_CPU_PERIOD_US}"}
+        settings = {"cpu.max": f"{quota} {period}"}
     group = root / f"accord-bench-{server.pid}"
     with contextlib.ExitStack() as stack:
         try:
