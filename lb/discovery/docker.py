@@ -162,8 +162,10 @@ class ContainerTracker:
         containers that the list lacks is stopping, unless it has been started again since then.
         """
         listed = [each["Id"] for each in summaries if _has_lb_label(each.get("Labels") or {})]
+        exited_since = set(expected or ()).difference(self.known_ids())
         for container_id in listed:
-            self._containers.setdefault(container_id, None)
+            if container_id not in exited_since:
+                self._containers.setdefault(container_id, None)
         same_run = {each for each, run in (expected or {}).items() if run == self._latest_start.get(each, 0)}
         self._unlisted = same_run.difference(listed)
         return self.known_ids()
@@ -205,7 +207,8 @@ class ContainerTracker:
         for container_id, container in self._containers.items():
             name = f"{agent}-{container_id[:SHORT_ID_LENGTH]}"
             if container is None:
-                unknown.add(name)  # A slow response from Docker must not remove a backend.
+                if container_id not in self._unlisted and not self.has_exited(container_id):
+                    unknown.add(name)  # A slow response from Docker must not remove a backend.
             elif state := self._unavailable_state(container_id, container):
                 plan.waiting.append((container.name, state))
             else:

@@ -265,6 +265,18 @@ def test_plan_adds_missing_backends_and_removes_stale_ones() -> None:
     assert (plan.add, plan.remove) == ([], [stale])
 
 
+def test_an_outdated_list_does_not_keep_the_backend_of_an_exited_container() -> None:
+    step = load_steps("podman")["restart"]
+    tracker = tracker_after(step)
+    registered = {key: each.address for key, each in plan_of(tracker).wanted.items()}
+    [container_id] = expected = tracker.known_runs()
+
+    tracker.apply_details(container_id, None)
+    tracker.apply_list(step["list"], expected)
+
+    assert tracker.plan("host", UPSTREAMS, registered).remove == [*registered]
+
+
 def test_a_backend_stays_while_its_details_have_not_arrived() -> None:
     tracker = ContainerTracker(PUBLISHED)
     [container_id] = tracker.apply_list(load_steps("docker")["start unlabelled"]["list"])
