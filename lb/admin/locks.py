@@ -54,6 +54,7 @@ from lb.support.wall_clock import wall_time
 
 DEFAULT_TTL_S = 30.0
 FRESH_FRACTION = 1 / 3  # A lock granted within this fraction of its TTL needs no renewal.
+FENCING_TOKEN_MAX = 2**63 - 1  # A larger integer could not be sent to the leader.
 WAITERS_MAX = 512  # Maximum number of requests waiting for locks on this instance.
 CLAIM_RETRY_S = 0.1  # Seconds between renewal attempts while there is no leader.
 REQUEUE_MIN_S = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
@@ -334,9 +335,9 @@ def _requester_dict(requester: LockRequest) -> api.LockWaiter:
 def parse_fencing_token(value: object) -> int:
     """Parse a fencing token from a JSON value or a query parameter."""
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 20:
-        return int(value)
+        value = int(value)
     value = whole_float_to_int(value)
-    if type(value) is int and value >= 0:
+    if type(value) is int and 0 <= value <= FENCING_TOKEN_MAX:
         return value
     raise ApiProblem(
         "bad-request", "the token must be the integer that was returned when the lock was acquired"

@@ -37,4 +37,6 @@ def describe_backend_fields(entry: BackendEntry, names: Sequence[str]) -> str:
         values["labels"] = " ".join(f"{label}={text}" for label, text in entry.labels.items()) or "none"
     if "until" in values:
         values["until"] = "further notice" if entry.until is None else format_time(int(entry.until))
-    return "now has " + ", ".join(f"{name} {value}" for name, value in values.items())
+    return "now has " + ", ".join(
+        f"no {name}" if value is None else f"{name} {value}" for name, value in values.items()
+    )

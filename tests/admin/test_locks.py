@@ -102,6 +102,10 @@ def test_second_caller_learns_the_lock_holder(admin_api: AdminHarness) -> None:
     assert response.plain["holder"]["token"] == token
 
 
+def test_a_token_that_is_too_large_for_the_leader_is_rejected(admin_api: AdminHarness) -> None:
+    assert admin_api.ask("PUT", LOCK, {"token": 1e30}).code == "bad-request"
+
+
 def test_an_old_token_neither_renews_nor_releases(admin_api: AdminHarness) -> None:
     old = take(admin_api, "one").plain["token"]
     assert admin_api.ask("POST", LOCK + "/break").status == 200

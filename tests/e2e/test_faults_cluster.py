@@ -21,6 +21,7 @@ import pytest
 from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import MakeGroup, config_of
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Load, copy_of_package, under_load, until
+from lb.cluster.transport.handshake import PROTOCOL
 
 UNUSED = "127.0.0.1:9"
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
@@ -258,7 +259,8 @@ def test_removing_the_cluster_section_takes_effect_at_restart(three: Cluster) ->
 # --- Versions -------------------------------------------------------------------------------------
 
 HANDSHAKE = Path("lb/cluster/transport/handshake.py")
-SPOKEN = "PROTOCOL: Final = (1, 1)"
+SPOKEN = f"PROTOCOL: Final = {PROTOCOL}"
+NEWER = PROTOCOL[1] + 1
 
 
 def test_mixed_builds_work_unless_their_protocols_are_incompatible(
@@ -277,9 +279,12 @@ def test_mixed_builds_work_unless_their_protocols_are_incompatible(
     three.wait_on_all(lambda each: UNUSED in each.backends(), "written by the newer, known to all")
     assert other.stop() == 0
     assert SPOKEN in text
-    handshake.write_text(text.replace(SPOKEN, "PROTOCOL: Final = (2, 2)"))
+    handshake.write_text(text.replace(SPOKEN, f"PROTOCOL: Final = {NEWER, NEWER}"))
     other.start()
-    until(lambda: "supports peer protocol 2" in other.log(), lambda: f"the refusal is logged\n{three.log()}")
+    until(
+        lambda: f"supports peer protocol {NEWER}" in other.log(),
+        lambda: f"the refusal is logged\n{three.log()}",
+    )
     with in_use(three):
         assert write(three["a"], weight=7) == 200
         assert other.put(UNUSED, state="disabled", weight=8).status == 503
