@@ -139,7 +139,7 @@ def test_no_request_reaches_a_reused_address(host: ContainerHost, how: str) -> N
         )
         assert host.run(REQUEST).endswith(" 503\n")
 
-    assert "stranger 200" not in responses
+    assert "stranger 200" not in responses, f"{responses}\n{host.log()}"
     host.run(f"{host.engine} rm --force stranger; {host.engine} network rm {how}")
 
 
