@@ -17,7 +17,7 @@ from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.operation_decorator import Operation, Permission
-from lb.admin.peer_calls import query_members
+from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.write_endpoints import WriteHandlers
 from lb.cluster.transport.rpc import Call
@@ -26,7 +26,6 @@ from lb.net.ip import unmap_ipv4_network
 from lb.registry import BlockClient, to_full_dict
 from lb.support.wall_clock import wall_time
 
-PEER_TIMEOUT_S: Final = 2.0
 ROWS_MAX: Final = 100
 DEFAULT_BLOCK_S: Final = 3_600.0  # Default duration of a block.
 V6_CLIENT_BITS: Final = 64  # One IPv6 host gets a /64 and can send from any address in it.
@@ -62,9 +61,10 @@ class ClientHandlers:
     @Operation("GET", "/v1/clients", Permission.READ)
     async def list(self, request: web.Request) -> JsonResponse[api.Clients]:
         """List the busiest clients across all instances, and the blocked clients."""
-        replies = await query_members(self._instance, GetBusiestClients(), PEER_TIMEOUT_S)
+        call = GetBusiestClients()
+        replies = await ask_all_members(self._instance, call, self.local_busiest_clients(call))
         rows: dict[str, api.Client] = {}
-        for reply in (await self.local_busiest_clients(GetBusiestClients()), *replies.received.values()):
+        for reply in replies.received.values():
             for each in reply.clients:
                 row = rows.setdefault(each.client, _empty_row(each.client))
                 row["requests_per_s"] += each.requests_per_s

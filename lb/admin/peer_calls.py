@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ from lb.config.section import Section, cached_per_section
 from lb.config.table_cache import LARGE_SECTIONS
 from lb.telemetry.metrics import MetricsSnapshot
 
+ASK_TIMEOUT_S: Final = 1.0  # The longest that an unresponsive member delays a cluster-wide view.
 VIEW_TIMEOUT_S: Final = 2.0
 WAIT_ALL_TIMEOUT_S: Final = 5.0
 ABORT_WAIT_S: Final = 1.0  # Wait for a removal to reach the workers before aborting requests.
@@ -152,9 +153,8 @@ def _backend_status_dict(status: BackendStatus, active: float) -> api.BackendVie
 
 async def backend_statuses_by_member(instance: ControllerApi, upstream: str) -> Replies[BackendViews]:
     """Return every member's view, including this instance's."""
-    replies = await query_members(instance, GetBackendViews(upstream), VIEW_TIMEOUT_S)
-    own = await local_backend_views(instance, upstream)
-    return Replies({instance.name: own, **replies.received}, replies.errors)
+    own = local_backend_views(instance, upstream)
+    return await ask_all_members(instance, GetBackendViews(upstream), own, VIEW_TIMEOUT_S)
 
 
 async def wait_all_members_applied(instance: ControllerApi, revision: int) -> tuple[list[str], list[str]]:
@@ -192,6 +192,27 @@ async def members_using_upstream(instance: ControllerApi, upstream: str, *, forc
     if not force:
         names |= {f"{name} (not responding)" for name in replies.errors}
     return tuple(sorted(names))
+
+
+async def ask_all_members(
+    instance: ControllerApi, request: Call[R], own: Awaitable[R], seconds: float = ASK_TIMEOUT_S
+) -> Replies[R]:
+    """
+    Ask every member, including this instance, the same question concurrently.
+
+    The call needs no quorum and writes nothing to the log. It works in the same way with an
+    external store, and a standalone instance gets only its own reply.
+
+    Args:
+        own: This instance's reply, usually `handler(request)`. It has no timeout.
+        seconds: How long to wait for the other members.
+
+    Returns:
+        The replies by member name, with this instance first. Every other member is in `errors`,
+        with the reason, and in `unresponsive`.
+    """
+    reply, others = await asyncio.gather(own, query_members(instance, request, seconds))
+    return Replies({instance.name: reply, **others.received}, others.errors)
 
 
 async def query_members(instance: ControllerApi, request: Call[R], seconds: float) -> Replies[R]:

@@ -73,6 +73,11 @@ class Replies(Generic[R]):
     received: dict[str, R]
     errors: dict[str, str]
 
+    @property
+    def unresponsive(self) -> list[str]:
+        """The names of the members that sent no valid reply, in alphabetical order."""
+        return sorted(self.errors)
+
 
 def encode_message(message: object) -> bytes:
     """Encode a request or a reply."""
