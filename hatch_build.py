@@ -40,6 +40,7 @@ _RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few
 EXCLUDED: Final = {
     **dict.fromkeys(
         (
+            "lb/balance/verdict.py",
             "lb/http/error_pages.py",
             "lb/http/long_lived.py",
             "lb/http2/settings.py",

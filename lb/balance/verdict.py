@@ -1,0 +1,162 @@
+"""
+Decides whether the new version of a deploy is worse than the old one.
+
+Clients hash into `GROUPS` groups, and a step sends the first `new_groups` of them to the new version.
+Requests are not independent of each other, but the hash assigns clients to groups at random. Each group
+therefore has one vote, whatever its volume, so that one bad client cannot fail a good release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import lru_cache
+from math import comb
+from typing import Final
+
+GROUPS: Final = 256
+RANKS_MAX: Final = 64  # How many of the worst groups are examined.
+SIGNIFICANCE: Final = 0.0003
+FAILURE_MARGIN: Final = 0.005  # The new version's failure rate must be higher by at least this much.
+SLOW_MARGIN: Final = 0.05  # Likewise for the rate of slow responses.
+BROKEN_GROUPS_MIN: Final = 2
+BROKEN_FAILURES_MIN: Final = 5
+JUDGED_GROUPS_MIN: Final = 5  # With fewer active groups, finding no fault means little.
+# Multiplying by an odd number near GROUPS divided by the golden ratio interleaves the versions evenly.
+TIE_BREAKER: Final = 159
+
+
+class Verdict(StrEnum):
+    """What the requests of a step show about the new version."""
+
+    PASSED = "passed"
+    UNKNOWN = "unknown"  # No fault was found, but there was too little traffic to judge.
+    BROKEN = "broken"
+    FAILING = "failing"
+    SLOW = "slow"
+
+    @property
+    def requires_rollback(self) -> bool:
+        """Whether the new version is at fault."""
+        return self not in (Verdict.PASSED, Verdict.UNKNOWN)
+
+
+def _zeros() -> list[int]:
+    return [0] * GROUPS
+
+
+@dataclass(slots=True)
+class StepCounts:
+    """
+    The counters of one step. Each list has one item per group.
+
+    Attributes:
+        requests, failures: First attempts, and those of them that failed.
+        timed, slow: Successful responses in the second half of the step, and those of them that were
+            slow. The first half is left out, because new backends start with cold caches.
+        earlier_requests, earlier_failures: The counts of the latest earlier step in which the group
+            used the old version.
+    """
+
+    requests: list[int] = field(default_factory=_zeros)
+    failures: list[int] = field(default_factory=_zeros)
+    timed: list[int] = field(default_factory=_zeros)
+    slow: list[int] = field(default_factory=_zeros)
+    earlier_requests: list[int] = field(default_factory=_zeros)
+    earlier_failures: list[int] = field(default_factory=_zeros)
+
+    def for_next_step(self, new_groups: int) -> StepCounts:
+        """Return the initial counters of the next step. `new_groups` is that of the step that ends."""
+        after = StepCounts(
+            earlier_requests=self.earlier_requests.copy(), earlier_failures=self.earlier_failures.copy()
+        )
+        for group in range(new_groups, GROUPS):
+            if self.requests[group]:
+                after.earlier_requests[group] = self.requests[group]
+                after.earlier_failures[group] = self.failures[group]
+        return after
+
+
+def groups_for_percentage(percentage: int) -> int:
+    """Return the number of groups that use the new version in a step of this percentage."""
+    return round(percentage * GROUPS / 100)
+
+
+def slow_threshold(baseline_p90_s: float) -> float:
+    """Return the time to first byte above which a response is slow. Both times are in seconds."""
+    return 1.5 * baseline_p90_s + 0.010
+
+
+def judge(counts: StepCounts, new_groups: int, *, is_step_over: bool, by_request: bool = False) -> Verdict:
+    """
+    Judge the new version by the counters of the current step.
+
+    Args:
+        new_groups: The groups below this number use the new version.
+        is_step_over: This is the step's last check, which is the only one that compares latency.
+        by_request: Groups are drawn for each request, so a group's earlier results mean nothing.
+    """
+    # Groups that are active now, and that mostly succeeded on the old version.
+    proven = [
+        group
+        for group in range(0 if by_request else GROUPS)
+        if counts.requests[group] and 2 * counts.earlier_failures[group] < counts.earlier_requests[group]
+    ]
+    if _is_broken(counts, proven, new_groups):
+        return Verdict.BROKEN
+    witnesses = proven
+    if new_groups < GROUPS:
+        if _is_worse(counts.failures, counts.requests, new_groups, FAILURE_MARGIN):
+            return Verdict.FAILING
+        if is_step_over and _is_worse(counts.slow, counts.timed, new_groups, SLOW_MARGIN):
+            return Verdict.SLOW
+        witnesses = [group for group in range(new_groups) if counts.requests[group]]
+    return Verdict.PASSED if len(witnesses) >= JUDGED_GROUPS_MIN else Verdict.UNKNOWN
+
+
+def _is_broken(counts: StepCounts, proven: Sequence[int], new_groups: int) -> bool:
+    """Whether most of the `proven` groups on the new version fail, while those on the old one do not."""
+    requests, failures = counts.requests, counts.failures
+    moved = [group for group in proven if group < new_groups]
+    stayed = [group for group in proven if group >= new_groups]
+    failing = [group for group in moved if 2 * failures[group] > requests[group]]
+    failing_on_old = sum(5 * failures[group] > requests[group] for group in stayed)
+    return (
+        len(failing) >= BROKEN_GROUPS_MIN
+        and 2 * len(failing) > len(moved)
+        and sum(failures[group] for group in failing) >= BROKEN_FAILURES_MIN
+        and 10 * failing_on_old <= len(stayed)
+    )
+
+
+def _is_worse(bad: Sequence[int], total: Sequence[int], new_groups: int, margin: float) -> bool:
+    """Whether the new version's rate of `bad` events is clearly higher, and not by chance."""
+    rates = {group: bad[group] / total[group] for group in range(GROUPS) if total[group]}
+    new = _mean([rate for group, rate in rates.items() if group < new_groups])
+    old = _mean([rate for group, rate in rates.items() if group >= new_groups])
+    if new < 2 * old or new < old + margin:
+        return False
+    worst_first = sorted(
+        (-rate, group * TIE_BREAKER % GROUPS, group) for group, rate in rates.items() if rate
+    )
+    on_new = 0
+    for rank, (_, _, group) in enumerate(worst_first[:RANKS_MAX], start=1):
+        on_new += group < new_groups
+        if _chance_of_at_least(on_new, rank, new_groups) < SIGNIFICANCE:
+            return True
+    return False
+
+
+def _mean(values: Sequence[float]) -> float:
+    return sum(values) / len(values) if values else 0.0
+
+
+@lru_cache(maxsize=2 * RANKS_MAX * RANKS_MAX)
+def _chance_of_at_least(on_new: int, drawn: int, new_groups: int) -> float:
+    """Return the hypergeometric probability that `on_new` or more of `drawn` random groups are new."""
+    ways = sum(
+        comb(new_groups, count) * comb(GROUPS - new_groups, drawn - count)
+        for count in range(on_new, drawn + 1)
+    )
+    return ways / comb(GROUPS, drawn)
