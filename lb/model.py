@@ -434,12 +434,14 @@ class UpstreamLimits:
     Concurrency limits per instance, divided among its workers.
 
     `requests_per_backend` limits the in-flight requests of each endpoint; 0 means no limit. Up to
-    `queue` further requests wait for at most `queue_timeout` seconds.
+    `queue` further requests wait for at most `queue_timeout` seconds. With `wait_for_backend`,
+    requests also wait there while no endpoint is usable or accepts connections.
     """
 
     requests_per_backend: int = 0
     queue: int = 100
     queue_timeout: float = 1.0
+    wait_for_backend: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -360,7 +360,8 @@ def explain_upstream(name: str, decoded: DecodedSnapshot) -> dict[str, Any]:
     with_health = [(endpoint, statuses.get(endpoint.id, default)) for endpoint in endpoints]
     ejections = decoded.ejections.get(name, {})
     out = [endpoint for endpoint in endpoints if endpoint.id in ejections]
-    chosen, panic = eligible_endpoints(with_health, plan.panic_threshold, out)
+    can_wait = plan.limits.wait_for_backend
+    chosen, panic = eligible_endpoints(with_health, plan.panic_threshold, out, can_wait=can_wait)
     with_health = [
         (endpoint, Health.UNHEALTHY if health is Health.STARTING else health)
         for endpoint, health in with_health
@@ -374,6 +375,7 @@ def explain_upstream(name: str, decoded: DecodedSnapshot) -> dict[str, Any]:
         "hash_key": plan.hash_key if plan.balance == "hash" else None,
         "revision": decoded.revision,
         "panic": panic,
+        "wait_s": plan.limits.queue_timeout if can_wait and not chosen else 0.0,
         "candidates": [
             _candidate_dict(
                 endpoint,

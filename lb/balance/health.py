@@ -158,6 +158,8 @@ def eligible_endpoints(
     panic: float,
     ejected: Collection[E] = (),
     previous: Collection[E] = (),
+    *,
+    can_wait: bool = False,
 ) -> tuple[list[E], bool]:
     """
     Return the endpoints that receive new requests, and whether panic mode is on.
@@ -178,6 +180,7 @@ def eligible_endpoints(
             Otherwise,
             after a start or a change of check, the first endpoint to pass would get all traffic,
             even if it is a backup.
+        can_wait: Requests can wait for a backend. If no endpoint is healthy, none is then eligible.
     """
     ejected = frozenset(ejected)  # Both collections may have thousands of items.
     active = [(endpoint, health) for endpoint, health in endpoints if _accepts_traffic(endpoint)]
@@ -186,6 +189,8 @@ def eligible_endpoints(
         for endpoint, health in active
         if health in _UP or (health is Health.CHECKING and endpoint in previous)
     ]
+    if can_wait and not healthy:
+        return [], False
     chosen = [endpoint for endpoint in healthy if endpoint not in ejected] if ejected else healthy
     if not chosen:
         chosen = [

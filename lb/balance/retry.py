@@ -45,6 +45,9 @@ class Failure(Enum):
 _UNSENT: Final = frozenset(
     {Failure.REFUSED, Failure.CONNECT_TIMEOUT, Failure.TLS, Failure.LIMITED, Failure.UNPROCESSED}
 )
+# With `limits.wait_for_backend`, a request returns to the queue after these failures.
+CONNECT_FAILURES: Final = frozenset({Failure.REFUSED, Failure.CONNECT_TIMEOUT})
+_CONNECT_OUTCOMES: Final = frozenset(each.value for each in CONNECT_FAILURES)
 _STALE_OUTCOME: Final = Failure.STALE.value
 _RETRIABLE: Final = frozenset({Failure.STALE, Failure.RESET, Failure.CLOSED, Failure.STREAM, Failure.STATUS})
 
@@ -111,6 +114,11 @@ def decide_retry(
     if failure is Failure.REFUSED and len(outcomes) < REFUSALS_MAX:
         return RetryDecision.ELSEWHERE
     return RetryDecision.NO
+
+
+def without_connect_failures(outcomes: Sequence[str]) -> list[str]:
+    """Return the outcomes that count as attempts for a request that may still wait for a backend."""
+    return [each for each in outcomes if each not in _CONNECT_OUTCOMES]
 
 
 # The metric label of each failure. `FAILURE_STATUSES` has the response status if it is not 502.

@@ -162,6 +162,8 @@ def _format_algorithm_and_protocol(data: api.Routing) -> str:
 
 
 def _print_candidate_backends(data: api.Routing) -> None:
+    if wait_s := data.get("wait_s"):
+        echo(f"queue     no backend is usable, so requests wait for one for up to {wait_s:g} s")
     if data["panic"]:
         echo_err("panic mode: too few backends are healthy, so health status is ignored")
     rows = [

@@ -330,14 +330,7 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
         yield no_effect_finding(
             "slow_start", 'with balance = "hash", where changing weights would move keys between backends'
         )
-    if not upstream.limits.requests_per_backend and upstream.limits.queue:
-        for key in own("limits.queue", "limits.queue_timeout"):
-            yield no_effect_finding(
-                key,
-                "without limits.requests_per_backend, because requests wait only for a backend that is"
-                " at its limit",
-                "add requests_per_backend to limits",
-            )
+    yield from _check_queue(upstream, defaults)
     if upstream.retries.attempts == 1 and upstream.retries.statuses and own("retries.statuses"):
         yield no_effect_finding(
             "retries.statuses",
@@ -358,6 +351,20 @@ def _check_upstream(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffect
     if upstream.health is not None:
         own_keys = own(*(f"health.{key}" for key in Health.model_fields))
         yield from _check_health(upstream, upstream.health, own_keys, has_defaults=bool(defaults.health))
+
+
+def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
+    if upstream.limits.wait_for_backend:
+        if not upstream.limits.queue:
+            yield no_effect_finding("limits.wait_for_backend", "with queue = 0", "remove one of them")
+    elif not upstream.limits.requests_per_backend and upstream.limits.queue:
+        for key in overridden_keys(upstream, defaults, "limits.queue", "limits.queue_timeout"):
+            yield no_effect_finding(
+                key,
+                "without limits.requests_per_backend or limits.wait_for_backend, because no request"
+                " is ever queued",
+                "add requests_per_backend or wait_for_backend = true to limits",
+            )
 
 
 def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:

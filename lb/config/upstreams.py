@@ -36,6 +36,8 @@ from lb.model import SNI_FROM_HOST
 WEIGHT_MAX = 1000
 CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
 CHECK_TYPES = ("http", "tcp", "grpc")
+# A restart takes longer than a busy backend needs to finish a request, so more requests wait for longer.
+WAITING_DEFAULTS = {"queue": 1000, "queue_timeout": "10s"}
 STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
 
 
@@ -267,11 +269,27 @@ class UpstreamLimits(Section):
         " means no limit.",
     )
     queue: Annotated[int, Integer(0, 100_000)] = setting(
-        100, "Maximum number of requests that can wait while all backends are at their limit."
+        100,
+        "Maximum number of requests and TCP connections that can wait for a backend. With"
+        " wait_for_backend, the default is 1000.",
     )
     queue_timeout: PositiveSeconds = setting(
-        1.0, "Maximum time that a request waits in the queue before it gets a 503 response."
+        1.0,
+        "Maximum time that a request waits in the queue before it gets a 503 response. With"
+        ' wait_for_backend, the default is "10s".',
     )
+    wait_for_backend: Bool = setting(
+        False,
+        "Queue requests and TCP connections while no backend is usable or accepts connections, for"
+        " example during a restart. If false, they fail immediately.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_waiting_defaults(cls, value: object) -> object:
+        if isinstance(value, dict) and value.get("wait_for_backend") is True:
+            return WAITING_DEFAULTS | value
+        return value
 
 
 class Buffer(Section):

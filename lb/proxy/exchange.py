@@ -32,14 +32,17 @@ from lb.balance.client_deadline_failures import failed_at_client_deadline, may_r
 from lb.balance.failure_attribution import LOWEST_STATUS, Fault, classify_outcome
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
+    CONNECT_FAILURES,
     ERROR_KINDS,
     FAILURE_STATUSES,
+    REFUSALS_MAX,
     REPLAY_BYTES_MAX,
     RETRY_STEP_S,
     SAME_BACKEND_DELAY_S,
     Failure,
     RetryDecision,
     decide_retry,
+    without_connect_failures,
 )
 from lb.errors import InternalError
 from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
@@ -148,6 +151,7 @@ class Exchange(FilterExchange):
         "_state",
         "_tried",
         "_upstream",
+        "_wait_ends_at",
         "deadline",
         "effective_status",
         "endpoint_name",
@@ -202,6 +206,7 @@ class Exchange(FilterExchange):
         # State across attempts.
         self.tries = []
         self._retrying = False
+        self._wait_ends_at = 0.0  # See `LiveUpstream.wait_deadline`.
         # State of the current attempt.
         self._endpoint: LiveEndpoint | None = None
         self._queue_entry: QueuedRequest | None = None
@@ -456,8 +461,9 @@ class Exchange(FilterExchange):
             self._start_attempt(endpoint, now)
 
     def _enqueue(self, upstream: LiveUpstream, now: float) -> None:
-        """Queue the request if the endpoints are at their concurrency limit, or else return 503."""
-        self._queue_entry = upstream.enqueue(self, self._key, now)
+        """Queue the request if it may wait for an endpoint, or else return 503."""
+        self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
+        self._queue_entry = upstream.enqueue(self, self._key, self._wait_ends_at)
         if self._queue_entry is None:
             self.respond(NO_BACKEND)
 
@@ -528,6 +534,8 @@ class Exchange(FilterExchange):
         self._connecting = None
         self.connect_s = seconds
         self.worker.meters.observe(self._route.connect_seconds, seconds)
+        if self._upstream.unreachable and self._endpoint is not None:
+            self._upstream.mark_reachable(self._endpoint)
         self._send_request(connection, monotonic())
 
     def on_connect_failed(self, failure: Failure, detail: str) -> None:
@@ -833,6 +841,9 @@ class Exchange(FilterExchange):
     def _try_schedule_retry(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
         """Start or schedule a retry. Return False if the request cannot be retried."""
         upstream = self._upstream
+        may_wait = upstream.policy.limits.wait_for_backend and failure in CONNECT_FAILURES
+        if may_wait:
+            self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
         decision = self._decide_retry(failure, [each[2] for each in self.tries], now)
         if decision is RetryDecision.NO:
             return False
@@ -845,6 +856,8 @@ class Exchange(FilterExchange):
             other = upstream.pick_ejected_as_fallback(tried)
         if other is None and decision is RetryDecision.ELSEWHERE:
             return False
+        if may_wait and len(self.tries) >= REFUSALS_MAX and now < self._wait_ends_at:
+            self.tries.pop()  # A long wait must not make the log record grow.
         if failure is not Failure.STALE:
             self._tried = tried  # A stale connection is no reason to avoid its backend.
         self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
@@ -852,6 +865,10 @@ class Exchange(FilterExchange):
         if other is not None or failure is Failure.STALE:
             upstream.count_attempt_start(other or endpoint)
             self._start_attempt(other or endpoint, now, fresh=failure is Failure.STALE)
+        elif may_wait:
+            self._state, self._tried = _CONNECTING, self.excluded
+            self._queue_entry = upstream.enqueue(self, self._key, self._wait_ends_at, tried)
+            return self._queue_entry is not None
         else:
             self._state = _CONNECTING
             delay = self.worker.rng.uniform(*SAME_BACKEND_DELAY_S)
@@ -865,6 +882,8 @@ class Exchange(FilterExchange):
         """
         upstream = self._upstream
         retries = upstream.policy.retries
+        if now < self._wait_ends_at and upstream.policy.limits.wait_for_backend:
+            outcomes = without_connect_failures(outcomes)
         decision = decide_retry(
             failure,
             outcomes,

@@ -47,7 +47,8 @@ OUTCOME_DESCRIPTIONS: Final = {
     "no_backend": "The upstream has no usable backend (503).",
     "maintenance": "The site is in maintenance mode (503).",
     "queue_timeout": (
-        "The request timed out in the queue while all backends were at `limits.requests_per_backend` (503)."
+        "The request timed out in the queue, because all backends were at `limits.requests_per_backend`"
+        " or, with `limits.wait_for_backend`, none was available (503)."
     ),
     "resource_limited": (
         "The instance ran out of a resource, such as connections, file descriptors, local ports "

@@ -171,6 +171,15 @@ def test_explain_picks_the_listener_that_matches_the_url_scheme() -> None:
         explain_request(ExplainRequest("GET", "https://x.org:9443/"), serving)
 
 
+@pytest.mark.parametrize(("backends", "wait_s"), [([], 10.0), (["127.0.0.1:9001"], 0.0)])
+def test_explain_reports_the_wait_for_a_backend(backends: list[str], wait_s: float) -> None:
+    upstream = {"backends": backends, "limits": {"wait_for_backend": True}}
+    config = Config.model_validate({"listener": {"web": {"address": ":80"}}, "upstream": {"app": upstream}})
+    serving = decode_snapshot(SnapshotBuilder("a", "lb-0").build(SnapshotInputs(config, Registry("id")), 1))
+
+    assert explain_request(ExplainRequest("GET", "http://a/"), serving)["wait_s"] == wait_s
+
+
 def test_explain_reports_a_removed_upgrade_header(admin_api: AdminHarness) -> None:
     def because(upgrade: str) -> str:
         return str(explained(admin_api, headers=[["Upgrade", upgrade]])["reason"])

@@ -34,6 +34,7 @@ def config_with(settings: str) -> str:
         ("u.hash_key = 'path'", "hash_key has no effect"),
         ("u.balance = 'hash'; u.slow_start = '5s'", "slow_start has no effect"),
         ("upstream_defaults.balance = 'hash'; u.slow_start = '5s'", "slow_start has no effect"),
+        ("u.limits = { wait_for_backend = true, queue = 0 }", "limits.wait_for_backend has no effect"),
         ("u.limits.queue = 5", "limits.queue has no effect"),
         ("u.limits.queue_timeout = '5s'", "limits.queue_timeout has no effect"),
         ("u.retries = { attempts = 1, statuses = 503 }", "retries.statuses has no effect"),

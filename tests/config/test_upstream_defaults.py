@@ -23,6 +23,14 @@ upstream = "a"
 """
 
 
+def test_wait_for_backend_raises_only_the_queue_limits_that_are_not_set(workdir: ConfigDir) -> None:
+    text = SHARED.replace("[upstream.a]", "limits.wait_for_backend = true\n[upstream.a]\nlimits.queue = 5")
+    text = text.replace("[upstream.b]", "[upstream.b]\nlimits.wait_for_backend = false")
+    limits = [each.limits for each in workdir.load(text).config.upstream.values()]
+
+    assert [(each.queue, each.queue_timeout) for each in limits] == [(5, 10.0), (100, 1.0)]
+
+
 def test_upstream_inherits_defaults_key_by_key(workdir: ConfigDir) -> None:
     config = workdir.load(SHARED).config
     a, b = config.upstream["a"], config.upstream["b"]

@@ -41,7 +41,11 @@ class PluginResult(TypedDict):
 
 
 class Routing(TypedDict, total=False):
-    """The reasons for a routing decision, and the state of the selected upstream."""
+    """
+    The reasons for a routing decision, and the state of the selected upstream.
+
+    If no backend is usable and requests wait for one, `wait_s` is the longest wait. Otherwise it is 0.
+    """
 
     reason: str
     routes: list[RouteMatch]
@@ -51,6 +55,7 @@ class Routing(TypedDict, total=False):
     hash_key: str | None
     revision: int
     panic: bool
+    wait_s: float
 
 
 class Explanation(Routing):

@@ -56,7 +56,7 @@ METRICS_INIT_BATCH: Final = 25  # new endpoints whose metric series are allocate
 
 
 class QueuedRequest:
-    """A request that is queued because all endpoints are at their concurrency limit."""
+    """A request that is queued because no endpoint can take it yet."""
 
     __slots__ = ("deadline", "exchange", "key")
 
@@ -101,6 +101,8 @@ class LiveUpstream:
         self._penalised: set[LiveEndpoint] = set()  # endpoints with `failure_penalty`
         # Bounded by `limits.queue` and QUEUE_MAX. An OrderedDict allows removal from the middle.
         self._queue: OrderedDict[QueuedRequest, None] = OrderedDict()
+        # Endpoints that queued requests failed to connect to. One request per tick tries them again.
+        self.unreachable: set[LiveEndpoint] = set()
         self.policy = Upstream(name)
         self.budget = RetryBudget(self.policy.retries.budget)
         self.missed_deadlines = ClientDeadlineHistory()
@@ -184,6 +186,7 @@ class LiveUpstream:
                 # address is probably healthy, so its requests get no drain deadline.
                 only_dns = removed.host and (removed.key, removed.host) in names
                 removed.start_drain(now, None if only_dns else policy.drain)
+        self.unreachable.clear()  # The change may be that one of them has recovered.
         self._init_metrics_batch()
         self._apply_ejections(self.ejections if ejections is None else ejections)
         self._rebuild_balancer(now)
@@ -350,16 +353,47 @@ class LiveUpstream:
             if self._queue:
                 self._loop.call_soon(self._dispatch_queued)
 
-    def enqueue(self, exchange: EndpointWaiter, key: bytes, now: float) -> QueuedRequest | None:
-        """Queue a request. Return None if no endpoint is at its limit or the queue is full."""
+    def wait_deadline(self, previous: float, now: float) -> float:
+        """
+        Return when a request stops waiting for an endpoint.
+
+        `previous` is this method's last result for the request, or 0. A request that waits for a
+        backend can enter the queue many times, and `limits.queue_timeout` covers all of them.
+        """
+        limits = self.policy.limits
+        return previous if previous and limits.wait_for_backend else now + limits.queue_timeout
+
+    def enqueue(
+        self,
+        exchange: EndpointWaiter,
+        key: bytes,
+        deadline: float,
+        unreachable: Collection[LiveEndpoint] = (),
+    ) -> QueuedRequest | None:
+        """
+        Queue a request. Return None if there is nothing to wait for, or if the queue is full.
+
+        Args:
+            key: The hash key, for hash load balancing.
+            deadline: The result of `wait_deadline`.
+            unreachable: The endpoints that the request has just tried in vain.
+        """
         limits = self.policy.limits
         limit = min(-(-limits.queue // self._workers), QUEUE_MAX)
-        if not self._saturated or len(self._queue) >= limit:
+        is_waiting = limits.wait_for_backend and (bool(unreachable) or not self._usable)
+        if not (self._saturated or is_waiting) or len(self._queue) >= limit:
             return None
-        entry = QueuedRequest(exchange, key, now + limits.queue_timeout)
+        self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
+        entry = QueuedRequest(exchange, key, deadline)
         self._queue[entry] = None
         self._deadlines.watch(entry)
         return entry
+
+    def mark_reachable(self, endpoint: LiveEndpoint) -> None:
+        """Release the requests that wait for `endpoint`, because it has accepted a connection."""
+        if endpoint in self.unreachable:
+            self.unreachable.remove(endpoint)
+            self._loop.call_soon(self._dispatch_queued)
 
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
@@ -370,14 +404,33 @@ class LiveUpstream:
     def _dispatch_queued(self) -> None:
         """Assign endpoints with free capacity to queued requests, in FIFO order."""
         now = monotonic()
-        while self._queue:
-            entry = next(iter(self._queue))
-            exchange = entry.exchange
-            endpoint = self.pick(exchange.excluded, entry.key, now)
-            if endpoint is None:
+        for _ in range(len(self._queue)):
+            if not self._dispatch_first(self.unreachable, now):
                 return
+
+    def _dispatch_first(self, avoided: set[LiveEndpoint], now: float) -> bool:
+        """Offer the first queued request an endpoint. Return False if later ones cannot get one either."""
+        entry = next(iter(self._queue), None)
+        if entry is None:
+            return False
+        exchange = entry.exchange
+        endpoint = self.pick(avoided.union(exchange.excluded), entry.key, now)
+        if endpoint is not None:
             self.count_attempt_start(endpoint)
             exchange.on_dequeued(endpoint, now)
+        elif exchange.excluded and not self._saturated:
+            self._queue.move_to_end(entry)  # The others may use the endpoints that it excludes.
+        else:
+            return False
+        return True
+
+    def _retry_unreachable(self, now: float) -> None:
+        """Let one queued request find out whether an unreachable endpoint has returned."""
+        if not self._queue:
+            self.unreachable.clear()
+        for live in [each for each in self.unreachable if each.pool.idle_count]:
+            self.mark_reachable(live)
+        self._dispatch_first(set(), now)
 
     @property
     def backend_keys(self) -> set[str]:
@@ -411,6 +464,8 @@ class LiveUpstream:
         self._init_metrics_batch()
         if self._penalised:
             self._expire_penalties(now)
+        if self.unreachable:
+            self._retry_unreachable(now)
         for live in self._endpoints.values():
             if live.relays and self.policy.close_unhealthy and live.health in FAILING:
                 live.cut_relays("backend_unhealthy")
@@ -470,7 +525,11 @@ class LiveUpstream:
         with_health = [(live, live.health) for live in self._endpoints.values()]
         previous = set(self._usable)
         usable, self.panicking = eligible_endpoints(
-            with_health, self.policy.panic_threshold, self._ejected, previous
+            with_health,
+            self.policy.panic_threshold,
+            self._ejected,
+            previous,
+            can_wait=self.policy.limits.wait_for_backend,
         )
         self._meters.view[self._panic] = self.panicking
         self._warm_at = NEVER

@@ -20,12 +20,15 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance.failure_attribution import Fault, classify_outcome
 from lb.balance.retry import (
+    CONNECT_FAILURES,
     ERROR_KINDS,
     FAILURE_STATUSES,
+    REFUSALS_MAX,
     SAME_BACKEND_DELAY_S,
     Failure,
     RetryDecision,
     decide_retry,
+    without_connect_failures,
 )
 from lb.errors import InternalError
 from lb.model import HTTPS, Route, sni_from_host
@@ -87,7 +90,7 @@ class Relay(SocketOwner):
     __slots__ = (
         "_attempt_started", "_backend", "_connection", "_early", "_endpoint", "_hop", "_keepalive_at",
         "_key", "_kind", "_logged", "_progress_at", "_queue_entry", "_record", "_state", "_stats", "_task",
-        "_tried", "_unacked", "_upstream", "_worker", "client", "deadline", "excluded",
+        "_tried", "_unacked", "_upstream", "_wait_ends_at", "_worker", "client", "deadline", "excluded",
     )  # fmt: skip
 
     _upstream: LiveUpstream  # Set by `start`.
@@ -109,6 +112,7 @@ class Relay(SocketOwner):
         self._tried: Sequence[LiveEndpoint] = ()
         self.excluded: Sequence[LiveEndpoint] = ()  # For the upstream's queue.
         self._queue_entry: QueuedRequest | None = None
+        self._wait_ends_at = 0.0  # See `LiveUpstream.wait_deadline`.
         self._endpoint: LiveEndpoint | None = None
         self._hop: Hop | None = None  # Set if the backend is another listener of this instance.
         self._task: asyncio.Future[tuple[asyncio.Transport, RelaySocket]] | None = None
@@ -185,10 +189,27 @@ class Relay(SocketOwner):
         if endpoint is not None:
             upstream.count_attempt_start(endpoint)
             self._connect(endpoint, now)
-            return
-        self._queue_entry = upstream.enqueue(self, self._key, now)
-        if self._queue_entry is None:
+        elif not self._enqueue(now):
             self._give_up(503, "no_backend")
+
+    def _enqueue(self, now: float, unreachable: Sequence[LiveEndpoint] = ()) -> bool:
+        """Enter the upstream's queue. Return False if the connection cannot wait."""
+        self._wait_ends_at = self._upstream.wait_deadline(self._wait_ends_at, now)
+        self._queue_entry = self._upstream.enqueue(self, self._key, self._wait_ends_at, unreachable)
+        if self._queue_entry is None:
+            return False
+        self._finish_if_abandoned()
+        return True
+
+    def _finish_if_abandoned(self) -> None:
+        """
+        Stop waiting for a backend if the client has closed without sending anything.
+
+        A client that has sent data may only have half-closed, and expects the data to be delivered.
+        """
+        is_waiting = self._queue_entry is not None and self._upstream.policy.limits.wait_for_backend
+        if is_waiting and self.client.eof and not self._early:
+            self._finish("client_closed", reset=False)
 
     def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
         """Leave the upstream's queue and connect to `endpoint`."""
@@ -248,6 +269,8 @@ class Relay(SocketOwner):
         endpoint = self._endpoint
         assert endpoint is not None, "internal error: no backend was selected"
         self._task = None  # From now on, cancelling it would close the socket without any notice.
+        if self._upstream.unreachable:
+            self._upstream.mark_reachable(endpoint)
         if endpoint.address.startswith(UNIX_PREFIX):  # A link may have changed since `_connect`.
             try:
                 peer = sock.transport.get_extra_info("peername")
@@ -287,7 +310,19 @@ class Relay(SocketOwner):
             self._worker.view[endpoint.errors[kind]] += 1
             upstream.record_outcome(endpoint, fault, kind, now)
         self._end_attempt(failure.value, now, reset=True, failed=fault is not Fault.NEUTRAL)
+        self._retry_or_give_up(endpoint, failure, now)
+
+    def _retry_or_give_up(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> None:
+        """After a failed attempt on `endpoint`, try another one, wait, or close the connection."""
+        upstream = self._upstream
         outcomes = [each[2] for each in self._record.tries]
+        may_wait = upstream.policy.limits.wait_for_backend and failure in CONNECT_FAILURES
+        if may_wait:
+            self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
+        if now < self._wait_ends_at and upstream.policy.limits.wait_for_backend:
+            outcomes = without_connect_failures(outcomes)
+            if may_wait and len(self._record.tries) >= REFUSALS_MAX:
+                self._record.tries.pop()  # A long wait must not make the log record grow.
         attempts = upstream.policy.retries.attempts
         decision = decide_retry(
             failure, outcomes, attempts, wrote=False, idempotent=False, replayable=True, responded=False
@@ -301,8 +336,12 @@ class Relay(SocketOwner):
         if other is None and decision is not RetryDecision.YES:
             self._give_up(FAILURE_STATUSES.get(failure, 502), failure.value)
             return
-        self._worker.view[endpoint.retries[kind]] += 1
-        if other is None:  # Every backend has been tried, so wait before one is tried again.
+        self._worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
+        if other is None and may_wait:
+            tried, self._tried = self._tried, ()
+            if not self._enqueue(now, tried):
+                self._give_up(FAILURE_STATUSES.get(failure, 502), failure.value)
+        elif other is None:  # Every backend has been tried, so wait before one is tried again.
             self.deadline = now + self._worker.rng.uniform(*SAME_BACKEND_DELAY_S)
         else:
             self._try_or_enqueue(other, now)
@@ -364,6 +403,7 @@ class Relay(SocketOwner):
             return
         self._record_closer(sock)
         if self._state is not _OPEN:
+            self._finish_if_abandoned()
             return  # If the connection opens later, `_open` calls this again.
         receiver = self._opposite(sock)
         # The last plain socket needs no shutdown(2), because it is about to be closed.
