@@ -42,6 +42,7 @@ PROBLEM_KINDS = {
     "rollout-aborted": ProblemKind(409, "The rollout was aborted"),
     "rollout-active": ProblemKind(409, "A rollout is active and overrides the config file"),
     "no-previous-config": ProblemKind(409, "No previous config is available"),
+    "host-taken": ProblemKind(409, "The host name belongs to another site or token"),
     "lock-held": ProblemKind(409, "The lock is held by another owner"),
     "lock-lost": ProblemKind(409, "The lock was lost"),
     "needs-upgrade": ProblemKind(409, "Some members must be upgraded first"),

@@ -127,6 +127,7 @@ def diff_backup(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterato
         yield from _diff_backends(name, _backends_by_key(old.get(name)), _backends_by_key(new[name]))
     for table in registry.RESTORED_TABLES:
         yield from table.diff_restore(current, saved, now())
+    yield from registry.diff_restored_hosts(current, saved)
     if not current.get("rollouts"):
         for each in saved.get("rollouts", ()):
             yield f"+ rollout {each['id']} ({each['name']}): {each['state']}"
@@ -183,6 +184,8 @@ def _summarize_backup(data: Mapping[str, Any]) -> str:
     backends = sum(len(each.get("backends") or ()) for each in upstreams.values())
     kinds = [*(table.name for table in registry.RESTORED_TABLES), "rollouts"]
     more = "".join(f", {len(data[kind])} {kind}" for kind in kinds if data.get(kind))
+    if hosts := sum(map(len, data.get("hosts", {}).values())):
+        more += f", {hosts} host names"
     return f"{len(upstreams)} upstreams with {backends} backends{more}"
 
 

@@ -183,6 +183,7 @@ class SnapshotPublisher:
             or last is None
             or registry.upstreams is not last.upstreams
             or any(table.rows(registry) is not table.rows(last) for table in TABLES)
+            or registry.hosts is not last.hosts
             or registry.members is not last.members  # Plugins can query the member count.
         ):
             return False

@@ -10,6 +10,7 @@ Suggested reading order:
 - `upstream_edit`, `state_machine`: apply one command.
 - `timed_changes`: temporary backend overrides.
 - `table`: replicated tables, such as `splits`, `client_blocks` and `purges`.
+- `hosts`, `host_commands`: runtime host names.
 - `members`, `locks`, `rollouts`: cluster membership, distributed locks and config rollouts.
 - `restore`, `revision_bump`: recovery from an older state.
 - `expiry_timers`: the leader's expiry timers.
@@ -46,6 +47,15 @@ from lb.registry.commands import (
     required_feature_level,
 )
 from lb.registry.expiry_timers import LeaderTimers
+from lb.registry.host_commands import (
+    HostOrder,
+    PutHosts,
+    RecordHostOrders,
+    RemoveHosts,
+    RetryHosts,
+    diff_restored_hosts,
+)
+from lb.registry.hosts import Host, HostCertificate, HostFailure, HostState, HostTable
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry

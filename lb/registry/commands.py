@@ -364,6 +364,7 @@ class RefusalCode(StrEnum):
     ROLLOUT_FINISHED = "rollout-finished"
     LOCK_HELD = "lock-held"
     LOCK_LOST = "lock-lost"
+    HOST_TAKEN = "host-taken"
     MOVED = "store-migrated"
 
 

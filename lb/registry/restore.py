@@ -1,8 +1,8 @@
 """
 Restores the contents of a registry from a backup.
 
-Upstreams and backends are replaced by those in the backup, and each table follows its own
-`Table.restore`. Rollouts are restored only if the registry has none, as after the loss of all disks.
+Upstreams, backends and host names are replaced by those in the backup, and each table follows its
+own `Table.restore`. Rollouts are restored only if the registry has none, as after the loss of all disks.
 The remaining state concerns the cluster itself and is preserved.
 
 Items that already match the backup keep their revision. The others get the revision of the restore,
@@ -15,6 +15,8 @@ from __future__ import annotations
 from typing import Any
 
 from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, Restore
+from lb.registry.host_commands import check_saved_hosts, restored_hosts
+from lb.registry.hosts import HOSTS_MAX
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import RESTORED_TABLES, TABLES, Registry, registry_from_dict
 from lb.registry.upstream_edit import WRITTEN_FIELDS, UpstreamEdit
@@ -65,6 +67,7 @@ def plan_restore(
     base = replace(
         registry,
         **tables,
+        hosts=restored_hosts(registry.hosts, content.hosts),
         rollouts=registry.rollouts or _restorable_rollouts(content),
         lease_generation=max(registry.lease_generation, content.lease_generation),
     )
@@ -127,11 +130,14 @@ def _parse_backup(data: Any, level: int) -> Registry:
             subject = f"{table.name}: "
             for key, row in table.rows(content).items():
                 table.check_row(key, row)
+        subject = "hosts: "
+        check_saved_hosts(content.hosts)
     except RefusalError as error:
         raise _invalid_backup(subject + error.refusal.detail) from None
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise _invalid_backup(f"a field is missing or has the wrong type ({error!r})") from error
     sizes = [(len(table.rows(content)), table.rows_max, table.row_name) for table in RESTORED_TABLES]
+    sizes.append((len(content.hosts), HOSTS_MAX, "host name"))
     for size, limit, noun in ((len(content.upstreams), UPSTREAMS_MAX, "upstream"), *sizes):
         if size > limit:
             raise RefusalError(RefusalCode.TOO_MANY, f"the backup exceeds the limit of {limit:,} {noun}s")

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from lb.model import ElectionAlgorithm
 from lb.registry.client_blocks import BLOCKS, Block
+from lb.registry.hosts import HostTable
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.maintenance import MAINTENANCE, Maintenance
 from lb.registry.purges import PURGES, Purge
@@ -59,6 +60,7 @@ class Registry:
     rollouts: tuple[Rollout, ...] = ()
     election: ElectionAlgorithm = "raft"  # Initially set when the cluster is bootstrapped.
     migrated_to: str = ""  # The store that the registry has moved to; see `migration`.
+    hosts: HostTable = field(default_factory=HostTable)
     # The rows of each table in `TABLES`.
     splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
     blocks: Mapping[str, Block] = field(default_factory=dict)  # By client; may include expired ones.
@@ -121,7 +123,7 @@ def _json_chunks(data: Any, levels: int) -> Iterator[str]:
     separator = "{"
     for key in sorted(data):
         yield f"{separator}{encode(key)}:"
-        is_table = levels == CHUNK_DEPTH and any(key == table.name for table in TABLES)
-        yield from _json_chunks(data[key], 1 if is_table else levels - 1)  # One chunk per row.
+        is_table = levels == CHUNK_DEPTH and key in ("hosts", *(table.name for table in TABLES))
+        yield from _json_chunks(data[key], 1 if is_table else levels - 1)  # One chunk per row or shard.
         separator = ","
     yield "}"

@@ -41,6 +41,7 @@ from lb.registry.commands import (
     UpstreamCommand,
     command_digest,
 )
+from lb.registry.host_commands import HostCommand, apply_host_command
 from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
@@ -111,6 +112,8 @@ def _apply_with_handler(registry: Registry, command: Command, term: int) -> tupl
     match command:
         case TableCommand():
             return _write_table(registry, command)
+        case HostCommand():
+            return apply_host_command(registry, command)
         case AcquireLock() | ReleaseLock() | EndLocks():
             return apply_lock_command(registry, command, term)
         case ProposeRollout() | VoteOnRollout() | EndRollout() | ExpireRollout():

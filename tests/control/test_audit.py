@@ -27,6 +27,9 @@ from lb.registry import (
     EndRollout,
     ExpireLeases,
     FileBackend,
+    HostFailure,
+    HostOrder,
+    HostState,
     MigrateRegistry,
     MoveMember,
     PatchBackend,
@@ -34,13 +37,17 @@ from lb.registry import (
     ProposeRollout,
     PurgeCache,
     PutBackend,
+    PutHosts,
     RaiseFeatureLevel,
+    RecordHostOrders,
     Registry,
     ReleaseLock,
     RemoveBackend,
+    RemoveHosts,
     RemoveUpstream,
     RenewLease,
     Restore,
+    RetryHosts,
     SetElection,
     SetSplits,
     SyncFile,
@@ -114,6 +121,12 @@ def _without_backends(log: Log) -> dict[str, str]:
     shares = (("api", 0.99), ("canary", 0.01))
     lines["set-splits"] = log.write(SetSplits(splits=(("shop", ()), ("api", shares)), by=OPS, at=AT))
     assert "shop set to the config file values; traffic split of route api set to 99%" in lines["set-splits"]
+    names = ("shop.example.org",)
+    failed = HostOrder(names[0], failure=HostFailure(HostState.FAILED, 1, 1, 61, "no route"))
+    lines["put-hosts"] = log.write(PutHosts(site="s", names=names, by=OPS, at=AT))
+    lines["record-host-orders"] = log.write(RecordHostOrders(orders=(failed,), by=OPS, at=AT))
+    lines["retry-hosts"] = log.write(RetryHosts(site="s", names=names, by=OPS, at=AT))
+    lines["remove-hosts"] = log.write(RemoveHosts(site="s", names=names, by=OPS, at=AT))
     lines["block-client"] = log.write(BlockClient(client="192.0.2.1", duration_s=60, by=OPS, at=AT))
     lines["set-maintenance"] = log.write(
         SetMaintenance(site="shop", enabled=True, allow=("::1",), by=OPS, at=AT)

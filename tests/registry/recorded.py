@@ -21,6 +21,10 @@ from lb.registry import (
     BackendFields,
     BlockClient,
     Command,
+    Host,
+    HostCertificate,
+    HostFailure,
+    HostTable,
     Registry,
     SetSplits,
     apply,
@@ -82,6 +86,9 @@ def sample(hint: Any, name: str, default: Any = MISSING) -> Any:  # noqa: PLR091
         return {name: sample(inside[1], name)}
     if is_dataclass(hint) and isinstance(hint, type):
         return largest(hint)
+    if hint is HostTable:
+        host = Host("site", "owner", 1, largest(HostCertificate), largest(HostFailure))
+        return HostTable().with_edits({"shop.example.org": host})
     if hint is IdempotencyCache:
         return IdempotencyCache().with_result("a key", largest(RecordedResult))
     words = inside if origin is Literal else hint if hasattr(hint, "__members__") else ()

@@ -32,13 +32,16 @@ from lb.registry import (
     ProposeRollout,
     PurgeCache,
     PutBackend,
+    PutHosts,
     RaiseFeatureLevel,
     Registry,
     ReleaseLock,
     RemoveBackend,
+    RemoveHosts,
     RemoveUpstream,
     RenewLease,
     Restore,
+    RetryHosts,
     RolloutState,
     SetSplits,
     SyncFile,
@@ -174,6 +177,16 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
         path=st.sampled_from(["", "/", "=/x", "x"]),
         route=st.sampled_from(["", "r", "."]),
         **ABOUT_NONE,
+    ),
+    *(
+        st.builds(
+            kind,
+            site=st.sampled_from(["s", "t", ""]),
+            names=st.lists(st.sampled_from(["a.example", "b.example", "\ud800.x"]), max_size=2).map(tuple),
+            own_only=st.booleans(),
+            **ABOUT_NONE,
+        )
+        for kind in (PutHosts, RemoveHosts, RetryHosts)
     ),
     st.builds(ReleaseLock, lock=st.just("x"), token=st.integers(0, 9), **ABOUT_NONE),
     st.builds(

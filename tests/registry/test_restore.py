@@ -23,6 +23,7 @@ from lb.registry import (
     Outcome,
     PurgeCache,
     PutBackend,
+    PutHosts,
     RaiseFeatureLevel,
     RefusalCode,
     Registry,
@@ -194,6 +195,7 @@ def full() -> Registry:
         BlockClient(client="203.0.113.7", duration_s=7_200.0, by=BY, at=2_000.0),
         SetMaintenance(site="shop", enabled=True, allow=("10.0.0.0/8",), by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
+        PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),
         AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
         MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
     )

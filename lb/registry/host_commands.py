@@ -1,0 +1,296 @@
+"""
+The commands that change runtime host names, and the rules for who may change a name.
+
+A name belongs to one site and to the token that added it. Rules that depend on the config, such as
+`runtime_hosts.allow`, are checked by the instance that proposes the command.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, ClassVar, Final
+
+from lb.registry.commands import (
+    Command,
+    InvalidCommandError,
+    Outcome,
+    RefusalCode,
+    RefusalError,
+    RegistryView,
+    Reply,
+)
+from lb.registry.describe import CHANGES_LISTED_MAX, format_time, summarize_changes
+from lb.registry.hosts import HOSTS_MAX, Host, HostCertificate, HostFailure, HostState, HostTable
+from lb.registry.state import Registry
+from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name, truncate_for_error
+from lb.support.fast_dataclass import dataclass, replace
+
+HOSTS_PER_COMMAND_MAX: Final = 1_000
+REASON_LENGTH_MAX: Final = 400
+
+_LABELS: Final = re.compile(r"(?:(?!-)[a-z0-9-]{1,63}(?<!-)\.)+(?!-)[a-z0-9-]{1,63}(?<!-)")
+# A browser reads a name that ends in a number as an IPv4 address (WHATWG URL, "ends in a number").
+_IP_ADDRESS: Final = re.compile(r"(?:.*\.)?(?:[0-9]+|0x[0-9a-f]*)|\[.*|[0-9a-f]*:[0-9a-f]*:[0-9a-f:.]*")
+_PRINTABLE: Final = re.compile(r"[ -~]*")
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f]")
+
+
+def check_host_name(name: str) -> None:
+    """Raise `RefusalError` unless `name` is a lowercase DNS name that can have its own certificate."""
+    if len(name) > HOST_LENGTH_MAX:
+        problem, hint = f"it is longer than {HOST_LENGTH_MAX} characters", ""
+    elif _IP_ADDRESS.fullmatch(name):
+        problem, hint = "it is an IP address", "use a DNS name"
+    elif _LABELS.fullmatch(name):
+        return
+    elif not name.isascii():
+        problem, hint = "it has non-ASCII characters", "use its punycode form, which contains xn--"
+    elif "*" in name:
+        problem, hint = "it is a wildcard", "add each name separately, or put the wildcard in the config file"
+    elif ":" in name or "/" in name:
+        problem, hint = "it has a scheme, a port or a path", "use only the name, as in shop.example.org"
+    elif "." not in name:
+        problem, hint = "it has no domain", "use the full name, as in shop.example.org"
+    else:
+        problem = "each part between dots must have 1 to 63 lowercase letters, digits or inner hyphens"
+        hint = ""
+    raise InvalidCommandError(f'"{truncate_for_error(name)}" is not a valid host name: {problem}', hint)
+
+
+def storable_reason(text: str) -> str:
+    """Return a failure's reason as one line of ASCII that is short enough for `HostFailure.reason`."""
+    line = " ".join(text.split()).encode("ascii", "replace").decode()
+    line = "".join(each if each.isprintable() else "?" for each in line)
+    return line if len(line) <= REASON_LENGTH_MAX else line[: REASON_LENGTH_MAX - 3] + "..."
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostCommand(Command):
+    """Base class of the commands that write host names, atomically and in one revision."""
+
+    def edits(self, hosts: HostTable) -> Mapping[str, Host | None]:
+        """Return the rows to write, where None removes a name. Raise `RefusalError` to write nothing."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteHostCommand(HostCommand):
+    """
+    Base class of the commands that a client sends for names of one site.
+
+    `own_only` restricts the command to the names that its token added, as for a `register` token.
+    """
+
+    site: str
+    names: tuple[str, ...]
+    own_only: bool = False
+
+    def existing_hosts(self, hosts: HostTable) -> dict[str, Host]:
+        """Return the listed names that the site has. Refuse if it has none, or if one is foreign."""
+        _check_names(self.site, self.names)
+        found = {name: host for name in self.names if (host := hosts.get(name)) and host.site == self.site}
+        if not found:
+            raise RefusalError(
+                RefusalCode.NOT_FOUND,
+                f"site {self.site} has no runtime host {self.names[0]}",
+                f"run `lb host list {self.site}` to list its names",
+            )
+        for name, host in found.items():
+            if self.own_only and host.owner != self.by.token:
+                raise _owned_by_another_token(name)
+        return found
+
+    def describe_names(self, action: str) -> str:
+        """Describe the command, given what it did to each name."""
+        return f"site {self.site}: " + summarize_changes([f"{name} {action}" for name in self.names])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutHosts(SiteHostCommand):
+    """Add names to a site. With `force`, names of another site move to it and keep their certificates."""
+
+    kind: ClassVar[str] = "put-hosts"
+
+    def edits(self, hosts: HostTable) -> Mapping[str, Host]:
+        """Add the new names. A name that the site already has keeps its owner."""
+        _check_names(self.site, self.names)
+        if _CONTROL_CHARACTER.search(self.by.token):
+            raise InvalidCommandError("a token whose name has control characters cannot own a host name")
+        edits = {}
+        for name in self.names:
+            host = hosts.get(name)
+            if host is None:
+                edits[name] = Host(self.site, self.by.token, int(self.at))
+            elif self.own_only and host.owner != self.by.token:
+                raise _owned_by_another_token(name)
+            elif host.site != self.site:
+                # The token may no longer be allowed to change the other site.
+                if self.own_only or not self.force:
+                    raise RefusalError(
+                        RefusalCode.HOST_TAKEN,
+                        f"{name} already belongs to site {host.site}",
+                        f"remove it first with `lb host remove {host.site} {name}`",
+                    )
+                edits[name] = replace(host, site=self.site)
+        return edits
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return self.describe_names("added")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemoveHosts(SiteHostCommand):
+    """Remove names from a site. Names that it does not have are skipped, unless that applies to all."""
+
+    kind: ClassVar[str] = "remove-hosts"
+
+    def edits(self, hosts: HostTable) -> Mapping[str, None]:
+        return dict.fromkeys(self.existing_hosts(hosts))
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return self.describe_names("removed")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryHosts(SiteHostCommand):
+    """End the backoff of names whose order has failed. With `force`, DNS is not checked first."""
+
+    kind: ClassVar[str] = "retry-hosts"
+
+    def edits(self, hosts: HostTable) -> Mapping[str, Host]:
+        """Make the next order due. The count remains, so another failure extends the backoff."""
+        now = int(self.at)
+        return {
+            name: replace(
+                host, failure=HostFailure(HostState.PENDING, host.failure.count, now, now, "", self.force)
+            )
+            for name, host in self.existing_hosts(hosts).items()
+            if host.failure is not None
+        }
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return self.describe_names("is retried")
+
+
+@dataclass(frozen=True, slots=True)
+class HostOrder:
+    """The outcome of an attempt to obtain a certificate. Without `certificate`, the previous one stays."""
+
+    name: str
+    certificate: HostCertificate | None = None
+    failure: HostFailure | None = None
+
+    def describe(self) -> str:
+        """Describe the outcome as a clause that can stand alone."""
+        if self.failure is not None:
+            return f"{self.name} is in the state {self.failure.state}: {self.failure.reason}"
+        if self.certificate is not None:
+            return f"{self.name} has a certificate until {format_time(self.certificate.not_after)}"
+        return f"{self.name} has no failure"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordHostOrders(HostCommand):
+    """Record the outcomes of certificate orders. Names that were removed in the meantime are skipped."""
+
+    kind: ClassVar[str] = "record-host-orders"
+
+    orders: tuple[HostOrder, ...]
+
+    def edits(self, hosts: HostTable) -> Mapping[str, Host]:
+        _check_count(self.orders)
+        edits = {}
+        for order in self.orders:
+            issued, failure = order.certificate, order.failure
+            texts = issued.issuer if issued else "", failure.reason if failure else ""
+            if not all(len(text) <= REASON_LENGTH_MAX and _PRINTABLE.fullmatch(text) for text in texts):
+                raise InvalidCommandError("the outcome of a certificate order has invalid text")
+            if host := hosts.get(order.name):
+                edits[order.name] = replace(host, certificate=issued or host.certificate, failure=failure)
+        return edits
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return summarize_changes([order.describe() for order in self.orders])
+
+
+def write_hosts(hosts: HostTable, command: HostCommand) -> HostTable:
+    """Return the table after a command, or `hosts` itself if nothing changes. Raise `RefusalError`."""
+    if command.if_match is not None:
+        raise RefusalError(
+            RefusalCode.PRECONDITION_FAILED, "host names have no ETags", "send the request without If-Match"
+        )
+    after = hosts.with_edits(command.edits(hosts))
+    if len(after) > max(HOSTS_MAX, len(hosts)):
+        raise RefusalError(RefusalCode.TOO_MANY, f"the limit of {HOSTS_MAX:,} host names has been reached")
+    return after
+
+
+def apply_host_command(registry: Registry, command: HostCommand) -> tuple[Registry, Reply]:
+    """Apply a `HostCommand`. The outcome is `CREATED` if it added a name."""
+    hosts = write_hosts(registry.hosts, command)
+    if hosts is registry.hosts:
+        return registry, Reply(Outcome.UNCHANGED, registry.revision)
+    outcome = Outcome.CREATED if len(hosts) > len(registry.hosts) else Outcome.CHANGED
+    after = replace(registry, revision=registry.revision + 1, hosts=hosts)
+    return after, Reply(outcome, after.revision)
+
+
+def check_saved_hosts(saved: HostTable) -> None:
+    """Validate the names of a backup. Raise `RefusalError`, or another error for a malformed row."""
+    for name, host in _saved_hosts(saved):
+        _check_names(host.site, [name])
+
+
+def restored_hosts(current: HostTable, saved: HostTable) -> HostTable:
+    """
+    Return the table after a restore: the backup's names, with their sites and owners.
+
+    The backup's certificates and failures are out of date, so they are ignored. A name that still
+    exists keeps its own. For the others, the leader looks for a stored certificate before it orders one.
+    """
+    edits: dict[str, Host | None] = dict.fromkeys(current)
+    for name, host in _saved_hosts(saved):
+        kept = current.get(name)
+        issued, failure = (kept.certificate, kept.failure) if kept else (None, None)
+        edits[name] = Host(host.site, host.owner, host.added_at, issued, failure)
+    return current.with_edits(edits)
+
+
+def diff_restored_hosts(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
+    """Yield lines for the names that a restore removes and adds. The arguments are backups."""
+    before, saved_hosts = (HostTable.from_dict(backup.get("hosts", {})) for backup in (current, saved))
+    after = restored_hosts(before, saved_hosts)
+    changed = sorted(after.names_changed_since(before))
+    for sign, hosts in (("-", before), ("+", after)):
+        names = [name for name in changed if name in hosts]
+        for name in names[:CHANGES_LISTED_MAX]:
+            yield f"{sign} host {name} of site {hosts[name].site}"
+        if len(names) > CHANGES_LISTED_MAX:
+            yield f"{sign} {len(names) - CHANGES_LISTED_MAX:,} more host names"
+
+
+def _saved_hosts(saved: HostTable) -> Iterable[tuple[str, Host]]:
+    """Return all rows, including any that an edit of the backup has put in the wrong shard."""
+    return ((name, Host.decode(row)) for shard in saved.shards for name, row in shard.items())
+
+
+def _check_names(site: str, names: Collection[str]) -> None:
+    if not is_valid_name(site):
+        raise InvalidCommandError(f'"{truncate_for_error(site)}" is not a valid site name')
+    _check_count(names)
+    for name in names:
+        check_host_name(name)
+
+
+def _check_count(items: Collection[object]) -> None:
+    if not 0 < len(items) <= HOSTS_PER_COMMAND_MAX:
+        raise InvalidCommandError(f"one request must have 1 to {HOSTS_PER_COMMAND_MAX:,} host names")
+
+
+def _owned_by_another_token(name: str) -> RefusalError:
+    return RefusalError(
+        RefusalCode.HOST_TAKEN,
+        f"{name} was added by another token",
+        "change it with that token, or with a token that has the write role",
+    )

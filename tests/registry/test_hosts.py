@@ -1,0 +1,204 @@
+"""Runtime host names: validation, ownership, order outcomes, restores and the sharded table."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lb.registry import (
+    Actor,
+    Command,
+    Host,
+    HostCertificate,
+    HostFailure,
+    HostOrder,
+    HostState,
+    HostTable,
+    Outcome,
+    PutHosts,
+    RecordHostOrders,
+    RefusalCode,
+    Registry,
+    RemoveHosts,
+    Restore,
+    RetryHosts,
+    diff_restored_hosts,
+    host_commands,
+    state_hash,
+    to_dict,
+)
+from lb.registry.host_commands import storable_reason
+from registry.harness import BY, apply_accepted, json_round_trip, refusal_code_fast, run
+
+SHOP, BLOG = "shop.example.org", "blog.example.org"
+ISSUED = HostCertificate(100, 1_000, "ca")
+FAILED = HostFailure(HostState.FAILED, 2, 50, 350, "connection refused")
+
+
+def about(*names: str, token: str = "saas", site: str = "customers", **more: Any) -> dict[str, Any]:
+    return {"site": site, "names": names, "by": Actor(token), "at": 10.5, **more}
+
+
+def record(name: str, **outcome: Any) -> RecordHostOrders:
+    return RecordHostOrders(orders=(HostOrder(name, **outcome),), by=BY, at=20.0)
+
+
+def restore(saved: Any) -> Restore:
+    return Restore(content=json_round_trip(saved), by=BY, at=30.0)
+
+
+WITH_SHOP = apply_accepted(Registry("0" * 32), PutHosts(**about(SHOP)))
+
+
+def test_name_is_added_once_and_keeps_its_first_owner() -> None:
+    after, reply = run(WITH_SHOP, PutHosts(**about(SHOP, BLOG, token="ops")))
+
+    assert reply.outcome is Outcome.CREATED
+    assert dict(after.hosts) == {SHOP: Host("customers", "saas", 10), BLOG: Host("customers", "ops", 10)}
+    assert run(after, PutHosts(**about(SHOP, own_only=True)))[0] is after
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [
+        ("192.0.2.1", "IP address"),
+        ("example.0x7f", "IP address"),
+        ("[::1]", "IP address"),
+        ("2001:db8::1", "IP address"),
+        ("*.example.org", "wildcard"),
+        ("example.org:443", "port"),
+        ("../../etc.passwd", "path"),
+        ("localhost", "no domain"),
+        ("", "no domain"),
+        ("bücher.example", "non-ASCII"),
+        ("\ud800.example", "non-ASCII"),
+        ("Shop.example.org", "lowercase"),
+        ("a..example", "each part"),
+        ("-a.example", "each part"),
+        ("a_b.example", "each part"),
+        ("example.org.", "each part"),
+        ("example.org\n", "each part"),
+        ("a" * 64 + ".example", "each part"),
+        ("a." * 126 + "org", "longer"),
+    ],
+)
+def test_invalid_name_refuses_the_whole_batch(name: str, problem: str) -> None:
+    after, reply = run(WITH_SHOP, PutHosts(**about(BLOG, name)))
+
+    assert after is WITH_SHOP
+    assert reply.refusal is not None
+    assert problem in reply.refusal.detail
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (PutHosts(**about(BLOG, SHOP, token="other", own_only=True)), RefusalCode.HOST_TAKEN),
+        (PutHosts(**about(SHOP, token="other", own_only=True, force=True)), RefusalCode.HOST_TAKEN),
+        (PutHosts(**about(SHOP, site="apps", own_only=True, force=True)), RefusalCode.HOST_TAKEN),
+        (PutHosts(**about(SHOP, site="apps")), RefusalCode.HOST_TAKEN),
+        (RemoveHosts(**about(SHOP, token="other", own_only=True)), RefusalCode.HOST_TAKEN),
+        (RetryHosts(**about(SHOP, token="other", own_only=True)), RefusalCode.HOST_TAKEN),
+        (RemoveHosts(**about(SHOP, site="apps")), RefusalCode.NOT_FOUND),
+        (RemoveHosts(**about(SHOP, if_match=(1,))), RefusalCode.PRECONDITION_FAILED),
+        (PutHosts(**about()), RefusalCode.INVALID),
+        (PutHosts(**about(BLOG, token="a\tb")), RefusalCode.INVALID),
+        (PutHosts(**about(*(f"n{each}.example" for each in range(1_001)))), RefusalCode.INVALID),
+        (record(SHOP, failure=replace(FAILED, reason="a\tb")), RefusalCode.INVALID),
+    ],
+)
+def test_refused_command_changes_nothing(command: Command, code: RefusalCode) -> None:
+    assert refusal_code_fast(WITH_SHOP, command) is code
+
+
+def test_unrestricted_token_can_move_and_remove_any_name() -> None:
+    move = PutHosts(**about(SHOP, token="ops", site="apps", force=True))
+    moved = apply_accepted(WITH_SHOP, record(SHOP, certificate=ISSUED), move)
+
+    assert moved.hosts[SHOP] == Host("apps", "saas", 10, ISSUED)
+    assert not apply_accepted(moved, RemoveHosts(**about(SHOP, BLOG, token="ops", site="apps"))).hosts
+
+
+def test_full_table_refuses_only_new_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_commands, "HOSTS_MAX", 1)
+
+    assert refusal_code_fast(WITH_SHOP, PutHosts(**about(BLOG))) is RefusalCode.TOO_MANY
+    assert run(WITH_SHOP, record(SHOP, certificate=ISSUED))[1].outcome is Outcome.CHANGED
+
+
+def test_name_with_a_failed_renewal_is_ready_until_its_certificate_expires() -> None:
+    failed = apply_accepted(WITH_SHOP, record(SHOP, certificate=ISSUED), record(SHOP, failure=FAILED))
+
+    assert WITH_SHOP.hosts[SHOP].state(0) is HostState.PENDING
+    assert [failed.hosts[SHOP].state(now) for now in (999, 1_000)] == [HostState.READY, HostState.FAILED]
+    assert apply_accepted(failed, record(SHOP, certificate=ISSUED)).hosts[SHOP].failure is None
+
+
+def test_outcome_does_not_bring_back_a_removed_name() -> None:
+    assert run(WITH_SHOP, record(BLOG, certificate=ISSUED))[0] is WITH_SHOP
+
+
+def test_retry_ends_the_backoff_but_keeps_the_count() -> None:
+    after = apply_accepted(WITH_SHOP, record(SHOP, failure=FAILED), RetryHosts(**about(SHOP, force=True)))
+
+    assert after.hosts[SHOP].failure == HostFailure(HostState.PENDING, 2, 10, 10, skip_dns_check=True)
+
+
+def test_dns_checks_slow_down_until_the_daily_order() -> None:
+    waiting, times = HostFailure(HostState.WAITING_FOR_DNS, 0, 0, 2_000), [0]
+    while times[-1] < waiting.retry_at:
+        times.append(waiting.next_attempt(times[-1]))
+
+    assert times == [0, 10, 30, 70, 150, 310, 630, 1_230, 1_830, 2_000]
+
+
+@given(st.text(max_size=500), st.none() | st.just(ISSUED), st.booleans())
+def test_any_reason_can_be_stored(text: str, issued: HostCertificate | None, skip: bool) -> None:
+    failure = replace(FAILED, reason=storable_reason(text), skip_dns_check=skip)
+
+    after = apply_accepted(WITH_SHOP, record(SHOP, certificate=issued, failure=failure))
+
+    assert after.hosts[SHOP] == Host("customers", "saas", 10, issued, failure)
+
+
+def test_write_copies_one_shard_and_the_hash_ignores_the_order_of_writes() -> None:
+    names = [f"n{each}.example" for each in range(1_000)]
+    one, other = (apply_accepted(WITH_SHOP, PutHosts(**about(*each))) for each in (names, names[::-1]))
+    after = one.hosts.with_edits({SHOP: None})
+
+    assert state_hash(one) == state_hash(other) != state_hash(replace(one, hosts=after))
+    assert sum(old is not new for old, new in zip(one.hosts.shards, after.shards, strict=True)) == 1
+    assert list(after.names_changed_since(one.hosts)) == [SHOP]
+
+
+def test_restore_replaces_names_but_not_the_state_of_certificates() -> None:
+    saved = apply_accepted(WITH_SHOP, PutHosts(**about(BLOG)), record(BLOG, failure=FAILED))
+    changes = RemoveHosts(**about(BLOG)), PutHosts(**about("new.example")), record(SHOP, certificate=ISSUED)
+    current = apply_accepted(saved, *changes)
+
+    restored = apply_accepted(current, restore(to_dict(saved)))
+
+    assert dict(restored.hosts) == {SHOP: current.hosts[SHOP], BLOG: Host("customers", "saas", 10)}
+    assert list(diff_restored_hosts(to_dict(current), to_dict(saved))) == [
+        "- host new.example of site customers",
+        f"+ host {BLOG} of site customers",
+    ]
+
+
+def test_restore_moves_a_name_to_its_shard() -> None:
+    saved = to_dict(WITH_SHOP) | {"hosts": {"00": {BLOG: "apps\t\t1"}}}
+
+    restored = apply_accepted(WITH_SHOP, restore(saved))
+
+    assert restored.hosts == HostTable().with_edits({BLOG: Host("apps", "", 1)})
+
+
+@pytest.mark.parametrize(
+    "hosts", [[], {"zz": {}}, {"00": 1}, {"00": {BLOG: 1}}, {"00": {BLOG: "s"}}, {"00": {"../x": "s\t\t1"}}]
+)
+def test_backup_with_invalid_names_is_refused(hosts: Any) -> None:
+    assert refusal_code_fast(WITH_SHOP, restore(to_dict(WITH_SHOP) | {"hosts": hosts})) is RefusalCode.INVALID
