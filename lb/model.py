@@ -31,6 +31,8 @@ NO_ROUTE: Final = "no_route"  # The `refusal` of a site's route that has no dest
 NO_RESPONSE: Final = 444  # As in nginx, a local reply with this status is logged but not sent.
 MAINTENANCE: Final = "maintenance"  # The name of maintenance mode, in `skip` and as an outcome.
 AGENT_LABEL: Final = "agent"  # The backend label that names the agent which registered it.
+# Starts the placeholder for a site's runtime names. No request has such a host, because of the colon.
+RUNTIME_PREFIX: Final = "runtime:"
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
 _HOST_NAME = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
 
@@ -318,7 +320,7 @@ class Route:
 
     Attributes:
         listeners: Listener names. Empty means all listeners.
-        hosts: Exact names or `*.suffix`, in lower case.
+        hosts: Exact names or `*.suffix`, in lower case, or the result of `runtime_pattern`.
         path: `/v1` (a prefix of whole segments), `=/x` (exact), `~^/x$` (a regular expression), or
             None for any path.
         headers: Pairs of a lower-case name and a pattern (see `lb.http.value_patterns`).
@@ -533,6 +535,41 @@ class AccessLog:
     redact: tuple[str, ...] = ()
 
 
+def runtime_pattern(site: str) -> str:
+    """Return the placeholder that stands for a site's runtime names among the hosts of a route."""
+    return RUNTIME_PREFIX + site
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeSite:
+    """
+    A site that accepts host names at runtime.
+
+    Attributes:
+        allow: The names and wildcards that it accepts, or `*`.
+        points_to: The names or addresses that DNS must point to before a certificate is ordered.
+        tls: `acme` if certificates are ordered per name, `listed` if the site lists them, or `off`.
+        certified: The names of the config file's certificates that the site can use.
+        listeners: The site's TLS listeners.
+    """
+
+    name: str
+    allow: tuple[str, ...]
+    points_to: tuple[str, ...] = ()
+    tls: str = "off"
+    certified: tuple[str, ...] = ()
+    listeners: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeHostConfig:
+    """The sites that accept host names at runtime, and the names that the config file keeps from them."""
+
+    sites: tuple[RuntimeSite, ...] = ()
+    routed: tuple[str, ...] = ()  # The hosts of all routes.
+    reserved: tuple[str, ...] = ()  # The names of all listeners' certificates, and of `points_to`.
+
+
 @dataclass(frozen=True, slots=True)
 class WorkerConfig:
     """The `config` part of a config snapshot: a worker's settings, without backends and their health."""
@@ -558,3 +595,4 @@ class WorkerConfig:
     cache_memory: int = 0  # Cache size in bytes, for all workers together.
     # Groups of upstreams for which the config lists the same backend. Empty if there are no plugins.
     shared_backends: tuple[tuple[str, ...], ...] = ()
+    runtime_hosts: RuntimeHostConfig = field(default_factory=RuntimeHostConfig)

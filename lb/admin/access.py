@@ -251,6 +251,7 @@ def _caller_from_token(token: Token, request: web.Request) -> Caller:
         tuple(token.upstreams),
         tuple(token.networks),
         token.weight_max,
+        tuple(token.sites),
     )
 
 

@@ -30,6 +30,7 @@ from lb.http.routing import (
     normalise_host,
     pick_split_upstream,
 )
+from lb.http.runtime_hosts import HostRules, RuntimeHosts
 from lb.http.sni_routing import SniRouter, build_sni_routers
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.start_lines import encode_non_ascii
@@ -90,6 +91,7 @@ class DecodedSnapshot:
     revision: int
     ejections: Ejected = field(default_factory=dict)
     blocked: Networks = field(default_factory=lambda: Networks(()))
+    hosts: RuntimeHosts = field(default_factory=RuntimeHosts)
 
 
 def decode_snapshot(snapshot: ConfigSnapshot) -> DecodedSnapshot:
@@ -100,7 +102,11 @@ def decode_snapshot(snapshot: ConfigSnapshot) -> DecodedSnapshot:
     upstreams, ejections = change.upstreams or {}, change.ejections or {}
     now, blocks = wall_time(), change.blocks or {}
     blocked = Networks(client for client, until in blocks.items() if until > now)
-    return DecodedSnapshot(change.config, upstreams, change.health, snapshot.revision, ejections, blocked)
+    hosts = RuntimeHosts()
+    hosts.rules, hosts.shards = HostRules(change.config.runtime_hosts), change.hosts or {}
+    return DecodedSnapshot(
+        change.config, upstreams, change.health, snapshot.revision, ejections, blocked, hosts
+    )
 
 
 def parse_explain_request(body: Mapping[str, Any]) -> ExplainRequest:
@@ -141,7 +147,7 @@ def explain_request(
         "plugins": [],
     }
     upstreams = [each.name for each in config.upstreams]
-    sni_router = build_sni_routers(config.routes, [listener], upstreams).get(listener.name)
+    sni_router = build_sni_routers(config.routes, [listener], upstreams, decoded.hosts).get(listener.name)
     if sni_router is not None and (listener.protocol == TCP or sni_router.is_passed_through(host)):
         return result | _explain_connection(request, host.removesuffix("."), listener, sni_router, decoded)
     return _explain_http_request(request, result, listener, decoded, stopping=stopping)
@@ -212,7 +218,8 @@ def _explain_http_request(
         return result | {"action": "refuse", "status": error.status, "reason": error.message}
     if is_ready_probe:
         return result | _explain_readiness(stopping=stopping, isolated=config.isolated)
-    if host in config.acme_hosts and ACME_CHALLENGE_PATH.fullmatch(path.encode()):
+    is_ordered = host in config.acme_hosts or decoded.hosts.needs_certificate(host)
+    if is_ordered and ACME_CHALLENGE_PATH.fullmatch(path.encode()):
         because = "the request is an ACME HTTP-01 challenge, which Accord handles itself"
         return result | {"action": "respond", "status": 200, "reason": because}
 
@@ -227,7 +234,7 @@ def _explain_routing(
     """Explain a request that reaches the router. `result` has its host and its normalised path."""
     config, host, path = decoded.config, result["host"], result["path"]
     values = request.values().get
-    router = Router(config.routes, config.listeners, [each.name for each in config.upstreams])
+    router = Router(config.routes, config.listeners, [each.name for each in config.upstreams], decoded.hosts)
     try:
         path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
         route_args = (listener.name, host, path, request.method, values)

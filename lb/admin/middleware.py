@@ -69,7 +69,7 @@ PROXY_HEADERS = frozenset(
 
 # Options that change what a write does, and the `Operation.params` that declare support for each.
 WRITE_OPTIONS = {
-    "?force": {"force", "force_member"},
+    "?force": {"force", "force_member", "force_host", "force_order"},
     "?wait": {"wait", "wait_lock"},
     **{f"?{name}": {name} for name in ("for", "local", "now", "dry_run", "undo")},
     "If-Match": {"if_match"},

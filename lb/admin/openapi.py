@@ -21,7 +21,7 @@ TYPES = ChainMap(*map(vars, (cluster, dashboard, instance, registry, request_bod
 # Each tag, with the first path segments (after `/v1`) of its operations. The rest are `instance`.
 TAGS = {
     "upstreams": ("upstreams", "agents"),
-    "traffic": ("sites", "splits", "clients", "cache", "explain", "requests"),
+    "traffic": ("sites", "hosts", "splits", "clients", "cache", "explain", "requests"),
     "config": ("config", "rollouts", "plugins"),
     "cluster": ("cluster", "store"),
     "locks": ("locks",),
@@ -94,20 +94,25 @@ def _parameter_object(key: str, location: str) -> JsonDict:
         name, description = HEADERS[key]
         return {"name": name, "in": "header", "description": description, "schema": SCALARS[str]}
     hint, description = PARAMETERS[location][key]
-    described = {"name": re.sub("_(member|lock)$", "", key), "in": location, "description": description}
+    described = {
+        "name": re.sub("_(member|lock|host|order)$", "", key),
+        "in": location,
+        "description": description,
+    }
     return described | {"required": location == "path", "schema": schema_for(hint, {})}
 
 
 Name = Annotated[str, SchemaKeywords(pattern=f"^{NAME.pattern}$")]
 NonEmpty = Annotated[str, SchemaKeywords(minLength=1)]
 Limit = Annotated[Count, SchemaKeywords(maximum=100_000)]
-# The type and description of each parameter, by location and name. The suffixes `_member` and `_lock`
-# mark a second meaning of a name.
+# The type and description of each parameter, by location and name. A suffix such as `_member` or `_lock`
+# marks another meaning of a name.
 PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
     "path": {
         "upstream": (Name, "The upstream's name."),
         "backend": (NonEmpty, "The backend's name or address, percent-encoded where needed."),
-        "name": (Name, "The name of the member, lock or route."),
+        "name": (Name, "The name of the member, lock, route or site."),
+        "host": (NonEmpty, "The host name."),
         "agent": (Name, "The agent's name, which its backends have in the label `agent`."),
         "client": (NonEmpty, "A client's IP address, or a network in CIDR notation."),
         "id": (NonEmpty, "The rollout ID (the revision at which it was proposed), or the request ID."),
@@ -115,6 +120,8 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
     "query": {
         "force": (bool, "Apply the change even if it leaves too few active backends."),
         "force_member": (bool, "Remove the member even if the remaining voters would have no quorum."),
+        "force_host": (bool, "Move a name that belongs to another site."),
+        "force_order": (bool, "Order the certificate without checking DNS first."),
         "for": (Duration, "Revert the change automatically after this duration, such as `30m`."),
         "local": (bool, "Purge on this instance only. This works without a quorum."),
         "now": (bool, "Abort the backend's in-flight requests instead of letting them finish."),
@@ -131,6 +138,14 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "upstream": (NonEmpty, "Return only this upstream."),
         "find": (str, "Return only backends whose name or address contains this string."),
         "limit": (Limit, "Maximum number of backends or changes. Backends with problems come first."),
+        "site": (Name, "Return only the names of this site."),
+        "state": (registry.HostState, "Return only the names in this state."),
+        "find_host": (str, "Return only the names that contain this string."),
+        "after": (str, "Return the names after this one. Use `next` from the previous page."),
+        "limit_host": (
+            Annotated[int, SchemaKeywords(minimum=1, maximum=10_000)],
+            "Maximum number of names. The default is 1,000.",
+        ),
         "from": (Count, "The first revision to send. By default, only future events are sent."),
         "since": (Annotated[float, SchemaKeywords(minimum=0)], "Return only changes since this Unix time."),
         "dry_run": (bool, "Report what would change, without applying it."),

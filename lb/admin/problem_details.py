@@ -42,6 +42,7 @@ PROBLEM_KINDS = {
     "rollout-aborted": ProblemKind(409, "The rollout was aborted"),
     "rollout-active": ProblemKind(409, "A rollout is active and overrides the config file"),
     "no-previous-config": ProblemKind(409, "No previous config is available"),
+    "host-refused": ProblemKind(422, "The config does not allow this host name for the site"),
     "host-taken": ProblemKind(409, "The host name belongs to another site or token"),
     "lock-held": ProblemKind(409, "The lock is held by another owner"),
     "lock-lost": ProblemKind(409, "The lock was lost"),

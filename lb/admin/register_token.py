@@ -2,9 +2,9 @@
 Restrictions on what a `register` token can do and see.
 
 This is the least privileged role, because the token is stored on backend machines, which may be
-compromised. It can only add leased backends, with a limited weight, within its allowed networks. It
-never sees health check results, which would let it scan ports from this instance's position in the
-network.
+compromised. It can only add leased backends, with a limited weight, within its allowed networks, and
+host names to its own sites (see `lb.admin.hosts`). It never sees health check results, which would let it
+scan ports from this instance's position in the network.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def check_register_token_scope(request: web.Request, caller: Caller, registry: R
     if upstream not in caller.upstreams:
         raise insufficient_role_error(
             f'the token "{caller.token}" is not allowed to use the upstream "{upstream}"',
-            f"allowed upstreams: {', '.join(caller.upstreams)}",
+            f"allowed upstreams: {', '.join(caller.upstreams) or 'none'}",
         )
     if query_flag(request, "force"):
         raise insufficient_role_error(

@@ -28,6 +28,7 @@ from lb.admin.connections import AdminListener, TlsProvider, no_tls
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
 from lb.admin.events import EventHandlers
+from lb.admin.hosts import HostHandlers
 from lb.admin.instance_actions import ActionHandlers
 from lb.admin.locks import LockHandlers
 from lb.admin.maintenance import MaintenanceHandlers
@@ -137,6 +138,7 @@ class AdminServer(Server):
                 CacheHandlers(instance, writes),
                 AgentHandlers(instance),
                 MaintenanceHandlers(instance, writes),
+                HostHandlers(instance, writes),
             ),
             *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
             *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),

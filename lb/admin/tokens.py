@@ -48,6 +48,7 @@ class Caller:
     upstreams: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     weight_max: int = 0
+    sites: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:

@@ -118,6 +118,7 @@ class RootGroup(LazyGroup):
         ),
         "cluster": ("cluster:cluster", "Inspect the cluster, manage its members, and back up or recover it."),
         "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
+        "host": ("hosts:host", "Add, list or remove the host names of sites at runtime."),
         "maintenance": ("maintenance:maintenance", "Turn a site's maintenance mode on or off."),
         "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
         "cache": ("cache:cache", "Purge cached responses on all instances."),

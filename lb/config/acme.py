@@ -8,12 +8,12 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
-from pydantic import model_validator
+from pydantic import ValidationInfo, model_validator
 
 from lb.config.addresses import is_host_name, is_host_name_or_ip, is_http_url
 from lb.config.http_types import HostPattern
 from lb.config.plugin_sections import SectionWithInternalFields
-from lb.config.secrets import UnhashedSecret
+from lb.config.secrets import ALLOW_REDACTED, UnhashedSecret
 from lb.config.section import (
     Bool,
     File,
@@ -181,9 +181,13 @@ class Certificate(SectionWithInternalFields):
     # A site's certificate is never presented to a client that asks for an unknown name.
     named_only: bool = internal_field(False, "*named_only")
     site_hosts: list[str] = internal_field([], "*site_hosts")  # The names of the sites that list these files.
+    # The entry has no files, and stands for the certificates that are ordered for runtime host names.
+    runtime: bool = internal_field(False, "*runtime")
 
     @model_validator(mode="after")
-    def _require_acme_or_files(self) -> Certificate:
+    def _require_acme_or_files(self, info: ValidationInfo) -> Certificate:
+        if not self.model_fields_set and info.context == ALLOW_REDACTED:
+            return self  # The admin API shows a `runtime` entry as an empty table.
         if self.acme and (self.cert or self.key):
             raise value_error(
                 "a certificate must use either acme or cert and key, not both", "remove one of them"
@@ -192,7 +196,7 @@ class Certificate(SectionWithInternalFields):
             raise value_error(
                 "a self-signed certificate must not also have acme, cert or key", "use a separate entry"
             )
-        if not self.managed_names and not (self.cert and self.key):
+        if not (self.managed_names or self.runtime or (self.cert and self.key)):
             key = "key" if self.cert else "cert"
             acme_hint = "" if self.cert or self.key else ', or acme = ["example.com"]'
             example = type(self).model_fields[key].examples or [""]
@@ -213,9 +217,14 @@ class Certificate(SectionWithInternalFields):
         """The names whose certificates Accord obtains or creates itself."""
         return self.acme or self.self_signed
 
+    @property
+    def uses_acme(self) -> bool:
+        """Whether the entry needs an account with the ACME CA."""
+        return bool(self.acme) or self.runtime
+
     def file_pairs(self) -> Iterator[tuple[str, str]]:
         """Yield (certificate path, key path) pairs. The files of managed names may not exist yet."""
-        if not self.managed_names:
+        if self.cert:
             yield self.cert, self.key
         for name in self.managed_names:
             stem = os.path.join(self.directory, name.replace("*", "_"))

@@ -37,12 +37,18 @@ class Token(Section):
     role: Annotated[str, Choice(ROLES)] = setting(
         ...,
         'Permissions of the token: "read" gives read-only access, "register" can register backends'
-        ' with a TTL in the listed upstreams, "write" can change backends and locks, and "admin"'
-        " can do everything.",
+        ' with a TTL in the listed upstreams and add host names to the listed sites, "write" can change'
+        ' backends, host names and locks, and "admin" can do everything.',
         "admin",
     )
     upstreams: OneOrMany[NameStr] = setting(
         [], 'Upstreams in which a "register" token can register backends.', ["app"]
+    )
+    sites: OneOrMany[NameStr] = setting(
+        [],
+        'Sites to which a "register" token can add host names. It can see and change only the names that it'
+        " has added.",
+        ["customers"],
     )
     networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
@@ -57,22 +63,21 @@ class Token(Section):
 
     @model_validator(mode="after")
     def _check_role_restrictions(self) -> Token:
-        if self.role == "register" and not self.upstreams:
+        if self.role == "register" and not (self.upstreams or self.sites):
             raise value_error(
-                "a register token requires at least one upstream", 'add upstreams = ["app"]', at=("role",)
+                "a register token requires at least one upstream or site",
+                'add upstreams = ["app"] or sites = ["customers"]',
+                at=("role",),
             )
-        if self.role != "register" and self.upstreams:
-            raise value_error(
-                f"a token with role {self.role} cannot be restricted to upstreams",
-                'remove this key, or set role = "register"',
-                at=("upstreams",),
-            )
-        if self.role != "register" and self.networks:
-            raise value_error(
-                f"a token with role {self.role} cannot be restricted to networks",
-                'remove this key, or set role = "register"',
-                at=("networks",),
-            )
+        for key in ("upstreams", "sites", "networks") if self.role != "register" else ():
+            if getattr(self, key):
+                raise value_error(
+                    f"a token with role {self.role} cannot be restricted to {key}",
+                    'remove this key, or set role = "register"',
+                    at=(key,),
+                )
+        if self.networks and not self.upstreams:
+            raise value_error("networks has no effect without upstreams", "remove it", at=("networks",))
         return self
 
 

@@ -248,7 +248,7 @@ def _find_listener_errors(
         for index, pair in enumerate(listener.tls):
             key_path: Path = ("listener", name, "tls", *([index] if is_list else []))
             try:
-                if not pair.managed_names:  # Such a certificate may not exist yet.
+                if pair.cert:  # A certificate that Accord manages may not exist yet.
                     read(pair.cert, pair.key)
             except BadCertificateError as error:
                 yield (*key_path, "key" if error.key else "cert"), error
@@ -313,7 +313,7 @@ def _uncovered_site_warnings(config: Config, read: PairReader) -> Iterator[str]:
     for name, listener in config.listener.items() if owners else ():
         covered = {host for pair in listener.tls for host in pair.managed_names}
         try:
-            files = (pair for pair in listener.tls if not pair.managed_names)
+            files = (pair for pair in listener.tls if pair.cert)
             covered.update(host for pair in files for host in read(pair.cert, pair.key).names)
         except BadCertificateError:
             continue  # Already reported by `_find_errors`.

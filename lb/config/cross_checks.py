@@ -104,7 +104,7 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
     return (
         *_routing_warnings(config),
         *islice(tcp_warnings(config), LISTED_MAX),
-        *_undefined_token_upstream_warnings(config),
+        *_undefined_token_scope_warnings(config),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
         *islice(unused_section_warnings(config), LISTED_MAX),
@@ -225,7 +225,7 @@ def _check_acme_cluster_secret(config: Config) -> Iterator[ConfigErrorAtKey]:
     cluster, acme = config.cluster, config.acme
     if cluster and cluster.security != "secret" and not (acme.secret or acme.secret_file):
         for name, listener in config.listener.items():
-            if any(pair.acme for pair in listener.tls):
+            if any(pair.uses_acme for pair in listener.tls):
                 yield ConfigErrorAtKey(
                     ("listener", name, "tls"),
                     "cluster members need a shared secret to answer each other's ACME challenges",
@@ -436,7 +436,8 @@ def _acme_challenge_warnings(config: Config) -> Iterator[str]:
     plain = [each for each in listeners.values() if not each.tls and each.protocol != TCP]
     ports = {parse_listen_address(text).port for listener in plain for text in listener.address}
     for name, listener in listeners.items():
-        if 80 not in ports and not all(dns_hosts.issuperset(pair.acme) for pair in listener.tls):
+        uses_http = any(pair.runtime or not dns_hosts.issuperset(pair.acme) for pair in listener.tls)
+        if 80 not in ports and uses_http:
             yield (
                 f"listener.{name} uses ACME, but no plain HTTP listener is on port 80, where the"
                 ' CA sends its challenges: add a listener with address = ":80", unless port 80 is'
@@ -466,7 +467,7 @@ def _connection_limit_warnings(name: str, limits: ListenerLimits, workers: int) 
         )
 
 
-def _undefined_token_upstream_warnings(config: Config) -> Iterator[str]:
+def _undefined_token_scope_warnings(config: Config) -> Iterator[str]:
     for token in config.admin.tokens:
         for name in token.upstreams:
             if name not in config.upstream:
@@ -474,6 +475,9 @@ def _undefined_token_upstream_warnings(config: Config) -> Iterator[str]:
                     f"admin.tokens: {token.name} may register backends in upstream {name}, which"
                     " is not defined"
                 )
+        for name in token.sites:
+            if name not in config.route or config.route[name].runtime_hosts is None:
+                yield f"admin.tokens: {token.name} may use site {name}, which has no runtime_hosts"
 
 
 def _cluster_warnings(config: Config) -> Iterator[str]:

@@ -85,7 +85,7 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
         for name in (name for name, route in config.route.items() if route.cache):
             yield f"route.{name}.cache is not used, because cache.memory is 0"
     certificates = (each for listener in config.listener.values() for each in listener.tls)
-    if non_default_keys(config.acme) and not any(each.acme for each in certificates):
+    if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
     if config.cluster is not None and config.cluster.store is not None:
         for key in non_default_keys(config.cluster, "voter", "voters", "election"):

@@ -130,7 +130,7 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
             continue
         required = _auth_kinds(route.plugins) - _auth_kinds([*config.plugins.use, *listener.plugins])
         for host in route.host or [""]:
-            probe_host = host.lower().replace("*", "any")
+            probe_host = host.replace("*", "any")
             match = router.route(
                 name, probe_host, path + _PROBE_SUFFIX, method, lambda each: values.get(each, [])
             )

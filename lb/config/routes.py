@@ -8,6 +8,8 @@ from typing import Annotated, Any
 from pydantic import (
     Discriminator,
     Tag,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
     field_validator,
     model_validator,
 )
@@ -26,7 +28,8 @@ from lb.config.http_types import (
     UrlPath,
 )
 from lb.config.match_values import CookieName, MatchedHeaderName, ParameterName, ValueMatchPattern
-from lb.config.plugin_sections import PluginEntry, SectionWithInternalFields
+from lb.config.plugin_sections import GeneratedKey, PluginEntry, SectionWithInternalFields
+from lb.config.runtime_hosts import RuntimeHosts
 from lb.config.section import (
     Bool,
     Bytes,
@@ -48,7 +51,7 @@ from lb.config.value_types import (
     quote_value,
     value_error,
 )
-from lb.model import MAINTENANCE, NO_RESPONSE
+from lb.model import MAINTENANCE, NO_RESPONSE, RUNTIME_PREFIX
 
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
@@ -335,6 +338,22 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     skipped: list[str] = internal_field(list, "*skipped")  # The nested route's `skip`.
     needs_certificate: bool = internal_field(False, "*needs_certificate")  # The site uses TLS.
     refusal: str = internal_field("", "*refusal")  # See `lb.model.Route`.
+    # Only the route with a site's own name has these. The second lists the site's `tls` by file or name.
+    runtime_hosts: RuntimeHosts | None = internal_field(None, "*runtime_hosts")
+    site_certificates: list[str] = internal_field(list, "*site_certificates")
+
+    @field_validator("host", mode="wrap")
+    @classmethod
+    def _keep_runtime_patterns(
+        cls, value: object, handler: ValidatorFunctionWrapHandler, info: ValidationInfo
+    ) -> object:
+        """Accept the placeholders for runtime names from a site or another process, but not from a file."""
+        trusted = GeneratedKey if "folder" in (info.context or {}) else str
+        items = value if isinstance(value, list) else []
+        patterns = [each for each in items if isinstance(each, trusted) and each.startswith(RUNTIME_PREFIX)]
+        if not patterns:
+            return handler(value)
+        return handler([each for each in items if each not in patterns]) + list(map(str, patterns))
 
     @model_validator(mode="after")
     def _check_destination(self) -> Route:
@@ -366,15 +385,17 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         return MAINTENANCE in self.skipped
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
-        """Add `skip` to a dump for diffing, because it may change nothing else about the route."""
+        """Add the site's keys that may change nothing else about the route to a dump for diffing."""
         if marked and self.skipped:
             dump["skip"] = self.skipped
+        if marked and self.runtime_hosts is not None:
+            dump["runtime_hosts"] = self.runtime_hosts.model_dump()
 
     def conditions(self) -> dict[str, Any]:
         """Return the match conditions other than the path, as arguments for `lb.model.Route`."""
         return {
             "listeners": tuple(self.listener),
-            "hosts": tuple(host.lower() for host in self.host),
+            "hosts": tuple(self.host),
             "methods": tuple(self.method),
             "headers": tuple((header.lower(), value) for header, value in self.header.items()),
             "cookies": tuple(self.cookie.items()),

@@ -25,6 +25,7 @@ from lb.ipc.config_snapshot import (
     digest,
 )
 from lb.ipc.message import Message
+from lb.ipc.runtime_hosts import HOSTS
 from lb.ipc.worker_messages import CommitSnapshot, PutPart, RemovePart
 from lb.registry import TABLES, Registry
 from lb.support.aligned_timers import sleep_aligned
@@ -54,6 +55,7 @@ class _WorkerState:
     send: SendFrame
     sent: dict[str, bytes]  # The parts that the worker holds once it has read everything sent.
     sent_certificates: Mapping[str, bytes]  # Likewise for `ConfigSnapshot.certificates`.
+    sent_hosts: Mapping[str, bytes]  # Likewise for `ConfigSnapshot.hosts`.
     sent_number: int = 0
     acked_number: int = 0
     acked_revision: int = 0
@@ -246,14 +248,15 @@ class SnapshotPublisher:
             self._save(snapshot)
             for worker in self._workers.values():
                 self._send_delta(worker, snapshot)
-        parts = {**snapshot.worker_parts(), **snapshot.certificates}
+        parts = {**snapshot.worker_parts(), **snapshot.certificates, **snapshot.hosts}
         # Record an outdated part as empty. No real part is empty, so it is resent or dropped.
         sent = {
             name: parts[name] if name in parts and digest(parts[name]) == held_digest else b""
             for name, held_digest in (held or {}).items()
         }
         certificates = {name: sent.pop(name) for name in list(sent) if name.startswith(TLS)}
-        worker = _WorkerState(send, sent, certificates)
+        hosts = {name: sent.pop(name) for name in list(sent) if name.startswith(HOSTS)}
+        worker = _WorkerState(send, sent, certificates, hosts)
         self._workers[slot] = worker
         self._send_delta(worker, snapshot)
 
@@ -288,7 +291,9 @@ class SnapshotPublisher:
         omitted = (CONTROL, TICKETS)
         parts = {name: body for name, body in snapshot.parts.items() if not name.startswith(omitted)}
         history = self._history
-        history.append((wall_time(), ConfigSnapshot(snapshot.number, snapshot.revision, parts)))
+        history.append(
+            (wall_time(), ConfigSnapshot(snapshot.number, snapshot.revision, parts, hosts=snapshot.hosts))
+        )
         while len(history) > 1:
             sizes = {id(each.parts[CONFIG]): len(each.parts[CONFIG]) for _, each in history}
             if sum(sizes.values()) <= HISTORY_CONFIG_BYTES_MAX:
@@ -308,8 +313,14 @@ class SnapshotPublisher:
         _send_changed_parts(worker.send, worker.sent, parts)
         if worker.sent_certificates is not snapshot.certificates:
             _send_changed_parts(worker.send, worker.sent_certificates, snapshot.certificates)
+        if worker.sent_hosts is not snapshot.hosts:
+            _send_changed_parts(worker.send, worker.sent_hosts, snapshot.hosts)
         worker.send(CommitSnapshot(snapshot.number), b"")
-        worker.sent, worker.sent_certificates = parts, snapshot.certificates
+        worker.sent, worker.sent_certificates, worker.sent_hosts = (
+            parts,
+            snapshot.certificates,
+            snapshot.hosts,
+        )
         worker.sent_number = snapshot.number
         worker.unacked.append((snapshot.number, snapshot.revision))
 
@@ -348,6 +359,7 @@ def _same_for_workers(snapshot: ConfigSnapshot, last: ConfigSnapshot) -> bool:
         snapshot.revision == last.revision
         and snapshot.worker_parts() == last.worker_parts()
         and (snapshot.certificates is last.certificates or snapshot.certificates == last.certificates)
+        and snapshot.hosts is last.hosts
     )
 
 

@@ -14,6 +14,7 @@ from lb.http.cache_ignore import CookieAndQueryFilter
 from lb.http.cache_policy import invalidation_key, lenient_path
 from lb.http.host_readings import HOST_LENGTH_MAX
 from lb.http.routing import normalise_host, path_matches
+from lb.http.runtime_hosts import is_runtime_pattern
 from lb.model import Route
 
 _ANY_HOST: Final = ""
@@ -42,7 +43,7 @@ class CachedUrls:
                 None if is_regex else route.path, CookieAndQueryFilter(ignored) if ignored else None
             )
             for host in route.hosts or (_ANY_HOST,):
-                self._by_host.setdefault(host, []).append(paths)
+                self._by_host.setdefault(_ANY_HOST if is_runtime_pattern(host) else host, []).append(paths)
 
     @property
     def is_empty(self) -> bool:

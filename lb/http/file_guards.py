@@ -23,7 +23,7 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from lb.http.paths import normalise_path
-from lb.http.routing import NON_AUTH_PLUGINS, Router, host_matches, path_matches
+from lb.http.routing import NON_AUTH_PLUGINS, Router, host_matches, path_matches, routed_host
 from lb.http.static_mounts import ANY_NAME, Mount
 from lb.http.static_paths import CODINGS, HTML_SUFFIX, INDEX, mount_prefix
 from lb.http.target import split_absolute_target
@@ -147,6 +147,7 @@ class FileAccessChecker:
             real: The same without symlinks; absolute if that is outside the directory.
             suffix: What was appended to the requested name to find the file, such as ".html".
         """
+        request.host = routed_host(self._route.hosts, request.host)
         urls = self._file_urls(request.host, name, real)
         for strip, add in reversed(self._rewrites):
             for url, base_url in list(urls.items()):

@@ -3,7 +3,7 @@ Selects the route for a request from its listener, host, path, method, headers, 
 
 The most specific matching route wins. Routes are ranked by these criteria, in order:
 
-1. Host: exact, longest wildcard, none.
+1. Host: exact, longest wildcard, a site's runtime name, none.
 2. Path: exact, longest prefix, longest regular expression, "/", none.
 3. The number of other conditions (listener, methods, each header, cookie and query parameter).
 4. Their patterns: exact values, longest wildcard patterns, regular expressions, "*".
@@ -41,6 +41,7 @@ from lb.http.paths import (
     strip_path_params,
 )
 from lb.http.pattern_set import PATTERNS_MAX, PATTERNS_MIN, PatternSet
+from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.value_patterns import (
     HeaderCookieQueryLookup,
     PatternKind,
@@ -166,17 +167,24 @@ _UNPROTECTED: Final = Match(MatchKind.FORWARD)
 
 
 class Router:
-    """Finds the route for a request. A router is built once per config and has no other input."""
+    """Finds the route for a request. A router is built once per config, and only `runtime` changes."""
 
-    __slots__ = ("_has_protected_routes", "_routes", "_sole_upstream", "_tables")
+    __slots__ = ("_has_protected_routes", "_routes", "_runtime", "_sole_upstream", "_tables")
 
     def __init__(
-        self, routes: Sequence[Route], listeners: Sequence[Listener], upstreams: Collection[str]
+        self,
+        routes: Sequence[Route],
+        listeners: Sequence[Listener],
+        upstreams: Collection[str],
+        runtime: RuntimeHosts | None = None,
     ) -> None:
+        self._runtime = runtime or RuntimeHosts()
         self._routes: list[Route] = []
         self._has_protected_routes = False
         self._tables = {
-            each.name: _HostTable(_default_match(each.upstream)) for each in listeners if each.protocol != TCP
+            each.name: _HostTable(_default_match(each.upstream), self._runtime)
+            for each in listeners
+            if each.protocol != TCP
         }
         # Without any routes, a listener needs no `upstream` setting if there is only one upstream.
         self._sole_upstream = _default_match(implicit_upstream((), upstreams))
@@ -321,7 +329,7 @@ class Router:
         self, listener: str, host: str, path: str, method: str, values: ValueLookup
     ) -> list[MatchExplanation]:
         """Explain why each route does or does not match a request, in order of precedence."""
-        name = host.removesuffix(".")
+        name = self._runtime.pattern_for(host.removesuffix("."))
         return [
             _explain_route(route, listener, name, path, method, values)
             for route in sorted(self._routes, key=route_precedence)
@@ -557,12 +565,16 @@ class _HostTable:
     __slots__ = (
         "_any",
         "_exact",
+        "_has_runtime_hosts",
+        "_runtime",
         "_suffixes",
         "default",
         "has_methods",
     )  # fmt: skip
 
-    def __init__(self, default: Match) -> None:
+    def __init__(self, default: Match, runtime: RuntimeHosts) -> None:
+        self._runtime = runtime
+        self._has_runtime_hosts = False
         self._exact: dict[str, _PathTable] = {}
         self._suffixes: dict[str, _PathTable] = {}
         self._any: _PathTable | None = None
@@ -575,6 +587,7 @@ class _HostTable:
             if key not in tables:
                 tables[key] = _PathTable()
             tables[key].add(rule)
+            self._has_runtime_hosts |= is_runtime_pattern(host)
         if not route.hosts:
             if self._any is None:
                 self._any = _PathTable()
@@ -596,6 +609,8 @@ class _HostTable:
             if host[-1:] == ".":
                 host = host[:-1]
             paths = self._exact.get(host)
+            if paths is None and self._has_runtime_hosts:  # No wildcard covers a name that is served.
+                paths = self._exact.get(self._runtime.pattern_for(host))
             if paths is not None:
                 match = paths.find(path, method, values)
                 if match is not None:
@@ -610,7 +625,7 @@ class _HostTable:
     def allowed_methods(self, host: str, path: str, values: ValueLookup) -> tuple[str, ...]:
         """Return the methods of all routes whose other conditions match, for the Allow header."""
         name = host.removesuffix(".")
-        tables = [self._exact.get(name), *self._wildcard_tables(name), self._any]
+        tables = [self._exact.get(self._runtime.pattern_for(name)), *self._wildcard_tables(name), self._any]
         methods: set[str] = set()
         for paths in tables:
             if paths is not None:
@@ -746,6 +761,17 @@ def host_matches(pattern: str, host: str) -> bool:
     if pattern[:2] == "*.":
         return len(pattern) <= len(host) <= HOST_LENGTH_MAX and host.endswith(pattern[1:])
     return host == pattern
+
+
+def routed_host(hosts: Sequence[str], host: str) -> str:
+    """
+    Return the host by which a request reached a route with `hosts`: its own, or a runtime placeholder.
+
+    The result stays the same if the name is removed while the request is in flight.
+    """
+    if hosts and is_runtime_pattern(hosts[-1]) and not any(host_matches(each, host) for each in hosts):
+        return hosts[-1]
+    return host
 
 
 def path_matches(pattern: str | None, path: str) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 
 from lb.http.host_readings import HOST_LENGTH_MAX
 from lb.http.routing import implicit_upstream
+from lb.http.runtime_hosts import RuntimeHosts
 from lb.model import TCP, Listener, Route
 
 
@@ -26,9 +27,16 @@ class SniRouter:
             immediately, because it may be the one that speaks first.
     """
 
-    __slots__ = ("_by_host", "default_upstream", "needs_hello", "routes")
+    __slots__ = ("_by_host", "_runtime", "default_upstream", "needs_hello", "routes")
 
-    def __init__(self, listener: Listener, routes: Sequence[Route], default_upstream: str | None) -> None:
+    def __init__(
+        self,
+        listener: Listener,
+        routes: Sequence[Route],
+        default_upstream: str | None,
+        runtime: RuntimeHosts | None = None,
+    ) -> None:
+        self._runtime = runtime
         self.routes = sorted(routes, key=lambda route: (not route.passthrough, route.name))
         self.default_upstream = default_upstream
         self.needs_hello = listener.tls is not None or any(route.hosts for route in routes)
@@ -40,6 +48,8 @@ class SniRouter:
 
     def find(self, name: str) -> Route | None:
         """Return the route for a lower-case name without a trailing dot. "" means no name."""
+        if self._runtime is not None:
+            name = self._runtime.pattern_for(name)
         route = self._by_host.get(name) if name[:1] != "." else None
         dot = name.find(".", 1)
         while route is None and dot > 0:
@@ -54,7 +64,10 @@ class SniRouter:
 
 
 def build_sni_routers(
-    routes: Sequence[Route], listeners: Collection[Listener], upstreams: Collection[str]
+    routes: Sequence[Route],
+    listeners: Collection[Listener],
+    upstreams: Collection[str],
+    runtime: RuntimeHosts | None = None,
 ) -> dict[str, SniRouter]:
     """Return a router, by listener name, for each listener that relays connections."""
     routers = {}
@@ -69,6 +82,6 @@ def build_sni_routers(
         elif name in passthrough:
             own = [route for route in routes if name in (route.listeners or (name,))]
             routers[name] = SniRouter(
-                listener, [each for each in own if each.passthrough or each.hosts], None
+                listener, [each for each in own if each.passthrough or each.hosts], None, runtime
             )
     return routers

@@ -9,6 +9,7 @@ parts, so that only changes are sent and each part is quick to decode:
 - `health`: the results of active health checks.
 - `ejections`, `blocks` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
+- `hosts/<shard>`: runtime host names.
 - `tickets`: the secrets for TLS session tickets.
 - `control/...`: state for the next controller, which is never sent to workers.
 
@@ -34,6 +35,7 @@ import orjson
 
 from lb.balance.outlier import Ejected, Ejection
 from lb.errors import InternalError
+from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.backend_endpoints import (
     BackendSettingsRow,
     Resolved,
@@ -44,6 +46,7 @@ from lb.ipc.backend_endpoints import (
     needs_resolving,
 )
 from lb.ipc.purge_history import PurgeHistory, decode_purges
+from lb.ipc.runtime_hosts import HOSTS, HostParts, decode_hosts
 from lb.ipc.worker_config import (
     NO_CERTIFICATES,
     LoadedCertificates,
@@ -110,16 +113,19 @@ class ConfigSnapshot:
     One snapshot, made at registry `revision`. Unchanged parts are shared between snapshots.
 
     There may be thousands of `tls/` parts, so the builder puts them in `certificates`, which remains the
-    same object until one changes. In an unpacked snapshot, they are in `parts`.
+    same object until one changes. The same applies to the `hosts/` parts and `hosts`. In an unpacked
+    snapshot, they are all in `parts`. `host_rules` is for the controller; workers get it from `config`.
     """
 
     number: int
     revision: int
     parts: dict[str, bytes]
     certificates: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    hosts: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    host_rules: HostRules = field(default=NO_HOST_RULES, repr=False, compare=False)
 
     def worker_parts(self) -> dict[str, bytes]:
-        """Return the `parts` that are sent to workers, in addition to `certificates`."""
+        """Return the `parts` that are sent to workers, in addition to `certificates` and `hosts`."""
         return {name: body for name, body in self.parts.items() if not name.startswith(CONTROL)}
 
 
@@ -220,6 +226,8 @@ class SnapshotBuilder:
         self._purges = purges or PurgeHistory()
         self._plugins: tuple[object, dict[str, bytes]] = (None, {})
         self._upstreams: dict[str, _EncodedUpstream] = {}
+        self._hosts = HostParts()
+        self._host_rules = NO_HOST_RULES
 
     def build(
         self, sources: SnapshotInputs, number: int, extra: Mapping[str, bytes] | None = None
@@ -245,7 +253,10 @@ class SnapshotBuilder:
         if extra:
             assert all(name.startswith(CONTROL) for name in extra)
             parts.update(extra)
-        return ConfigSnapshot(number, sources.registry.revision, parts, sources.certificates.parts)
+        hosts = self._hosts.encode(sources.registry.hosts)
+        return ConfigSnapshot(
+            number, sources.registry.revision, parts, sources.certificates.parts, hosts, self._host_rules
+        )
 
     def _plugin_parts(self, config: schema.Config) -> dict[str, bytes]:
         last, parts = self._plugins
@@ -277,6 +288,8 @@ class SnapshotBuilder:
             maintenance = tuple((site, row.allow) for site, row in registry.maintenance.items())
             body = _encode_config(replace(rest, maintenance=maintenance), routes, upstreams)
             self._config = (config, *inputs), body
+            if rest.runtime_hosts != self._host_rules.config:
+                self._host_rules = HostRules(rest.runtime_hosts)
         return body
 
     def _cached_part(self, name: str, source: T, encode: Callable[[T], bytes]) -> bytes:
@@ -413,30 +426,32 @@ def endpoint_weight(weight: int, count: float, scale: int) -> int:
 
 def pack(snapshot: ConfigSnapshot) -> bytes:
     """Serialise a snapshot as a preface, a table of its parts, and the parts."""
-    parts = {**snapshot.parts, **snapshot.certificates}
+    parts = {**snapshot.parts, **snapshot.certificates, **snapshot.hosts}
     lengths = [(name, len(body)) for name, body in parts.items()]
     table = orjson.dumps(_PartTable(number=snapshot.number, revision=snapshot.revision, parts=lengths))
     return b"".join((PREFACE.pack(MAGIC, FORMAT, len(table)), table, *parts.values()))
 
 
-def split_by_stability(snapshot: ConfigSnapshot) -> tuple[ConfigSnapshot, ConfigSnapshot]:
+def split_by_stability(snapshot: ConfigSnapshot) -> tuple[ConfigSnapshot, ...]:
     """
-    Return the changing and the stable half of a snapshot, which the supervisor stores in separate files.
+    Return the pieces of a snapshot that the supervisor stores in separate files.
 
-    The stable half can have tens of megabytes, and is not affected by backends and their health.
+    The first changes with backends and their health. The others can have many megabytes: the config
+    with its certificates, and the runtime host names.
     """
     changing = dict(snapshot.parts)
     stable = {name: changing.pop(name) for name in STABLE_PARTS if name in changing}
     return (
         ConfigSnapshot(snapshot.number, snapshot.revision, changing),
         ConfigSnapshot(0, 0, stable, snapshot.certificates),
+        ConfigSnapshot(0, 0, {}, hosts=snapshot.hosts),
     )
 
 
-def unpack_halves(files: Iterable[bytes]) -> ConfigSnapshot:
+def unpack_pieces(files: Iterable[bytes]) -> ConfigSnapshot:
     """Join the packed results of `split_by_stability`. Raise SnapshotFormatError if one cannot be read."""
-    changing, stable = map(unpack, files)
-    return replace(changing, parts=stable.parts | changing.parts)
+    pieces = list(map(unpack, files))
+    return replace(pieces[0], parts={name: body for each in pieces for name, body in each.parts.items()})
 
 
 def unpack(data: bytes) -> ConfigSnapshot:
@@ -535,6 +550,7 @@ class SnapshotDelta:
     blocks: dict[str, float] | None = None
     purges: list[list[Any]] | None = None
     tickets: TicketSecrets | None = None
+    hosts: dict[int, dict[str, str]] | None = field(default=None, repr=False)  # See `RuntimeHosts.shards`.
 
 
 class SnapshotAssembler:
@@ -550,6 +566,7 @@ class SnapshotAssembler:
         self.number = 0  # The last committed snapshot.
         self.digests: dict[str, str] = {}  # By part name; sent in the worker's hello.
         self._parts: dict[str, Any] = {}
+        self._hosts: dict[int, dict[str, str]] = {}  # Separate, so that no other change iterates over them.
         self._changed: set[str] = set()
         self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
         self._lists: dict[bytes, tuple[object, ...]] = {}  # The config's long lists, by their items' digests.
@@ -573,6 +590,8 @@ class SnapshotAssembler:
             self._parts[name] = body
         elif name.startswith(UPSTREAM):
             self._parts[name] = decode_upstream(body)
+        elif name.startswith(HOSTS):
+            self._hosts[int(name.removeprefix(HOSTS))] = decode_hosts(body)
         elif name in _DECODERS:
             self._parts[name] = _DECODERS[name](body)
         else:
@@ -625,9 +644,13 @@ class SnapshotAssembler:
 
     def remove_part(self, name: str) -> None:
         """Remove a part from the next snapshot."""
-        if self._parts.pop(name, None) is not None:
-            del self.digests[name]
-            self._changed.add(name)
+        if self.digests.pop(name, None) is None:
+            return
+        if name.startswith(HOSTS):
+            del self._hosts[int(name.removeprefix(HOSTS))]
+        else:
+            del self._parts[name]
+        self._changed.add(name)
 
     def commit(self, number: int) -> SnapshotDelta:
         """
@@ -658,12 +681,13 @@ class SnapshotAssembler:
             blocks=self._parts.get(BLOCKS, {}) if BLOCKS in changed else None,
             purges=self._parts.get(PURGES, []) if PURGES in changed else None,
             tickets=self._parts.get(TICKETS) if TICKETS in changed else None,
+            hosts=dict(self._hosts) if any(name.startswith(HOSTS) for name in changed) else None,
         )
 
     def load(self, snapshot: ConfigSnapshot) -> SnapshotDelta:
         """Load and commit a whole snapshot, as at worker startup. Only changed parts are decoded."""
-        parts = {**snapshot.parts, **snapshot.certificates}
-        for name in self._parts.keys() - parts.keys():
+        parts = {**snapshot.parts, **snapshot.certificates, **snapshot.hosts}
+        for name in self.digests.keys() - parts.keys():
             self.remove_part(name)
         for name, body in parts.items():
             if self.digests.get(name) != digest(body):

@@ -17,6 +17,7 @@ import orjson
 
 from lb import model
 from lb.http.static_paths import non_hidden_file_name
+from lb.ipc.runtime_hosts import build_runtime_host_config
 from lb.ipc.site_certificates import FilePair, reserve_site_hosts
 from lb.model import WorkerConfig
 
@@ -108,6 +109,7 @@ def build_config_without_tables(
         public_only=tuple(config.plugins.public_only),
         cache_memory=config.cache.memory if any(each.cache for each in config.route.values()) else 0,
         shared_backends=_upstreams_that_share_backends(config) if config.plugins.code else (),
+        runtime_hosts=build_runtime_host_config(config, certificates.pairs),
     )
 
 

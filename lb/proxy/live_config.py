@@ -16,6 +16,7 @@ from lb.balance.outlier import Ejection
 from lb.http.cached_urls import CachedUrls
 from lb.http.maintenance import SitesInMaintenance
 from lb.http.routing import MatchKind, Router
+from lb.http.runtime_hosts import RuntimeHosts
 from lb.http2.grpc import HEALTH_WATCH
 from lb.ipc.config_snapshot import SnapshotDelta
 from lb.model import TCP, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
@@ -85,7 +86,8 @@ class LiveConfig:
         table: Callable[[str], Table],
     ) -> None:
         self.router = Router((), (), ())
-        self.tcp_routes = TcpRoutes(worker.meters)
+        self.runtime_hosts = RuntimeHosts()
+        self.tcp_routes = TcpRoutes(worker.meters, self.runtime_hosts)
         self.trusted_proxies: dict[str, Networks] = {}
         self.tls: dict[str, ServerTls] = {}
         self.direct_routes: dict[str, ResolvedRoute] = {}
@@ -184,7 +186,7 @@ class LiveConfig:
             for each in self._listeners.values()
             if each.name not in current
         ]
-        tables = PreparedConfig(config, [*config.listeners, *removed])
+        tables = PreparedConfig(config, [*config.listeners, *removed], self.runtime_hosts)
         yield from tables.build(self._tables)
         self._next_tables = tables
 
@@ -301,7 +303,7 @@ class LiveConfig:
         self._install_tls(tables)
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
-        self.router = tables.router
+        self.router, self.runtime_hosts.rules = tables.router, tables.host_rules
         self.tcp_routes.install(config, self._listeners.values(), names)
         for name in self.upstreams.keys() - names:
             removed = self.upstreams.pop(name)
@@ -432,6 +434,11 @@ class LiveConfig:
         worker.log = log if log.enabled else None
         worker.failed = log.recent.failed
         worker.log_wants_head = log.wants_head
+
+    def set_runtime_hosts(self, shards: Mapping[int, Mapping[str, str]]) -> None:
+        """Replace the runtime host names. See `RuntimeHosts.shards`."""
+        self.runtime_hosts.shards = shards
+        self.route_cache.clear()
 
     def set_blocklist(self, until: Mapping[str, float]) -> None:
         """Replace the block list, and disconnect the clients that are on it."""

@@ -12,6 +12,7 @@ from itertools import chain
 
 from lb.http.file_guards import FileGuardFactory
 from lb.http.routing import NON_AUTH_PLUGINS, Router
+from lb.http.runtime_hosts import NO_HOST_RULES, HostRules, RuntimeHosts
 from lb.model import Listener, Respond, Route, Upstream, WorkerConfig
 from lb.proxy.sockets.certificate_index import CertificateIndex
 
@@ -28,8 +29,12 @@ class PreparedConfig:
         changed_upstreams: The upstreams that are new or have new settings.
     """
 
-    def __init__(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
+    def __init__(
+        self, config: WorkerConfig, listeners: Sequence[Listener], runtime: RuntimeHosts | None = None
+    ) -> None:
         self.config = config
+        self.host_rules = NO_HOST_RULES
+        self._runtime = runtime
         self.router = Router((), (), ())
         self.guards: FileGuardFactory | None = None
         self.certificates: dict[str, CertificateIndex] = {}
@@ -46,6 +51,7 @@ class PreparedConfig:
             self.router, self.guards = previous.router, previous.guards
         else:
             yield from self._build_routing()
+        self.host_rules = HostRules(self.config.runtime_hosts)
         for listener in self.config.listeners:
             if listener.tls is not None:
                 index = self.certificates[listener.name] = CertificateIndex()
@@ -60,7 +66,7 @@ class PreparedConfig:
 
     def _build_routing(self) -> Iterator[None]:
         config = self.config
-        router = self.router = Router((), self._listeners, self._upstreams)
+        router = self.router = Router((), self._listeners, self._upstreams, self._runtime)
         if any(route.files or route.internal_files for route in config.routes):
             self.guards = FileGuardFactory((), config.plugins, self._listeners)
         for route in chain(config.routes, self._refusals):

@@ -436,8 +436,9 @@ class ProxyServer(AdmissionServer):
         challenge = ACME_CHALLENGE_PATH.fullmatch(head.target)
         if challenge is None or head.method != b"GET":
             return False
-        config = self.config
-        if not config.acme_thumbprint or normalise_host(head.fields.host) not in config.acme_hosts:
+        config, host = self.config, normalise_host(head.fields.host)
+        is_ordered = host in config.acme_hosts or config.runtime_hosts.needs_certificate(host)
+        if not config.acme_thumbprint or not is_ordered:
             return False  # The challenge may be for a backend's own ACME client.
         key_authorization = f"{challenge[1].decode()}.{config.acme_thumbprint}"
         self.respond(client, head, started, Reply(200, "ok", body=key_authorization))

@@ -386,6 +386,8 @@ class Worker:
             change.ejections,
             change.sources,
         )
+        if change.hosts is not None:
+            self._server.config.set_runtime_hosts(change.hosts)
         if change.tickets is not None:
             self._server.worker.ticket_secrets = change.tickets
         if change.blocks is not None:

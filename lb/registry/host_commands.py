@@ -36,6 +36,11 @@ _PRINTABLE: Final = re.compile(r"[ -~]*")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f]")
 
 
+def canonical_host_name(text: str) -> str:
+    """Return a name as it is stored: in lowercase and without a final dot. It may still be invalid."""
+    return text.lower().removesuffix(".") if text.isascii() else text  # The Kelvin sign would become "k".
+
+
 def check_host_name(name: str) -> None:
     """Raise `RefusalError` unless `name` is a lowercase DNS name that can have its own certificate."""
     if len(name) > HOST_LENGTH_MAX:
@@ -45,7 +50,7 @@ def check_host_name(name: str) -> None:
     elif _LABELS.fullmatch(name):
         return
     elif not name.isascii():
-        problem, hint = "it has non-ASCII characters", "use its punycode form, which contains xn--"
+        problem, hint = "it has non-ASCII characters", _punycode_hint(name)
     elif "*" in name:
         problem, hint = "it is a wildcard", "add each name separately, or put the wildcard in the config file"
     elif ":" in name or "/" in name:
@@ -56,6 +61,16 @@ def check_host_name(name: str) -> None:
         problem = "each part between dots must have 1 to 63 lowercase letters, digits or inner hyphens"
         hint = ""
     raise InvalidCommandError(f'"{truncate_for_error(name)}" is not a valid host name: {problem}', hint)
+
+
+def _punycode_hint(name: str) -> str:
+    # Python's `idna` codec maps "ß" to "ss", and so would suggest another domain than browsers use.
+    labels = name.lower().split(".")
+    encoded = ".".join(
+        each if each.isascii() else "xn--" + each.encode("punycode").decode() for each in labels
+    )
+    is_valid = all(each.isalnum() for each in name if each not in ".-") and _LABELS.fullmatch(encoded)
+    return f"use its Punycode form, such as {encoded}" if is_valid else "use its Punycode (xn--) form"
 
 
 def storable_reason(text: str) -> str:
@@ -86,9 +101,14 @@ class SiteHostCommand(HostCommand):
     names: tuple[str, ...]
     own_only: bool = False
 
+    @property
+    def owner(self) -> str:
+        """The token's name, without the subject of a client certificate, which varies among its users."""
+        return self.by.token.partition(" (")[0]
+
     def existing_hosts(self, hosts: HostTable) -> dict[str, Host]:
         """Return the listed names that the site has. Refuse if it has none, or if one is foreign."""
-        _check_names(self.site, self.names)
+        check_site_and_names(self.site, self.names)
         found = {name: host for name in self.names if (host := hosts.get(name)) and host.site == self.site}
         if not found:
             raise RefusalError(
@@ -97,7 +117,7 @@ class SiteHostCommand(HostCommand):
                 f"run `lb host list {self.site}` to list its names",
             )
         for name, host in found.items():
-            if self.own_only and host.owner != self.by.token:
+            if self.own_only and host.owner != self.owner:
                 raise _owned_by_another_token(name)
         return found
 
@@ -114,15 +134,15 @@ class PutHosts(SiteHostCommand):
 
     def edits(self, hosts: HostTable) -> Mapping[str, Host]:
         """Add the new names. A name that the site already has keeps its owner."""
-        _check_names(self.site, self.names)
+        check_site_and_names(self.site, self.names)
         if _CONTROL_CHARACTER.search(self.by.token):
             raise InvalidCommandError("a token whose name has control characters cannot own a host name")
         edits = {}
         for name in self.names:
             host = hosts.get(name)
             if host is None:
-                edits[name] = Host(self.site, self.by.token, int(self.at))
-            elif self.own_only and host.owner != self.by.token:
+                edits[name] = Host(self.site, self.owner, int(self.at))
+            elif self.own_only and host.owner != self.owner:
                 raise _owned_by_another_token(name)
             elif host.site != self.site:
                 # The token may no longer be allowed to change the other site.
@@ -239,7 +259,7 @@ def apply_host_command(registry: Registry, command: HostCommand) -> tuple[Regist
 def check_saved_hosts(saved: HostTable) -> None:
     """Validate the names of a backup. Raise `RefusalError`, or another error for a malformed row."""
     for name, host in _saved_hosts(saved):
-        _check_names(host.site, [name])
+        check_site_and_names(host.site, [name])
 
 
 def restored_hosts(current: HostTable, saved: HostTable) -> HostTable:
@@ -275,7 +295,8 @@ def _saved_hosts(saved: HostTable) -> Iterable[tuple[str, Host]]:
     return ((name, Host.decode(row)) for shard in saved.shards for name, row in shard.items())
 
 
-def _check_names(site: str, names: Collection[str]) -> None:
+def check_site_and_names(site: str, names: Collection[str]) -> None:
+    """Raise `RefusalError` unless one command can carry this site and these names."""
     if not is_valid_name(site):
         raise InvalidCommandError(f'"{truncate_for_error(site)}" is not a valid site name')
     _check_count(names)

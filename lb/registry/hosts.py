@@ -13,13 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import Final
-from zlib import crc32
 
 from lb.support.fast_dataclass import dataclass
+from lb.support.host_shards import SHARDS, shard_of
 from lb.support.json_types import JsonDict
 
 HOSTS_MAX: Final = 100_000
-SHARDS: Final = 256
 # While a name's DNS points elsewhere, the pause between checks doubles from the first to the last value.
 DNS_CHECK_FIRST_S: Final = 10
 DNS_CHECK_LAST_S: Final = 600
@@ -37,6 +36,10 @@ class HostState(StrEnum):
     WAITING_FOR_DNS = "waiting-for-dns"
     RATE_LIMITED = "rate-limited"
     FAILED = "failed"
+
+
+INACTIVE: Final = "inactive"  # Reported for a name that the config keeps its site from serving.
+REPORTED_HOST_STATES: Final = (*(each.value for each in HostState), INACTIVE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,11 +138,6 @@ class Host:
         return Host(site, owner, int(added_at), issued, failure)
 
 
-def shard_of(name: str) -> int:
-    """Return the index of the shard that holds a name."""
-    return crc32(name.encode(errors="replace")) % SHARDS
-
-
 def site_of_row(row: str) -> str:
     """Return the site in a row of `HostTable.shards`, much faster than `Host.decode`."""
     return row.partition(_SEPARATOR)[0]
@@ -205,6 +203,13 @@ class HostTable(Mapping[str, Host]):
             if old is not new:
                 yield from (name for name, row in new.items() if old.get(name) != row)
                 yield from (name for name in old if name not in new)
+
+    def names_by_site(self, shard: int) -> dict[str, list[str]]:
+        """Return the names in the shard with this index, by site."""
+        found: dict[str, list[str]] = {}
+        for name, row in self.shards[shard].items():
+            found.setdefault(site_of_row(row), []).append(name)
+        return found
 
     def to_dict(self) -> JsonDict:
         """Return the stored form: the shards that have rows, by hexadecimal index. They are not copied."""

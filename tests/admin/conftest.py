@@ -39,7 +39,13 @@ TOKENS = {role: f"{role}-0123456789abcdef" for role in ROLES}
 
 def tokens() -> list[Token]:
     return [
-        Token(name=role, token=text, role=role, upstreams=["app"] if role == "register" else [])
+        Token(
+            name=role,
+            token=text,
+            role=role,
+            upstreams=["app"] if role == "register" else [],
+            sites=["x"] if role == "register" else [],
+        )
         for role, text in TOKENS.items()
     ]
 

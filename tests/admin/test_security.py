@@ -83,6 +83,12 @@ MAY = {
     "DELETE /v1/splits/{name}": "wa",
     "PUT /v1/sites/{name}/maintenance": "wa",
     "DELETE /v1/sites/{name}/maintenance": "wa",
+    "GET /v1/hosts": "-",
+    "GET /v1/hosts/{host}": "-",
+    "PATCH /v1/sites/{name}/hosts": "gwa",
+    "PUT /v1/sites/{name}/hosts/{host}": "gwa",
+    "DELETE /v1/sites/{name}/hosts/{host}": "gwa",
+    "POST /v1/sites/{name}/hosts/{host}/retry": "gwa",
     "GET /v1/clients": "rwa",
     "PUT /v1/clients/{client}/block": "wa",
     "DELETE /v1/clients/{client}/block": "wa",
@@ -172,7 +178,7 @@ def test_undeclared_handler_requires_the_admin_role() -> None:
 
 def concrete(path: str) -> str:
     names = {"upstream": "app", "backend": "127.0.0.1:9100", "name": "x", "id": "1", "agent": "x"}
-    for name, text in names.items():
+    for name, text in (*names.items(), ("host", "a.example")):
         path = path.replace(f"{{{name}}}", text)
     return path
 

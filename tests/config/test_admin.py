@@ -95,7 +95,7 @@ def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
         ),
         (
             '{ name = "o", token = "x", role = "register" }',
-            ["2:44 a register token requires at least one upstream"],
+            ["2:44 a register token requires at least one upstream or site"],
         ),
         (
             '{ name = "o", token = "x", role = "read", upstreams = ["app"] }',

@@ -95,6 +95,10 @@ CONTEXTS: dict[str, dict[str, Any]] = {
             (".command", {"provider": "command"}),
         )
     },
+    "site.runtime_hosts.points_to": {
+        "site": {"y": {"upstream": "x", "runtime_hosts": {"allow": "*"}}},
+        "listener": {"x": {"tls": PAIR}},
+    },
     "cache": {"route": {"x": {"cache": True}}},
     "listener.tls": {"listener": {"x": {"tls": PAIR}}},
     "listener.tls.acme": {},

@@ -59,6 +59,7 @@ host = "blog.example"
 tls = false
 upstream = "app"
 route.feed.path = "/feed"
+runtime_hosts.allow = "*"
 [upstream.app]
 backends = ["BACKEND"]
 health = { path = "/" }
@@ -189,6 +190,12 @@ def change_traffic(call: GeneratedClient) -> None:
     feed = call("post_explain", body={"method": "GET", "url": "http://blog.example/feed"})
     assert (feed.site, feed.status, feed.inherited["upstream"]) == ("blog", 503, "app")
     call("delete_sites_name_maintenance", "blog")
+    call("put_sites_name_hosts_host", "blog", "a.example")
+    call("patch_sites_name_hosts", "blog", body={"add": ["b.example"]})
+    call("post_sites_name_hosts_host_retry", "blog", "a.example")
+    assert call("get_hosts_host", "a.example").site == "blog"
+    call("delete_sites_name_hosts_host", "blog", "a.example")
+    assert [each.name for each in call("get_hosts").hosts] == ["b.example"]
 
 
 def use_locks(call: GeneratedClient) -> None:

@@ -8,10 +8,12 @@ from lb.admin.json_schema import SchemaKeywords
 from lb.ipc.worker_reports import ClientTraffic
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import values as _values
+from lb.registry.hosts import REPORTED_HOST_STATES
 from lb.support.json_types import JsonDict
 
 UnixTime = Annotated[float, "Unix time, in seconds."]
 Seconds = Annotated[float, "A duration, in seconds."]
+HostState = Annotated[str, SchemaKeywords(enum=list(REPORTED_HOST_STATES))]
 BackendState = Annotated[str, SchemaKeywords(enum=[each.value for each in State])]
 BackendHealth = Annotated[str, SchemaKeywords(enum=[each.value for each in REPORTED_HEALTHS])]
 RolloutState = Annotated[str, SchemaKeywords(enum=list(_values.RolloutState))]
@@ -219,6 +221,28 @@ class Lease(TypedDict):
     ttl: Seconds
     suspect: bool
     expires: UnixTime
+
+
+class Host(TypedDict):
+    """A host name that was added to a site at runtime. `owner` is the token that added it."""
+
+    name: str
+    site: str
+    state: HostState
+    reason: Annotated[str | None, "Why the name is not ready, or why its last renewal failed."]
+    owner: str
+    added: UnixTime
+    expires: Annotated[float | None, "When the name's own certificate expires, as Unix time."]
+    next_attempt: Annotated[float | None, "When a failed order or DNS check is repeated, as Unix time."]
+
+
+class Hosts(TypedDict):
+    """One page of runtime host names."""
+
+    hosts: list[Host]
+    total: Annotated[int, "The number of matching names on all pages."]
+    next: Annotated[str | None, "The value of `after` for the next page, or null on the last page."]
+    sites: Annotated[list[str], "The sites that accept names at runtime."]
 
 
 class Split(TypedDict):

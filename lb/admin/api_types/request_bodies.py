@@ -57,6 +57,13 @@ class MaintenanceRequest(TypedDict, total=False):
     allow: list[str]
 
 
+class HostsPatch(TypedDict, total=False):
+    """Up to 1,000 host names. Exactly one of the two fields is required."""
+
+    add: list[str]
+    remove: list[str]
+
+
 class LockRequest(TypedDict, total=False):
     """An `owner` and a `ttl` to acquire a lock, or the fencing `token` to renew it."""
 

@@ -77,7 +77,8 @@ def _add_https_redirects(expansion: Expansion) -> None:
     groups: dict[tuple[tuple[str, ...], tuple[tuple[str, object], ...], bool], dict[str, Path]] = {}
     for site in expansion.sites if not expansion.errors else ():
         listeners = tuple(site.redirecting)
-        for host, path in site.written_names() if listeners else ():
+        runtime = [(each, site.written.get("runtime_hosts").path) for each in site.runtime_patterns]
+        for host, path in [*site.written_names(), *runtime] if listeners else ():
             entry = tuple(https_redirect(expansion.tree, site, host, listeners).items())
             groups.setdefault((listeners, entry, host == ANY_HOST), {})[host] = path
     for number, ((listeners, entry, any_host), hosts) in enumerate(groups.items(), 1):

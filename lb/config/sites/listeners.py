@@ -75,10 +75,13 @@ class _Certificates:
     files: dict[tuple[str, str], Written] = field(default_factory=dict)
     hosts: dict[tuple[str, str], list[str]] = field(default_factory=dict)  # The sites' names, by `files`.
     names: dict[str, dict[str, Path]] = field(default_factory=lambda: {"acme": {}, "self_signed": {}})
+    runtime: Path = ()  # The `runtime_hosts` of a site whose names get their own certificates.
 
     def add(self, site: PlacedSite, *, custom_ca: bool) -> None:
         settings = site.settings
         if settings.tls == []:
+            if settings.runtime_hosts is not None:
+                self.runtime = site.written.get("runtime_hosts").path
             for name, path in site.written_names():
                 if _is_ip_address(name):
                     self.default.append(Written({"self_signed": name}, path))
@@ -134,6 +137,8 @@ def _iter_entries(certificates: _Certificates) -> Iterator[Written]:
     for kind, names in certificates.names.items():
         if names:
             yield Written({kind: list(names)} | named_only, next(iter(names.values())))
+    if certificates.runtime:
+        yield Written(internal_keys(runtime=True), certificates.runtime)
 
 
 def https_redirect(tree: Table, site: PlacedSite, host: str, listeners: Sequence[str]) -> Table:
@@ -147,7 +152,8 @@ def https_redirect(tree: Table, site: PlacedSite, host: str, listeners: Sequence
     if entries:
         uses_acme = any(each.acme for each in entries)
     else:
-        uses_acme = not needs_self_signed_cert(host, custom_ca=_has_custom_ca(tree))
+        is_internal = needs_self_signed_cert(host, custom_ca=_has_custom_ca(tree))
+        uses_acme = host in site.runtime_patterns or not is_internal
     ports = [] if uses_acme else _ports(tree, site.secure)
     if not ports or 443 in ports:
         return {"use": "redirect", "https": True}

@@ -11,6 +11,7 @@ from lb.config.sites.origins import Origins
 from lb.config.sites.schema import Site
 from lb.config.toml_positions import Path
 from lb.config.value_types import NAME_MAX, quote_value
+from lb.model import runtime_pattern
 
 Table = dict[str, Any]  # A TOML table that has not been validated.
 
@@ -72,6 +73,11 @@ class PlacedSite:
     def redirecting(self) -> list[str]:
         """The listeners that only redirect to HTTPS."""
         return [each for each in self.plain if each not in self.serving]
+
+    @property
+    def runtime_patterns(self) -> list[str]:
+        """The placeholder for the site's runtime names, if it accepts any."""
+        return [] if self.settings.runtime_hosts is None else [GeneratedKey(runtime_pattern(self.name))]
 
     def written_names(self) -> list[tuple[str, Path]]:
         """Return each of the site's host names with its key path."""

@@ -10,6 +10,7 @@ from lb.config.schema import Config, Route
 from lb.config.sites.output import Expansion, PlacedSite
 from lb.config.sites.schema import ANY_HOST
 from lb.config.value_types import quote_value
+from lb.http.runtime_hosts import patterns_that_cover
 
 
 def claim_hosts(expansion: Expansion, site: PlacedSite, owners: dict[tuple[str, str], str]) -> bool:
@@ -35,6 +36,7 @@ def find_routes_that_bypass_sites(config: Config, expansion: Expansion) -> Itera
     """Find flat routes that would take a site's requests, or that would fail to protect them."""
     if not expansion.sites:
         return
+    yield from _find_useless_allow_patterns(config, expansion.sites)
     owners = {host: site for site in expansion.sites for host in site.settings.names}
     for name, route in config.route.items():
         if expansion.is_generated("route", name) or (config.relays_tcp(route) and not route.passthrough):
@@ -57,13 +59,29 @@ def find_routes_that_bypass_sites(config: Config, expansion: Expansion) -> Itera
             )
 
 
+def _find_useless_allow_patterns(config: Config, sites: list[PlacedSite]) -> Iterator[ConfigErrorAtKey]:
+    """Find patterns in `runtime_hosts.allow` whose names all belong to the config file."""
+    accepting = [(site, site.settings.runtime_hosts.allow) for site in sites if site.settings.runtime_hosts]
+    routed = {host for route in config.route.values() for host in route.host} if accepting else set()
+    for site, patterns in accepting:
+        for pattern, item in zip(
+            patterns, site.written.get("runtime_hosts").get("allow").items(), strict=True
+        ):
+            if host := next((each for each in patterns_that_cover(pattern) if each in routed), ""):
+                yield ConfigErrorAtKey(
+                    item.path,
+                    f"no such name can be added, because the host {quote_value(host)} takes precedence",
+                    'remove that host, or replace it with "*" if it is a fallback for other names',
+                )
+
+
 def _site_that_covers(
     route: Route, owners: dict[str, PlacedSite], sites: list[PlacedSite]
 ) -> PlacedSite | None:
     if not route.host:
         catch_alls = (each for each in sites if each.settings.takes_any_host)
         return next((each for each in catch_alls if _shares_listener(route, each)), None)
-    patterns = (pattern for host in route.host for pattern in _patterns_that_cover(host))
+    patterns = (pattern for host in route.host for pattern in patterns_that_cover(host))
     return next((owners[each] for each in patterns if each in owners), None)
 
 
@@ -76,7 +94,7 @@ def _site_that_escapes(route: Route, sites: list[PlacedSite]) -> PlacedSite | No
     if not is_partial or (route.host and not wildcards) or not describe_protection(route):
         return None
     for site in sites:
-        patterns = (pattern for host in site.settings.host for pattern in _patterns_that_cover(host))
+        patterns = (pattern for host in site.settings.host for pattern in patterns_that_cover(host))
         if _shares_listener(route, site) and (not route.host or not wildcards.isdisjoint(patterns)):
             return site
     return None
@@ -84,11 +102,3 @@ def _site_that_escapes(route: Route, sites: list[PlacedSite]) -> PlacedSite | No
 
 def _shares_listener(route: Route, site: PlacedSite) -> bool:
     return not route.listener or not set(route.listener).isdisjoint(site.listeners)
-
-
-def _patterns_that_cover(host: str) -> Iterator[str]:
-    """Yield a host name or wildcard, and then each wildcard above it."""
-    yield host
-    labels = host.split(".")
-    for start in range(1, len(labels)):
-        yield ".".join(["*", *labels[start:]])

@@ -46,7 +46,7 @@ def _https_redirect_behind_proxy(tree: Table, site: PlacedSite) -> list[Written]
     """
     if not site.redirects_to_https or not site.proxied:
         return []
-    entry = https_redirect(tree, site, site.settings.host[0], site.proxied)
+    entry = https_redirect(tree, site, [*site.settings.host, *site.runtime_patterns][0], site.proxied)
     return [Written(entry | internal_keys(owner=f"site.{site.name}#https"), site.written.path)]
 
 
@@ -59,14 +59,14 @@ class SiteRoutes:
         self._written = site.written
         self._plugins = site_plugins(site)
         self._https_redirect = _https_redirect_behind_proxy(expansion.tree, site)
-        self._hosts = [] if site.settings.takes_any_host else site.settings.host
+        self._hosts = [] if site.settings.takes_any_host else [*site.settings.host, *site.runtime_patterns]
 
     def add_all(self, http_listeners: Sequence[str]) -> None:
         """Add all routes, except the redirect to HTTPS, which all sites share."""
         site, written = self._site, self._written
         destination = {key: written.value[key] for key in DESTINATION_KEYS if key in written.value}
         destination |= self._add_upstream(site.name, written)
-        self._add_handler(site.name, dict(destination), written.path)
+        self._add_handler(site.name, destination | self._runtime_host_keys(), written.path)
         for name, route in site.settings.route.items():
             self._add_nested(name, route, destination)
         if site.settings.deny:
@@ -76,8 +76,16 @@ class SiteRoutes:
         others = [each for each in http_listeners if each not in site.listeners]
         if others and self._hosts:
             # Without this route, a wildcard or a default upstream would get the site's requests.
-            table = {"listener": others, "host": site.settings.names} | NOT_FOUND | _BEFORE_MAINTENANCE
+            hosts = [*site.settings.names, *site.runtime_patterns]
+            table = {"listener": others, "host": hosts} | NOT_FOUND | _BEFORE_MAINTENANCE
             self._add(f"{site.name}._closed", table | internal_keys(refusal=NO_ROUTE), written.path)
+
+    def _runtime_host_keys(self) -> Table:
+        settings = self._site.settings
+        if settings.runtime_hosts is None:
+            return {}
+        listed = [name for each in settings.tls or () for name in each.managed_names or [each.cert]]
+        return internal_keys(runtime_hosts=settings.runtime_hosts.model_dump(), site_certificates=listed)
 
     def _add_upstream(self, name: str, written: Written) -> Table:
         """Create the upstream for `backends`, if there are any, and return the key that refers to it."""

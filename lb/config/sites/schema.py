@@ -17,6 +17,7 @@ from lb.config.acme import Certificate
 from lb.config.http_types import HostPattern, PathPattern
 from lb.config.plugin_sections import PluginEntry
 from lb.config.routes import RouteHandling, RouteMatch
+from lb.config.runtime_hosts import RuntimeHosts
 from lb.config.section import Bool, NameStr, OneOrMany, Section, setting
 from lb.config.upstreams import Backend, Health
 from lb.config.value_types import Flag, value_error
@@ -107,6 +108,13 @@ class _SiteScope(Section):
     redirect_from: OneOrMany[Annotated[str, HostPattern()]] = setting(
         [], "Further host names, which get a 308 redirect to the first host.", "www.example.com"
     )
+    runtime_hosts: RuntimeHosts | None = setting(
+        None,
+        "Accept further host names at runtime, from `lb host add` or the admin API. They get all routes"
+        " and plugins of this site. With the default tls, each gets its own certificate. If tls lists"
+        " certificates, only the names that they cover can be added.",
+        {"allow": "*"},
+    )
     listener: OneOrMany[NameStr] = setting(
         [],
         "Listeners that serve this site. By default, all HTTP listeners do. The others return 404 for its"
@@ -158,10 +166,22 @@ class Site(SiteHandling, _SiteScope):
 
     @model_validator(mode="after")
     def _check_hosts(self) -> Site:
-        if not self.host:
+        if not self.host and self.runtime_hosts is None:
             raise value_error("a site requires host", 'add host = "example.com", or "*" for all other hosts')
         if self.takes_any_host and len(self.host) > 1:
             raise value_error('"*" cannot be combined with other hosts', 'write host = "*"', at=("host",))
+        if self.takes_any_host and self.runtime_hosts is not None:
+            raise value_error(
+                'runtime_hosts has no effect, because host = "*" already takes all names',
+                "remove one of them",
+                at=("runtime_hosts",),
+            )
+        if self.redirect_from and not self.host:
+            raise value_error(
+                "redirect_from redirects to the first host, but the site has none",
+                'add host = "example.com"',
+                at=("redirect_from",),
+            )
         if self.redirect_from and self.host[0].startswith("*"):
             raise value_error(
                 "redirect_from redirects to the first host, which must not be a wildcard",
@@ -181,6 +201,12 @@ class Site(SiteHandling, _SiteScope):
         if self.tls is None and self.https_redirect and "https_redirect" in self.model_fields_set:
             raise value_error(
                 "https_redirect has no effect while tls is false", "remove it", at=("https_redirect",)
+            )
+        if self.runtime_hosts is not None and self.runtime_hosts.points_to and self.tls != []:
+            raise value_error(
+                "points_to has no effect, because this site's tls orders no certificate per name",
+                "remove points_to or tls",
+                at=("runtime_hosts", "points_to"),
             )
         return self
 

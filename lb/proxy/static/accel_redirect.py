@@ -17,7 +17,7 @@ from lb.http.conditional import OK, StatusAndRange, request_conditions
 from lb.http.file_guards import FileAccessChecker, RoutingInputs
 from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead
-from lb.http.routing import host_matches, normalise_host, path_matches
+from lb.http.routing import host_matches, normalise_host, path_matches, routed_host
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import HTML_SUFFIX
 from lb.http.value_patterns import HeaderCookieQueryLookup
@@ -55,10 +55,13 @@ class InternalRoute:
 class AccelRedirectTargets:
     """The internal routes to which a route's backends may redirect, most specific first."""
 
-    __slots__ = ("_log_throttle", "enabled", "routes")
+    __slots__ = ("_log_throttle", "enabled", "hosts", "routes")
 
-    def __init__(self, routes: Sequence[InternalRoute] = (), *, enabled: bool = False) -> None:
+    def __init__(
+        self, routes: Sequence[InternalRoute] = (), hosts: Sequence[str] = (), *, enabled: bool = False
+    ) -> None:
         self.routes = routes
+        self.hosts = hosts  # those of the route to the backend
         self.enabled = enabled  # whether the route sets `x_accel_redirect`
         self._log_throttle = LogThrottle(WARN_INTERVAL_S)
 
@@ -109,7 +112,7 @@ class AccelFilter(ResponseFilter):
         if path is None:
             self._refuse_redirect('the value must be one absolute path without ".."')
             return
-        host = normalise_host(exchange.head.fields.host)
+        host = routed_host(self._redirects.hosts, normalise_host(exchange.head.fields.host))
         for route in self._redirects.routes:
             if route.matches(host, path):
                 self._serve(route, path, now)
@@ -163,7 +166,8 @@ class AccelFilter(ResponseFilter):
     ) -> Route | None:
         head = self._exchange.head
         values = HeaderCookieQueryLookup(head.fields.block, head.target)
-        request = RoutingInputs(normalise_host(head.fields.host), path, "GET", values.get)
+        host = routed_host(self._redirects.hosts, normalise_host(head.fields.host))
+        request = RoutingInputs(host, path, "GET", values.get)
         return route.guards.find_forbidding_route(request, variant.name, variant.real_path, variant.suffix)
 
     def _send_file(self, cache: FileCache, variant: Representation) -> None:

@@ -70,7 +70,7 @@ class StaticRoots:
             and each.name in route.x_accel_redirect
             and listener in (each.listeners or (listener,))
         ]
-        return AccelRedirectTargets(allowed, enabled=True)
+        return AccelRedirectTargets(allowed, route.hosts, enabled=True)
 
     @property
     def directories(self) -> set[str]:

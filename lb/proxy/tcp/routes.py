@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from lb.http.runtime_hosts import RuntimeHosts
 from lb.http.sni_routing import SniRouter, build_sni_routers
 from lb.model import Listener, WorkerConfig
 from lb.net.cidr import Networks
@@ -51,7 +52,8 @@ class TcpRouteStats:
 class TcpRoutes:
     """The part of the active config that applies to TCP listeners and passthrough routes."""
 
-    def __init__(self, meters: MetricsWriter) -> None:
+    def __init__(self, meters: MetricsWriter, runtime: RuntimeHosts) -> None:
+        self._runtime = runtime
         self.routers: dict[str, SniRouter] = {}  # Only listeners that relay connections have one.
         self._meters = meters
         self._networks: dict[tuple[str, ...], Networks] = {}
@@ -61,7 +63,10 @@ class TcpRoutes:
         self, config: WorkerConfig, listeners: Collection[Listener], upstreams: Collection[str]
     ) -> None:
         """Apply a config to new connections. `listeners` includes removed ones that still have clients."""
-        previous, self.routers = self.routers, build_sni_routers(config.routes, listeners, upstreams)
+        previous, self.routers = (
+            self.routers,
+            build_sni_routers(config.routes, listeners, upstreams, self._runtime),
+        )
         for name in self.routers.keys() - {each.name for each in config.listeners}:
             # A removed listener must not adopt the only remaining upstream, which may be an HTTP application.
             if name not in previous or previous[name].default_upstream != self.routers[name].default_upstream:

@@ -1,0 +1,216 @@
+"""
+`/v1/hosts` and `/v1/sites/{name}/hosts`: host names that are added to sites at runtime.
+
+These handlers check a name against this instance's config. The registry checks who owns it. A
+`register` token is limited to its `sites`, and to the names that it has added.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from heapq import nsmallest
+from typing import Final
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.access import CALLER
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.host_status import UNCOVERED, host_dict, host_state
+from lb.admin.middleware import JsonResponse, query_flag, read_json_body, reject_unknown_fields, respond
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import linearize_read
+from lb.admin.register_token import insufficient_role_error
+from lb.admin.tokens import Caller
+from lb.admin.write_endpoints import WriteHandlers
+from lb.config.acme import Acme, needs_self_signed_cert
+from lb.config.value_types import did_you_mean
+from lb.http.runtime_hosts import HostRules
+from lb.registry import Host, HostTable, PutHosts, RemoveHosts, RetryHosts
+from lb.registry.commands import RefusalError
+from lb.registry.host_commands import SiteHostCommand, canonical_host_name, check_site_and_names
+from lb.registry.hosts import REPORTED_HOST_STATES, site_of_row
+from lb.support.wall_clock import wall_time
+
+HOSTS: Final = "/v1/sites/{name}/hosts"
+HOST: Final = HOSTS + "/{host}"
+DEFAULT_ROWS: Final = 1_000
+ROWS_MAX: Final = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class _Filter:
+    """The names that a request lists. An empty field matches all."""
+
+    caller: Caller
+    site: str
+    find: str
+    state: str
+
+    def matching(self, hosts: HostTable, rules: HostRules, now: float) -> Iterator[str]:
+        """Yield the matching names. Rows are decoded only if necessary, because that is slow."""
+        needs_row = self.state or self.caller.role == "register"
+        for shard in hosts.shards:
+            for name, row in shard.items():
+                if self.find not in name or (self.site and self.site != site_of_row(row)):
+                    continue
+                if not needs_row or self._matches_row(name, Host.decode(row), rules, now):
+                    yield name
+
+    def _matches_row(self, name: str, host: Host, rules: HostRules, now: float) -> bool:
+        if not _may_see(self.caller, host):
+            return False
+        return not self.state or self.state == host_state(name, host, rules, now)[0]
+
+
+class HostHandlers:
+    """Handlers that list and change runtime host names."""
+
+    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+        self._instance = instance
+        self._writes = writes
+
+    @Operation("GET", "/v1/hosts", Permission.ANY, params="site find_host state after limit_host consistent")
+    async def list(self, request: web.Request) -> JsonResponse[api.Hosts]:
+        """List runtime host names in alphabetical order; a `register` token gets only its own."""
+        query = request.query
+        wanted = _Filter(
+            request[CALLER], query.get("site", ""), query.get("find", "").lower(), query.get("state", "")
+        )
+        if wanted.state not in ("", *REPORTED_HOST_STATES):
+            raise ApiProblem("bad-request", f"?state must be one of {', '.join(REPORTED_HOST_STATES)}")
+        limit, after = _parse_limit(query.get("limit", str(DEFAULT_ROWS))), query.get("after", "")
+        hosts, rules, now = await self._read(request), self._instance.snapshot.host_rules, wall_time()
+
+        def page() -> api.Hosts:
+            names = [*wanted.matching(hosts, rules, now)]
+            first = nsmallest(limit + 1, (name for name in names if name > after))
+            return {
+                "hosts": [host_dict(name, hosts[name], rules, now) for name in first[:limit]],
+                "total": len(names),
+                "next": first[limit - 1] if len(first) > limit else None,
+                "sites": [each for each in rules.sites if _may_use(wanted.caller, each)],
+            }
+
+        return respond(await run_in_thread(page))
+
+    @Operation("GET", "/v1/hosts/{host}", Permission.ANY, params="consistent")
+    async def show(self, request: web.Request) -> JsonResponse[api.Host]:
+        """Get the site and the state of a runtime host name; a `register` token gets only its own."""
+        name = canonical_host_name(request.match_info["host"])
+        host = (await self._read(request)).get(name)
+        if host is None or not _may_see(request[CALLER], host):
+            raise ApiProblem(
+                "not-found", f"there is no runtime host {name[:80]}", "run `lb host list` to list the names"
+            )
+        return respond(host_dict(name, host, self._instance.snapshot.host_rules, wall_time()))
+
+    @Operation("PUT", HOST, Permission.REGISTER, params="force_host note wait key", statuses="200 201")
+    async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Add a host name to a site that has `runtime_hosts`."""
+        return await self._write_one(request, PutHosts)
+
+    @Operation("DELETE", HOST, Permission.REGISTER, params="note wait key")
+    async def delete(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Remove a runtime host name. This also works after the site was removed from the config."""
+        return await self._write_one(request, RemoveHosts)
+
+    @Operation("POST", HOST + "/retry", Permission.REGISTER, params="force_order note wait key")
+    async def retry(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Retry a name's certificate order now, instead of at its next attempt."""
+        return await self._write_one(request, RetryHosts)
+
+    @Operation(
+        "PATCH",
+        HOSTS,
+        Permission.REGISTER,
+        body="HostsPatch",
+        params="force_host note wait key",
+        statuses="200 201",
+    )
+    async def patch(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Add or remove up to 1,000 host names of a site atomically."""
+        body = reject_unknown_fields(await read_json_body(request), "add", "remove")
+        names = body.get("add", body.get("remove"))
+        if len(body) != 1 or not isinstance(names, list) or not all(isinstance(each, str) for each in names):
+            raise ApiProblem(
+                "bad-request",
+                'the body must have either "add" or "remove", with a list of names',
+                'for example {"add": ["shop.example.org"]}',
+            )
+        return await self._write(request, PutHosts if "add" in body else RemoveHosts, names)
+
+    async def _read(self, request: web.Request) -> HostTable:
+        if query_flag(request, "consistent"):
+            await linearize_read(self._instance)
+        return self._instance.store.registry.hosts
+
+    async def _write_one(
+        self, request: web.Request, kind: type[SiteHostCommand]
+    ) -> JsonResponse[api.WriteResult]:
+        reject_unknown_fields(await read_json_body(request))
+        return await self._write(request, kind, [request.match_info["host"]])
+
+    async def _write(
+        self, request: web.Request, kind: type[SiteHostCommand], written: Sequence[str]
+    ) -> JsonResponse[api.WriteResult]:
+        caller, site = request[CALLER], request.match_info["name"]
+        if not _may_use(caller, site):
+            raise insufficient_role_error(
+                f'the token "{caller.token}" is not allowed to use the site "{site[:80]}"',
+                f"allowed sites: {', '.join(caller.sites) or 'none'}",
+            )
+        own_only, common = caller.role == "register", self._writes.common_command_fields(request)
+        if own_only and common["force"]:
+            raise insufficient_role_error(
+                'a token with the role "register" must not use ?force', "remove ?force from the request"
+            )
+        names = tuple(dict.fromkeys(map(canonical_host_name, written)))
+        try:
+            check_site_and_names(site, names)  # Invalid input need not reach the log.
+        except RefusalError as error:
+            raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
+        if kind is PutHosts:
+            check_site_accepts(self._instance, site, names)
+        return await self._writes.write(request, kind(site=site, names=names, own_only=own_only, **common))
+
+
+def check_site_accepts(instance: ControllerApi, site: str, names: Sequence[str]) -> None:
+    """Raise ApiProblem unless the config lets `site` serve each of these valid names."""
+    rules = instance.snapshot.host_rules
+    if site not in rules.sites:
+        hint = f'add runtime_hosts.allow = "*" to [site.{site}], and run `lb reload`'
+        raise ApiProblem(
+            "not-found",
+            f"the config has no site {site} with runtime_hosts",
+            did_you_mean(site, list(rules.sites)) or hint,
+        )
+    custom_ca = instance.config.acme.directory != Acme.model_fields["directory"].default
+    for name in names:
+        problem = rules.exclusion(name, site)
+        if not problem and rules.sites[site].tls == "listed" and not rules.has_file_certificate(name, site):
+            problem = UNCOVERED
+        if rules.needs_certificate(name, site) and needs_self_signed_cert(name, custom_ca=custom_ca):
+            problem = "it is not a public name, so the CA would not issue a certificate for it"
+        if problem:
+            raise ApiProblem("host-refused", f"{name} cannot be added to site {site}: {problem}")
+
+
+def _may_use(caller: Caller, site: str) -> bool:
+    return caller.role != "register" or site in caller.sites
+
+
+def _may_see(caller: Caller, host: Host) -> bool:
+    return caller.role != "register" or (host.site in caller.sites and host.owner == caller.token)
+
+
+def _parse_limit(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 7 and 0 < int(text) <= ROWS_MAX):
+        raise ApiProblem(
+            "bad-request",
+            f'"{text[:80]}" is not a valid value for ?limit',
+            f"use an integer from 1 to {ROWS_MAX}",
+        )
+    return int(text)

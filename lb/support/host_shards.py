@@ -1,0 +1,26 @@
+"""Divides runtime host names into shards, both in the registry and in the data directory."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final
+from zlib import crc32
+
+SHARDS: Final = 256
+FILE_STEM_LENGTH_MAX: Final = 200  # A host name and a suffix can exceed the limit for a file name.
+
+
+def shard_of(name: str) -> int:
+    """Return the index of the shard that holds a name."""
+    return crc32(name.encode(errors="replace")) % SHARDS
+
+
+def shard_directory(acme_directory: str, shard: int) -> str:
+    """Return the directory with the certificates of one shard's names."""
+    return f"{acme_directory}/hosts/{shard:02x}"
+
+
+def certificate_path(acme_directory: str, name: str) -> str:
+    """Return the path of the file with the certificate and key of a valid runtime host name."""
+    stem = name if len(name) <= FILE_STEM_LENGTH_MAX else sha256(name.encode()).hexdigest()
+    return f"{shard_directory(acme_directory, shard_of(name))}/{stem}.pem"

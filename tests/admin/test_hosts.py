@@ -1,0 +1,151 @@
+"""Runtime host names in the config, the admin API and the CLI."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from admin_harness import AdminHarness
+
+from admin.test_sites import configure, run
+from lb.config.load import ConfigErrors, load
+
+CONFIG = """
+listener.web.address = "127.0.0.1:8080"
+listener.secure.address = "127.0.0.1:8443"
+listener.secure.tls.self_signed = ["intranet.example.org", "*.corp.example.org"]
+route.flat = { host = ["flat.example.org", "*.flat.example.org"], respond.status = 404 }
+
+[site.customers]
+host = "app.example.org"
+backends = "127.0.0.1:9"
+runtime_hosts = { allow = "*", points_to = "edge.example.org" }
+
+[site.apps]
+backends = "127.0.0.1:9"
+runtime_hosts.allow = ["*.apps.example.org"]
+tls.self_signed = "*.apps.example.org"
+
+[site.plain]
+backends = "127.0.0.1:9"
+runtime_hosts.allow = "*"
+tls = false
+"""
+TOKENS = """
+[admin]
+tokens = [
+  { name = "one", token = "one-0123456789abcdef0123456789", role = "register", sites = "plain" },
+  { name = "two", token = "two-0123456789abcdef0123456789", role = "register", sites = "plain" },
+]
+"""
+ONE, TWO = (f"Bearer {name}-0123456789abcdef0123456789" for name in ("one", "two"))
+SHOP = "/v1/sites/plain/hosts/shop.example.org"
+
+
+@pytest.fixture
+def hosts(admin_api: AdminHarness) -> AdminHarness:
+    configure(admin_api, CONFIG)
+    return admin_api
+
+
+def test_names_are_refused_with_a_reason(hosts: AdminHarness) -> None:
+    for site, name, reason in [
+        ("customers", "APP.example.org.", "routes app.example.org"),
+        ("customers", "a.b.flat.example.org", "routes *.flat.example.org"),
+        ("customers", "intranet.example.org", "uses intranet.example.org"),
+        ("customers", "a.corp.example.org", "uses *.corp.example.org"),
+        ("customers", "edge.example.org", "uses edge.example.org"),
+        ("customers", "a.b.apps.example.org", "site apps reserves"),
+        ("customers", "db.internal", "not a public name"),
+        ("customers", "192.0.2.1", "IP address"),
+        ("customers", "runtime:apps", "not a valid host name"),
+        ("customers", "%E2%84%AA.example.org", "non-ASCII"),
+        ("apps", "shop.example.org", "matches only *.apps.example.org"),
+        ("apps", "a.b.apps.example.org", "no certificate"),
+        ("other", "shop.example.org", "no site other"),
+    ]:
+        response = hosts.ask("PUT", f"/v1/sites/{site}/hosts/{name}", {})
+        assert 400 <= response.status < 500
+        assert reason in response.plain["detail"]
+    assert not hosts.instance.store.registry.hosts
+
+
+def test_commands_add_show_move_and_remove_a_name(hosts: AdminHarness) -> None:
+    waited = run(hosts, "host", "add", "customers", "Shop.example.org.", "--wait", "10ms")
+    assert "still pending" in waited.output
+    assert run(hosts, "host", "retry", "customers", "shop.example.org").exit_code == 0
+    assert (
+        "already belongs to site customers" in run(hosts, "host", "add", "plain", "shop.example.org").output
+    )
+    assert run(hosts, "host", "add", "plain", "shop.example.org", "--force", "--wait", "30s").exit_code == 0
+    assert run(hosts, "host", "add", "apps", "a.apps.example.org", "--wait", "30s").exit_code == 0
+    assert "shop.example.org" in run(hosts, "host", "list", "plain", "--state", "ready").output
+    explained = hosts.ask("POST", "/v1/explain", {"method": "GET", "url": "http://shop.example.org:8080/"})
+    assert explained.plain["route"] == "plain"
+
+    configure(hosts, CONFIG.partition("[site.plain]")[0])
+    assert "inactive" in run(hosts, "host", "show", "shop.example.org").output
+    assert run(hosts, "host", "remove", "plain", "shop.example.org").exit_code == 0
+    assert list(hosts.instance.store.registry.hosts) == ["a.apps.example.org"]
+
+
+def test_unchanged_config_has_no_differences(hosts: AdminHarness) -> None:
+    result = run(hosts, "config", "diff", "-c", str(hosts.instance.path), "--admin", hosts.address)
+
+    assert result.exit_code == 0, result.output
+    assert "runtime" not in result.output
+
+
+def test_register_token_is_limited_to_its_sites_and_its_own_names(hosts: AdminHarness) -> None:
+    configure(hosts, CONFIG + TOKENS)
+    assert hosts.ask("PUT", SHOP, {}, Authorization=ONE).status == 201
+
+    for method, path, status in [
+        ("PUT", SHOP, 409),
+        ("DELETE", SHOP, 409),
+        ("POST", SHOP + "/retry", 409),
+        ("PUT", SHOP + "?force=true", 403),
+        ("PUT", "/v1/sites/customers/hosts/new.example.org", 403),
+        ("PUT", "/v1/upstreams/plain/backends/10.0.0.1:80", 403),
+    ]:
+        assert hosts.ask(method, path, {}, Authorization=TWO).status == status
+    assert hosts.ask("GET", "/v1/hosts/shop.example.org", Authorization=TWO).status == 404
+    assert [hosts.ask("GET", "/v1/hosts", Authorization=each).plain["total"] for each in (ONE, TWO)] == [1, 0]
+
+
+def test_sync_works_in_batches_and_rejects_a_truncated_or_invalid_file(
+    hosts: AdminHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.cli.hosts.PAGE_ROWS", 500)
+    names = [f"n{number}.example.org" for number in range(1_200)]
+
+    def sync(lines: list[str], *options: str) -> str:
+        (tmp_path / "names.txt").write_text("\n".join(lines))
+        return run(hosts, "host", "sync", "plain", str(tmp_path / "names.txt"), *options).output
+
+    assert "1,200 added" in sync(["# customers", "", *names])
+    assert "remove 1,100 of the 1,200" in sync(names[:100])
+    assert "names.txt:1201" in sync([*names, "*.example.org"])
+    assert "0 added, 1,100 removed" in sync(names[:100], "--force")
+    assert set(hosts.instance.store.registry.hosts) == set(names[:100])
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('runtime_hosts.allow = "*"\nhost = "*"\ntls = false', "already takes all names"),
+        ('runtime_hosts.allow = "*"\nredirect_from = "a.example"', "the site has none"),
+        ('runtime_hosts.allow = "*.a.example"\nhost = "*.example"\ntls = false', "takes precedence"),
+        ('runtime_hosts = { allow = "*", points_to = "a.example" }\ntls = false', "points_to has no effect"),
+        ('runtime_hosts = { allow = "*", own_backends = true }', "own_backends"),
+        ("runtime_hosts.allow = []", "must not be empty"),
+        ('runtime_hosts.allow = "*"\n[route.r]\nhost = ["runtime:a"]\nrespond.status = 404', "is not a host"),
+    ],
+)
+def test_config_errors(tmp_path: Path, text: str, error: str) -> None:
+    (tmp_path / "lb.toml").write_text(f'[site.a]\nbackends = "127.0.0.1:9"\n{text}')
+
+    with pytest.raises(ConfigErrors) as raised:
+        load(str(tmp_path / "lb.toml"), {})
+
+    assert error in str(raised.value)
