@@ -53,7 +53,13 @@ from lb.control.acme.order_process import (
     RateLimitedError,
     TransientError,
 )
-from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo, needs_renewal
+from lb.control.acme.schedule import (
+    ARI_ERROR_INTERVAL_S,
+    ARI_INTERVAL_S,
+    RenewalInfo,
+    Validity,
+    needs_renewal,
+)
 from lb.control.certificates import CertificateStore
 from lb.errors import OperatorError, error_reason
 from lb.ipc.worker_config import acme_cert_paths
@@ -126,7 +132,7 @@ class OrderFailure:
     refused: bool  # True if the CA refused the order; False for a local disk or network error.
     transient: NonNegativeInt = 0  # Consecutive transient errors since then, which `count` excludes.
 
-    def backoff_s(self, pair: CertKeyPair | None = None) -> float:
+    def backoff_s(self, pair: Validity | None = None) -> float:
         """Return the seconds until the next attempt; `pair` is the certificate to be renewed."""
         if self.transient:
             return TRANSIENT_BACKOFFS_S[min(self.transient, len(TRANSIENT_BACKOFFS_S)) - 1]
