@@ -255,7 +255,7 @@ def measure_caddy(bench: Bench, caddy: str) -> tuple[float, float, float]:
 
 
 def measure_orders(bench: Bench, server: Server) -> tuple[float, float]:
-    """Return Accord's CPU milliseconds for a first order, which starts a process, and for each further one."""
+    """Return the CPU milliseconds for a first order, which starts a process, and for each further one."""
     client, acme = ssl.create_default_context(cadata=bench.ca.root()), str(bench.directory / "data/acme")
 
     def order(names: Sequence[str]) -> None:

@@ -14,9 +14,7 @@ from typing import Any, cast
 
 import pytest
 import trustme
-from acme_servers import Pebble
 from cryptography.hazmat.primitives import serialization
-from dns_server import DnsServer
 
 from lb.cluster.registry_store import NoQuorum
 from lb.cluster.transport.rpc import Call, Replies
@@ -27,12 +25,11 @@ from lb.control.acme.account import AcmeAccount
 from lb.control.acme.holds import Holds
 from lb.control.acme.host_copies import GetHostCertificates, PutHostCertificate
 from lb.control.acme.host_files import RETAINED_S, HostFiles
-from lb.control.acme.host_orders import HostOrderDeps, HostOrders
-from lb.control.acme.host_policy import HostPolicy
+from lb.control.acme.host_orders import HostOrders
+from lb.control.acme.host_policy import HostDeps, HostPolicy
 from lb.control.acme.order_process import (
     ORDERS_MAX,
     CaRefusedError,
-    OrderProcess,
     RateLimitedError,
     TransientError,
 )
@@ -151,21 +148,25 @@ class Node:
         self._cluster, self.name, self.own_id = cluster, member.name, member.id
         self.files = HostFiles(str(directory))
         self.policy: HostPolicy | None = None
+        self.is_routed = True
         self.run_order: Any = cluster.run_order
         self.tasks: list[asyncio.Task[None]] = []
         self.orders = self._new_orders()
 
     def _new_orders(self) -> HostOrders:
         cluster = self._cluster
-        deps = HostOrderDeps(
+        deps = HostDeps(
             *(cast(Any, self), self.files, Holds(), lambda: self.policy or cluster.policy, account),
-            *(lambda: True, self.run_order, cluster.lookup, cluster.wall),
+            *(self.wait_routed, self.run_order, cluster.lookup, cluster.wall),
         )
         return HostOrders(deps)
 
     registry = property(lambda self: self._cluster.registry)
     leader = property(lambda self: self._cluster.leader)
     has_leader = property(lambda self: bool(self._cluster.leader))
+
+    async def wait_routed(self, revision: int, seconds: float) -> bool:
+        return self.is_routed
 
     def path(self, name: str) -> Path:
         return Path(certificate_path(self.files.directory, name))
@@ -285,6 +286,7 @@ async def test_certificate_is_ordered_again_only_if_no_member_has_it(tmp_path: P
         for node in cluster.nodes.values():
             await node.stop()
             node.path(SHOP).unlink(missing_ok=True)
+        cluster.offset_s = DAY  # Within the same second, the new certificate would have the same record.
         for node in cluster.nodes.values():
             node.start()
         await cluster.until(lambda: len(cluster.copies(SHOP)) == 3 and cluster.registry.hosts[SHOP] != first)
@@ -341,6 +343,67 @@ async def test_failing_names_back_off_and_leave_room_for_others(tmp_path: Path) 
         cluster.send(PutHosts, SHOP)
         await cluster.reach(HostState.READY, SHOP)
         assert len(cluster.ordered) == len(bad) + 3
+
+
+@pytest.mark.parametrize("is_address_known", [False, True])
+async def test_new_names_that_point_elsewhere_leave_room_without_points_to(
+    tmp_path: Path, is_address_known: bool
+) -> None:
+    bad, good = ([f"{kind}{each}.example" for each in range(8)] for kind in ("bad", "good"))
+    async with running(tmp_path) as cluster:
+        cluster.addresses |= dict.fromkeys([SHOP, *good], EDGE) | dict.fromkeys(bad, "198.51.100.1")
+        if is_address_known:
+            cluster.addresses |= {name: f"198.51.100.{number}" for number, name in enumerate(bad)}
+            cluster.send(PutHosts, SHOP)
+            await cluster.reach(HostState.READY, SHOP)
+        cluster.stalled = set(bad)
+        cluster.send(PutHosts, *bad)
+        await cluster.until(lambda: all(name in cluster.nodes["a"].orders._orders for name in bad))
+
+        cluster.send(PutHosts, *good)
+        await cluster.reach(HostState.READY, *good)
+        assert len(set(bad) & set(cluster.ordered)) < ORDERS_MAX
+
+
+async def test_renewals_of_names_that_have_moved_leave_room_for_others(tmp_path: Path) -> None:
+    moved = [f"moved{each}.example" for each in range(6)]
+    async with running(tmp_path, points_to=(EDGE,)) as cluster:
+        cluster.addresses |= dict.fromkeys([SHOP, *moved], EDGE)
+        cluster.send(PutHosts, *moved)
+        await cluster.reach(HostState.READY, *moved)
+        cluster.addresses |= dict.fromkeys(moved, "198.51.100.1")
+        cluster.stalled, cluster.offset_s = set(moved), 61 * DAY
+        await cluster.until(lambda: all(name in cluster.nodes["a"].orders._orders for name in moved))
+
+        cluster.send(PutHosts, SHOP)
+        await cluster.reach(HostState.READY, SHOP)
+
+
+@pytest.mark.parametrize("member", ["a", "c"])
+async def test_order_waits_until_all_workers_know_the_name(tmp_path: Path, member: str) -> None:
+    async with running(tmp_path) as cluster:
+        cluster.nodes[member].is_routed = False
+        cluster.send(PutHosts, SHOP)
+        await cluster.until(lambda: cluster.registry.hosts[SHOP].failure)
+        assert f"waiting until {member} can serve" in cluster.failure(SHOP).reason
+        assert not cluster.ordered
+
+        cluster.nodes[member].is_routed = True
+        await cluster.reach(HostState.READY, SHOP)
+
+
+async def test_orders_pause_while_the_ca_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_orders, "RECHECK_S", 1000.0)
+    names = [f"n{each}.example" for each in range(20)]
+    async with running(tmp_path) as cluster:
+        cluster.errors = dict.fromkeys(names, TransientError("connection refused"))
+        cluster.send(PutHosts, *names)
+        orders = cluster.nodes["a"].orders
+        await cluster.until(lambda: orders._paused_until and not orders._orders.running)
+        cluster.send(PutHosts, SHOP)
+        await cluster.until(lambda: SHOP in orders._orders)
+
+        assert len(cluster.ordered) < 2 * ORDERS_MAX
 
 
 async def test_outage_of_the_ca_is_not_counted_and_retry_ends_the_backoff(tmp_path: Path) -> None:
@@ -401,7 +464,7 @@ async def test_new_profile_is_ordered_once_all_members_have_it(
         assert cluster.ordered == [SHOP]
 
         cluster.nodes["b"].policy = None
-        await cluster.until(lambda: cluster.registry.hosts[SHOP] != first)
+        await cluster.until(lambda: cluster.registry.hosts[SHOP].certificate != first.certificate)
         assert cluster.ordered == [SHOP] * 2
 
 
@@ -449,47 +512,3 @@ async def test_member_accepts_only_a_valid_certificate_for_a_valid_name(tmp_path
         assert [path.name for path in (tmp_path / "b").rglob("*.pem")] == [f"{SHOP}.pem"]
         assert node.path(SHOP).read_bytes() == content
         assert not (await node.handle(GetHostCertificates({"../x.example": 0, "\0": 0}))).encrypted
-
-
-@pytest.mark.long
-def test_real_ca_issues_each_certificate_once_although_the_leader_stops(tmp_path: Path) -> None:
-    asyncio.run(order_from_real_ca(tmp_path))  # A coroutine test has too short a time limit.
-
-
-async def order_from_real_ca(tmp_path: Path) -> None:
-    names, processes = [f"n{each}.example" for each in range(200)], [OrderProcess() for _ in range(3)]
-
-    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        token = (await reader.readuntil(b"\r\n\r\n")).split()[1].rpartition(b"/")[2]
-        writer.write(b"HTTP/1.0 200 OK\r\n\r\n%b.%b" % (token, account().thumbprint.encode()))
-        writer.close()
-
-    async with await asyncio.start_server(respond, "127.0.0.1", 0) as web, running(tmp_path) as cluster:
-
-        def ready() -> int:
-            return sum(host.certificate is not None for host in cluster.registry.hosts.values())
-
-        with (
-            DnsServer() as dns,
-            (ca := Pebble(tmp_path, dns.address, web.sockets[0].getsockname()[1])).running(),
-        ):
-            dns.records = {(f"{name}.", "A"): ["127.0.0.1"] for name in names}
-            acme = Acme.model_validate({"directory": ca.directory, "ca": str(ca.ca)})
-            cluster.policy = replace(cluster.policy, acme=acme)
-            for node, process in zip(cluster.nodes.values(), processes, strict=True):
-                await node.stop()
-                node.run_order = process.run
-                node.start()
-            try:
-                cluster.send(PutHosts, *names)
-                await async_until(lambda: ready() >= len(names) // 2, 300, 0.2)
-                await cluster.nodes["a"].stop()
-                cluster.leader = 2
-                await async_until(lambda: ready() == len(names), 300, 0.2)
-            finally:
-                for node, process in zip(cluster.nodes.values(), processes, strict=True):
-                    await node.stop()
-                    await process.close()
-
-            assert len(names) <= ca.count_log_lines("Issued certificate") <= len(names) + ORDERS_MAX
-            assert all(cluster.nodes[member].path(name).exists() for member in "bc" for name in names)

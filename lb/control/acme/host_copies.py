@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -19,11 +19,11 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from lb.cluster.member import ClusterMember
 from lb.cluster.transport.rpc import Call, Done, RpcHandler
 from lb.control.acme.account import AcmeAccount
-from lb.control.acme.holds import Hold, Holds
-from lb.control.acme.host_files import CertificateFile, HostFiles, parse_file
+from lb.control.acme.holds import Hold
+from lb.control.acme.host_files import CertificateFile, parse_file
+from lb.control.acme.host_policy import HostDeps
 from lb.control.acme.renewal import LOCK_WAIT_S, PEER_TIMEOUT_S, WRITE_ERRORS
 from lb.errors import error_reason
 from lb.registry import HostTable, RefusalError
@@ -35,7 +35,9 @@ log = logging.getLogger(__name__)
 
 FETCH_BATCH_MAX: Final = 100  # Certificates per call.
 FETCH_RETRY_S: Final = 5.0
+FETCH_RETRY_PER_NAME_S: Final = 0.001  # Many missing files must not keep the controller busy.
 FETCH_TIMEOUT_S: Final = 10.0
+ROUTED_TIMEOUT_S: Final = PEER_TIMEOUT_S / 2
 SWEEP_STEP_S: Final = 15.0  # One shard is checked per step, so all files are checked in about an hour.
 LOG_INTERVAL_S: Final = 60.0
 
@@ -47,19 +49,25 @@ class HostCertificates:
 
     Attributes:
         encrypted: The files, by name.
-        issuers: The `HostCertificate.issuer` of each site whose challenges the member can serve.
-        holds: For a request with one name, the rate limits that may delay its order.
+        issuer: Before an order, the `HostCertificate.issuer` that the member's config selects. It is empty
+            if the member's workers cannot serve the challenge.
+        holds: Before an order, the rate limits that may delay it.
     """
 
     encrypted: dict[str, str] = field(default_factory=dict)
-    issuers: dict[str, str] = field(default_factory=dict)
+    issuer: str = ""
     holds: tuple[Hold, ...] = ()
 
 
 class GetHostCertificates(Call[HostCertificates], method="host_certificates"):
-    """Get the certificates of runtime host names that were obtained after the given Unix times."""
+    """
+    Get the certificates of runtime host names that were obtained after the given Unix times.
+
+    Before an order, the request has one name, and `order_revision` is a revision that contains it.
+    """
 
     newer_than: Annotated[dict[str, int], Field(max_length=FETCH_BATCH_MAX)]
+    order_revision: int | None = None
 
 
 class PutHostCertificate(Call[Done], method="put_host_certificate"):
@@ -69,31 +77,15 @@ class PutHostCertificate(Call[Done], method="put_host_certificate"):
     encrypted: str
 
 
-@dataclass(frozen=True, slots=True)
-class CopyDeps:
-    """
-    What `HostCopies` needs from the rest of the controller.
-
-    Attributes:
-        account: Returns the ACME account, or None if the config uses no ACME.
-        issuers: Returns `HostCertificates.issuers`.
-        on_lost: Receives a name whose recorded certificate no member has.
-        wall: Returns Unix time.
-    """
-
-    cluster: ClusterMember
-    files: HostFiles
-    holds: Holds
-    account: Callable[[], AcmeAccount | None]
-    issuers: Callable[[], dict[str, str]]
-    on_lost: Callable[[str], None]
-    wall: Callable[[], float]
-
-
 class HostCopies:
-    """Makes this member's files match the registry, and shares them with the other members."""
+    """
+    Makes this member's files match the registry, and shares them with the other members.
 
-    def __init__(self, deps: CopyDeps) -> None:
+    `on_lost` receives each name whose recorded certificate no member has.
+    """
+
+    def __init__(self, deps: HostDeps, on_lost: Callable[[str], None]) -> None:
+        self._on_lost = on_lost
         self._deps = deps
         self._cluster, self._files = deps.cluster, deps.files
         self._clock = asyncio.get_running_loop().time
@@ -133,8 +125,9 @@ class HostCopies:
                 if has_files and self._clock() - swept_at >= SWEEP_STEP_S:
                     swept_at, shard = self._clock(), (shard + 1) % SHARDS
                     await self._check_shard(shard)
-                if self._missing and (len(self._missing) > known or self._clock() >= fetch_at):
-                    fetch_at = self._clock() + FETCH_RETRY_S
+                is_due = len(self._missing) > known or self._clock() >= fetch_at
+                if self._missing and is_due and self._deps.account():
+                    fetch_at = self._clock() + FETCH_RETRY_S + len(self._missing) * FETCH_RETRY_PER_NAME_S
                     await self._fetch_missing()
             except WRITE_ERRORS as error:
                 self._log_disk_error(error)
@@ -143,17 +136,29 @@ class HostCopies:
                 async with asyncio.timeout(pause_s):
                     await self._wake.wait()
 
-    async def newest(self, name: str) -> tuple[CertificateFile | None, Mapping[str, HostCertificates]]:
-        """Copy any newer certificate from the other members. Return this member's file and their replies."""
-        file = await asyncio.to_thread(self._files.read, name)
-        request = GetHostCertificates({name: file.certificate.obtained_at if file else 0})
+    async def prepare_order(self, name: str) -> tuple[CertificateFile | None, dict[str, str]]:
+        """
+        Copy any newer certificate and any rate limit from the other members.
+
+        Return this member's file, and the `HostCertificates.issuer` of each reachable member by name.
+        """
+        file, revision = await asyncio.to_thread(self._files.read, name), self._cluster.registry.revision
+        request = GetHostCertificates({name: file.certificate.obtained_at if file else 0}, revision)
         replies = (await self._cluster.call_all_members(request, PEER_TIMEOUT_S)).received
-        for member, reply in replies.items():
+        for reply in replies.values():
             self._deps.holds.add(reply.holds, self._deps.wall())
             if name in reply.encrypted:
-                await self._store(name, reply.encrypted[name], member)
+                await self._store(name, reply.encrypted[name])
                 file = await asyncio.to_thread(self._files.read, name)
-        return file, replies
+        issuers = {member: reply.issuer for member, reply in replies.items()}
+        return file, issuers | {self._cluster.name: await self._issuer_once_routed(name, revision)}
+
+    async def _issuer_once_routed(self, name: str, revision: int) -> str:
+        """Wait until the workers can serve the name's challenge, and return `HostCertificates.issuer`."""
+        if not await self._deps.wait_routed(revision, ROUTED_TIMEOUT_S):
+            return ""
+        host, policy = self._cluster.registry.hosts.get(name), self._deps.policy()
+        return policy.issuer if host and policy.needs_certificate(name, host.site) else ""
 
     async def distribute(self, name: str, file: CertificateFile, account: AcmeAccount) -> None:
         """Store a new certificate on all reachable members. Raise `WRITE_ERRORS` if this one cannot."""
@@ -204,62 +209,58 @@ class HostCopies:
         return found
 
     async def _fetch_missing(self) -> None:
-        if self._deps.account() is None:
-            return
-        names = iter(list(self._missing))
-        while batch := list(islice(names, FETCH_BATCH_MAX)):
-            await self._fetch(batch)
-
-    async def _fetch(self, names: list[str]) -> None:
-        """Ask one member after another for a batch of files, and report those that none has."""
-        hosts, is_certain = self._cluster.registry.hosts, True
-        needed = await self._check_files(hosts, names, names)
-        for member in self._other_members():
-            if not needed:
-                break
-            request = GetHostCertificates(needed)
-            replies = await self._cluster.call_all_members(request, FETCH_TIMEOUT_S, only=member)
-            reply = replies.received.get(member, HostCertificates())
-            is_certain &= member in replies.received
-            for name in needed.keys() & reply.encrypted.keys():
-                is_certain &= await self._store(name, reply.encrypted[name], member)
+        """Ask one member after another for the missing files, and report those that none has."""
+        hosts, is_certain, cluster = self._cluster.registry.hosts, True, self._cluster
+        needed = await self._check_files(hosts, list(self._missing), self._missing)
+        others = [each for each in cluster.registry.members.values() if each.id != cluster.own_id]
+        for member in sorted(others, key=lambda each: each.id != cluster.leader):
+            is_certain &= await self._fetch_from(member.name, needed)
             needed = await self._check_files(hosts, needed, needed)
         for name in needed:
             is_overdue = self._clock() - self._missing[name] > LOCK_WAIT_S
-            if (is_certain or is_overdue) and self._cluster.registry.hosts.get(name) == hosts[name]:
-                self._deps.on_lost(name)
+            if (is_certain or is_overdue) and cluster.registry.hosts.get(name) == hosts[name]:
+                self._on_lost(name)
 
-    def _other_members(self) -> Iterable[str]:
-        """Return the names of the other members. The leader is first, because it places the orders."""
-        cluster = self._cluster
-        others = (each for each in cluster.registry.members.values() if each.id != cluster.own_id)
-        return [each.name for each in sorted(others, key=lambda each: each.id != cluster.leader)]
+    async def _fetch_from(self, member: str, needed: dict[str, int]) -> bool:
+        """Fetch files in batches. Return False if the member may have some that could not be copied."""
+        items, is_complete = iter(needed.items()), True
+        while batch := dict(islice(items, FETCH_BATCH_MAX)):
+            replies = await self._cluster.call_all_members(
+                GetHostCertificates(batch), FETCH_TIMEOUT_S, member
+            )
+            if member not in replies.received:
+                return False
+            files = replies.received[member].encrypted
+            for name in batch.keys() & files.keys():
+                is_complete &= await self._store(name, files[name])
+        return is_complete
 
     async def _share(self, request: GetHostCertificates) -> HostCertificates:
         account, wanted = self._deps.account(), request.newer_than
         if account is None:
             return HostCertificates()
-
-        def read_files() -> dict[str, str]:
-            files = ((name, self._files.read(name)) for name in filter(_is_valid_name, wanted))
-            return {
-                name: account.encrypt(file.content, name)
-                for name, file in files
-                if file and file.certificate.obtained_at > wanted[name]
-            }
-
-        holds = self._deps.holds.for_peer(*wanted) if len(wanted) == 1 else ()
-        return HostCertificates(await asyncio.to_thread(read_files), self._deps.issuers(), holds)
+        names = list(filter(_is_valid_name, wanted))
+        files = await asyncio.to_thread(lambda: {name: self._files.read(name) for name in names})
+        encrypted = {}
+        for name, file in files.items():
+            if file is None:
+                self.on_unusable_file(name)  # Otherwise a leader might never notice that it is lost.
+            elif file.certificate.obtained_at > wanted[name]:
+                encrypted[name] = account.encrypt(file.content, name)
+        if request.order_revision is None or len(names) != 1:
+            return HostCertificates(encrypted)
+        issuer = await self._issuer_once_routed(names[0], request.order_revision)
+        return HostCertificates(encrypted, issuer, self._deps.holds.for_peer(names[0]))
 
     async def _receive(self, request: PutHostCertificate) -> Done:
         if _is_valid_name(request.hostname):  # The registry here may not have the name yet.
             try:
-                await self._store(request.hostname, request.encrypted, "that obtained it")
+                await self._store(request.hostname, request.encrypted)
             except WRITE_ERRORS as error:
                 self._log_disk_error(error)
         return Done()
 
-    async def _store(self, name: str, encrypted: str, member: str) -> bool:
+    async def _store(self, name: str, encrypted: str) -> bool:
         """Store a member's file. Return False if it is unusable here."""
         account = self._deps.account()
         if account is None:
@@ -270,9 +271,9 @@ class HostCopies:
             await asyncio.to_thread(self._files.write, name, file)
         elif self._log_throttle.allow(self._clock(), "decrypt"):
             log.warning(
-                "%s: cannot decrypt the certificate from the cluster member %s: its ACME secret differs"
+                "%s: cannot decrypt the certificate from another cluster member: its ACME secret differs"
                 " from this instance's",
-                *(name, member),
+                name,
             )
         return file is not None
 

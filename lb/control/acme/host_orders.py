@@ -4,32 +4,31 @@ Orders and renews the certificates of runtime host names, once for the whole clu
 The leader does this work, and records each outcome in the registry, from which a new leader continues.
 A due name passes through two queues. The first checks whether an order is needed and can succeed: a
 member may have the certificate already, or DNS may point elsewhere. The second places the orders, so a
-slow DNS server never occupies one of its slots.
+slow DNS server never occupies one of its slots. Names that are likely to fail leave some slots free.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
 from math import inf
 from typing import Final
 
-from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.config.certificates import format_utc_minute
 from lb.control.acme import host_schedule as schedule
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
-from lb.control.acme.holds import ACCOUNT, RENEWAL_INFO, Hold, Holds, name_subject
-from lb.control.acme.host_copies import CopyDeps, HostCopies
-from lb.control.acme.host_files import HostFiles, file_content, parse_file
-from lb.control.acme.host_policy import HostPolicy, Lookup, dns_problem
-from lb.control.acme.host_schedule import Plan, Priority, Timers, WorkQueue
+from lb.control.acme.holds import ACCOUNT, RENEWAL_INFO, Hold, name_subject
+from lb.control.acme.host_copies import HostCopies
+from lb.control.acme.host_dns import DnsCheck, KnownAddresses, check_dns
+from lb.control.acme.host_files import CertificateFile, file_content, parse_file
+from lb.control.acme.host_policy import HostDeps, HostPolicy
+from lb.control.acme.host_schedule import Plan, Timers, WorkQueue
 from lb.control.acme.order_process import ORDERS_MAX, RateLimitedError, TransientError
 from lb.control.acme.renewal import (
     ARI_BATCH_MAX,
@@ -39,6 +38,8 @@ from lb.control.acme.renewal import (
     UNTIMED_LIMIT_MAX_S,
     URGENT_FRACTION,
     WRITE_ERRORS,
+    fetch_advice,
+    order_request,
 )
 from lb.control.acme.schedule import (
     ARI_ERROR_INTERVAL_S,
@@ -66,42 +67,14 @@ class _Role(Enum):
     NO_QUORUM = auto()  # There has been no leader for `LOCK_WAIT_S`, so urgent renewals go ahead.
 
 
-@dataclass(frozen=True, slots=True)
-class HostOrderDeps:
-    """
-    What `HostOrders` needs from the rest of the controller.
-
-    Attributes:
-        policy: Returns the settings, as the same object until they change.
-        account: Returns the ACME account, or None if the config uses no ACME.
-        ready: Returns whether the workers can serve the CA's challenges.
-        run_order: `OrderProcess.run`.
-        wall: Returns Unix time.
-    """
-
-    cluster: ClusterMember
-    files: HostFiles
-    holds: Holds
-    policy: Callable[[], HostPolicy]
-    account: Callable[[], AcmeAccount | None]
-    ready: Callable[[], bool]
-    run_order: Callable[[msg.Request], Awaitable[msg.Success]]
-    lookup: Lookup
-    wall: Callable[[], float]
-
-
 class HostOrders:
     """Schedules the orders. `tasks` lists the coroutine functions that the controller must run."""
 
-    def __init__(self, deps: HostOrderDeps) -> None:
+    def __init__(self, deps: HostDeps) -> None:
         self._deps = deps
         self._cluster, self._holds, self._wall = deps.cluster, deps.holds, deps.wall
         self._clock = asyncio.get_running_loop().time
-        self.copies = HostCopies(
-            CopyDeps(
-                deps.cluster, deps.files, deps.holds, deps.account, self._issuers, self._on_lost, deps.wall
-            )
-        )
+        self.copies = HostCopies(deps, self._on_lost)
         self.tasks = self._schedule, self._record_outcomes, self.copies.run
         self._wake, self._has_outcomes = asyncio.Event(), asyncio.Event()
         self._role, self._leader_seen_at = _Role.FOLLOWER, self._clock()
@@ -112,6 +85,9 @@ class HostOrders:
         self._unrecorded: dict[str, HostOrder] = {}  # Outcomes that are not in the registry yet.
         self._outages = 0  # Consecutive transient errors.
         self._queued_before_limit: set[str] = set()  # Names in `_orders` that are not `RATE_LIMITED`.
+        self._queued_addresses: dict[str, frozenset[str]] = {}  # Of the names that wait in `_orders`.
+        self._known = KnownAddresses()
+        self._paused_until = 0.0  # No order starts before this time, because the CA is down (loop clock).
         self._unable_since: dict[str, float] = {}  # By site: since when a member cannot serve challenges.
         self._advised_at: dict[str, tuple[int, float]] = {}  # By name: `obtained_at` and the renewal time.
         self._advice_due_at = inf  # Loop clock.
@@ -130,7 +106,7 @@ class HostOrders:
             while True:
                 self._wake.clear()
                 await self._update_plans()
-                if self._role is not _Role.FOLLOWER and self._deps.account() and self._deps.ready():
+                if self._role is not _Role.FOLLOWER and self._deps.account():
                     await self._holds.load(self._deps.files.directory, self._wall())
                     self._start_due_work(tasks)
                 has_work = self._policy.points_to and self._cluster.registry.hosts
@@ -147,6 +123,7 @@ class HostOrders:
             self._role, self._policy, self._scanned_at, self._timers = role, policy, -inf, Timers()
             self._checks.clear()
             self._orders.clear()
+            self._queued_addresses.clear()
 
     async def _update_plans(self) -> None:
         self._update_role_and_policy()
@@ -176,9 +153,7 @@ class HostOrders:
     def _host(self, name: str) -> Host | None:
         """Return a name with its latest outcome, or None if it needs no certificate of its own."""
         host = self._cluster.registry.hosts.get(name)
-        if host is None or host.site not in self._policy.points_to:
-            return None
-        if not self._policy.needs_certificate(name, host.site):
+        if host is None or not self._policy.needs_certificate(name, host.site):
             return None
         return self._unrecorded[name].apply_to(host) if name in self._unrecorded else host
 
@@ -188,6 +163,7 @@ class HostOrders:
             return
         for each in (self._timers, self._checks, self._orders, self._queued_before_limit):
             each.discard(name)
+        self._queued_addresses.pop(name, None)
         host, now = self._host(name), self._wall()
         if host is None or self._role is _Role.FOLLOWER:
             return
@@ -208,9 +184,9 @@ class HostOrders:
             self._checks.add(name, priority)
         while started := self._checks.start_next():
             tasks.create_task(self._run_check(started))
-        while not is_held and (started := self._orders.start_next()):
+        while not is_held and self._clock() >= self._paused_until and (started := self._orders.start_next()):
             self._queued_before_limit.discard(started)
-            tasks.create_task(self._run_order(started))
+            tasks.create_task(self._run_order(started, self._queued_addresses.pop(started)))
         if self._clock() >= self._advice_due_at:
             self._advice_due_at = inf
             tasks.create_task(self._refresh_advice())
@@ -218,79 +194,91 @@ class HostOrders:
     def _hold_on(self, *subjects: str) -> Hold | None:
         return self._holds.longest(self._policy.acme.directory, subjects, self._wall())
 
-    def _issuers(self) -> dict[str, str]:
-        policy = self._deps.policy()
-        return dict.fromkeys(policy.points_to, policy.issuer)
-
     # Checks
 
     async def _run_check(self, name: str) -> None:
-        host, policy, passed = self._host(name), self._policy, False
+        host, policy, dns = self._host(name), self._policy, None
         try:
-            passed = host is not None and await self._should_order(name, host)
+            dns = await self._check(name, host) if host else None
         except WRITE_ERRORS as error:
             self._on_error(name, policy, error)
         finally:
-            priority = self._checks.running.pop(name)
+            del self._checks.running[name]
             self._wake.set()
         if host is None or self._host(name) != host or policy is not self._policy:
             self._plan(name)
-        elif passed:
-            # A name whose DNS has just been corrected is as likely to succeed as a new one.
-            is_corrected = priority is Priority.RETRY and _has_only_waited_for_dns(host, self._wall())
-            self._orders.add(name, Priority.NEW if is_corrected else priority)
-            if not _is_in_state(host, HostState.RATE_LIMITED):
-                self._queued_before_limit.add(name)
-        else:
+        elif dns is None:
             self._plan(name, self._wall() + RECHECK_S)
+        else:
+            is_promising = (
+                not dns.problem if policy.points_to[host.site] else self._known.is_promising(dns.addresses)
+            )
+            self._queue_order(name, host, is_promising=is_promising)
+            self._queued_addresses[name] = dns.addresses
 
-    async def _should_order(self, name: str, host: Host) -> bool:
-        """Return whether to order a certificate now. If not, record the reason."""
-        problem, targets = "", self._policy.points_to[host.site]
-        if targets and schedule.needs_dns_check(host, self._wall()):
-            problem = await dns_problem(name, targets, self._deps.lookup)
-        if problem and _is_in_state(host, HostState.WAITING_FOR_DNS):
-            return False
-        file, replies = await self.copies.newest(name)
-        now, recorded_at = self._wall(), host.certificate.obtained_at if host.certificate else 0
-        if file and file.certificate.obtained_at > recorded_at and file.certificate.not_after > now:
-            self._record(HostOrder(name, file.certificate))
-            return False
-        if problem:
-            self._record(HostOrder(name, failure=schedule.waiting_for_dns(host, problem, now)))
-            return False
-        if self._role is _Role.NO_QUORUM and any(member < self._cluster.name for member in replies):
-            return False  # Of the members that can reach each other, only one places the order.
+    async def _check(self, name: str, host: Host) -> DnsCheck | None:
+        """Return the result of the DNS check if a certificate is to be ordered now. If not, record why."""
+        dns = await check_dns(name, self._policy.points_to[host.site], self._deps.lookup)
+        must_wait = dns.problem and schedule.needs_dns_check(host, self._wall())
+        if must_wait and schedule.is_in_state(host, HostState.WAITING_FOR_DNS):
+            return None
+        file, issuers = await self.copies.prepare_order(name)
+        if self._adopt(name, host, file):
+            return None
+        if self._role is _Role.NO_QUORUM and min(issuers) != self._cluster.name:
+            return None  # Of the members that can reach each other, only one places the order.
         # The account's limit may recur every few seconds, so names wait for it in the queue of orders.
-        is_reported = _is_in_state(host, HostState.RATE_LIMITED)
-        if hold := self._hold_on(name_subject(name), *([] if is_reported else [ACCOUNT])):
+        is_reported = schedule.is_in_state(host, HostState.RATE_LIMITED)
+        hold, now = self._hold_on(name_subject(name), *([] if is_reported else [ACCOUNT])), self._wall()
+        unable = " and ".join(sorted(key for key, each in issuers.items() if each != self._policy.issuer))
+        if must_wait:
+            self._record(HostOrder(name, failure=schedule.waiting_for_dns(host, dns.problem, now)))
+        elif hold:
             self._record(HostOrder(name, failure=schedule.rate_limited(host, hold.reason, now, hold.until)))
-            return False
-        unable = [key for key, each in replies.items() if each.issuers.get(host.site) != self._policy.issuer]
-        return not self._waits_for_members(host.site, unable)
+        elif not self._waits_for_members(host.site, unable):
+            return dns
+        elif host.failure is None:
+            self._record(HostOrder(name, failure=schedule.waiting_for_members(host, unable, now)))
+        return None
 
-    def _waits_for_members(self, site: str, unable: list[str]) -> bool:
+    def _adopt(self, name: str, host: Host, file: CertificateFile | None) -> bool:
+        """Record a valid file that is newer than the registry's certificate. Return whether it is one."""
+        recorded_at = host.certificate.obtained_at if host.certificate else 0
+        if file and file.certificate.obtained_at > recorded_at and file.certificate.not_after > self._wall():
+            self._record(HostOrder(name, file.certificate))
+            return True
+        return False
+
+    def _waits_for_members(self, site: str, unable: str) -> bool:
         """Return whether to wait for members that have not been reloaded yet, and may get the challenge."""
         if not unable:
             self._unable_since.pop(site, None)
             return False
         if site not in self._unable_since:
-            members = " and ".join(sorted(unable))
-            log.info("site %s: delaying certificate requests until %s can serve them", site, members)
+            log.info("site %s: delaying certificate requests until %s can serve them", site, unable)
         return self._clock() - self._unable_since.setdefault(site, self._clock()) <= LOCK_WAIT_S
 
     # Orders
 
-    async def _run_order(self, name: str) -> None:
+    def _queue_order(self, name: str, host: Host, *, is_promising: bool) -> None:
+        priority = schedule.priority_of(host, self._policy.issuer, self._wall(), is_promising=is_promising)
+        self._orders.discard(name)
+        self._orders.add(name, priority)
+        if not schedule.is_in_state(host, HostState.RATE_LIMITED):
+            self._queued_before_limit.add(name)
+
+    def _on_validated(self, addresses: frozenset[str]) -> None:
+        """Promote the waiting names that point to the same place as a name that the CA has validated."""
+        if self._known.add_validated(addresses):
+            for name, found in self._queued_addresses.items():
+                if not found.isdisjoint(addresses) and (host := self._host(name)):
+                    self._queue_order(name, host, is_promising=True)
+
+    async def _run_order(self, name: str, addresses: frozenset[str]) -> None:
         host, policy, account = self._host(name), self._policy, self._deps.account()
         try:
-            if (
-                host
-                and account
-                and self._role is not _Role.FOLLOWER
-                and not self._hold_on(name_subject(name))
-            ):
-                await self._place_order(name, host, policy, account)
+            if host and account and not self._hold_on(name_subject(name)):
+                await self._place_order(name, host, account, addresses)
         except (OperatorError, *WRITE_ERRORS) as error:
             self._on_error(name, policy, error)
         finally:
@@ -299,31 +287,22 @@ class HostOrders:
         self._plan(name)
         await self._holds.save()
 
-    async def _place_order(self, name: str, host: Host, policy: HostPolicy, account: AcmeAccount) -> None:
-        acme, files = policy.acme, self._deps.files
-        await asyncio.to_thread(files.reserve, name)
+    async def _place_order(
+        self, name: str, host: Host, account: AcmeAccount, addresses: frozenset[str]
+    ) -> None:
+        policy, files = self._policy, self._deps.files
         previous = await asyncio.to_thread(files.read, name)
-        recorded_at = host.certificate.obtained_at if host.certificate else 0
-        previous_at = previous.certificate.obtained_at if previous else 0
-        if previous and previous_at > recorded_at and previous.certificate.not_after > self._wall():
-            self._record(HostOrder(name, previous.certificate))  # The previous leader has just sent it.
+        if self._adopt(name, host, previous):  # The previous leader has just sent it.
             return
-        log.info("%s: requesting a certificate from %s", name, acme.directory)
-        request = msg.OrderRequest(
-            name=name,
-            account_key=account.pem,
-            directory=acme.directory,
-            ca=acme.ca,
-            email=acme.email,
-            eab_id=acme.eab_id,
-            eab_key=acme.eab_key,
-            profile=acme.profile,
-            replaces=previous.chain if previous and previous.certificate.issuer == policy.issuer else None,
-        )
-        result = await self._deps.run_order(request)
+        await asyncio.to_thread(files.reserve, name)
+        log.info("%s: requesting a certificate from %s", name, policy.acme.directory)
+        replaces = previous.chain if previous and previous.certificate.issuer == policy.issuer else None
+        result = await self._deps.run_order(order_request(policy.acme, name, account, replaces))
         assert isinstance(result, msg.Issued), "only a DNS-01 order can be deferred"
         self._outages = 0
-        obtained_at = max(int(self._wall()), recorded_at + 1, previous_at + 1)
+        self._on_validated(addresses)
+        older = [each.obtained_at for each in (host.certificate, previous and previous.certificate) if each]
+        obtained_at = max(int(self._wall()), max(older, default=0) + 1)
         file = parse_file(name, file_content(result.pem, policy.issuer, obtained_at))
         if file is None:
             raise OperatorError("the CA returned a certificate chain that is invalid or too large")
@@ -331,7 +310,7 @@ class HostOrders:
             raise OperatorError("the issued certificate is about to expire; check the system clock")
         await self.copies.distribute(name, file, account)
         self._record(HostOrder(name, file.certificate))
-        log.info("%s: obtained a certificate from %s", name, acme.directory)
+        log.info("%s: obtained a certificate from %s", name, policy.acme.directory)
 
     def _on_error(self, name: str, policy: HostPolicy, error: Exception) -> None:
         """Record and log a failed order, which starts or extends the name's backoff."""
@@ -341,6 +320,8 @@ class HostOrders:
         if isinstance(error, WRITE_ERRORS):
             reason = f"member {self._cluster.name} cannot write to its data directory: {reason}"
         self._outages = self._outages + 1 if isinstance(error, TransientError) else 0
+        if self._outages >= ORDERS_MAX:
+            self._paused_until = self._clock() + RECHECK_S
         failure = schedule.failed(host, reason, now, self._outages)
         if isinstance(error, RateLimitedError):
             failure = self._on_rate_limit(name, host, error, failure)
@@ -366,7 +347,7 @@ class HostOrders:
     # Outcomes
 
     def _on_lost(self, name: str) -> None:
-        if self._role is _Role.LEADER and name not in self._unrecorded:
+        if self._role is _Role.LEADER and name not in self._unrecorded and self._host(name):
             log.warning("%s: no cluster member has the certificate any more, so a new one is needed", name)
             self._record(HostOrder(name, lost=True))
 
@@ -403,60 +384,38 @@ class HostOrders:
 
     async def _refresh_advice(self) -> None:
         """Ask the CA when to renew each certificate (RFC 9773), and schedule the next round."""
-        pause_s, hosts = ARI_INTERVAL_MAX_S, self._cluster.registry.hosts
+        hosts, pause_s = self._cluster.registry.hosts, ARI_ERROR_INTERVAL_S
         self._advised_at = {name: each for name, each in self._advised_at.items() if name in hosts}
         names = iter(hosts)
         try:
             while self._role is _Role.LEADER and (batch := list(islice(names, ARI_BATCH_MAX))):
-                await self._fetch_advice([name for name in batch if self._host(name)])
-        except (OperatorError, OSError) as error:
-            pause_s = ARI_ERROR_INTERVAL_S
-            if isinstance(error, RateLimitedError) and error.wait_s:
-                now, ca = self._wall(), self._policy.acme.directory
-                self._holds.add([Hold(ca, RENEWAL_INFO, now, error.wait_s)], now)
-            log.warning(
-                "cannot fetch renewal information for runtime host names, so a revocation would go"
-                " unnoticed: %s; next attempt at %s",
-                *(error_reason(error), format_utc_minute(self._wall() + pause_s)),
-            )
+                if self._hold_on(RENEWAL_INFO) or not await self._fetch_advice(batch):
+                    return
+            pause_s = ARI_INTERVAL_MAX_S
+        except OSError as error:
+            log.warning("cannot read the certificates of runtime host names: %s", error_reason(error))
         finally:
             if self._role is _Role.LEADER:
                 self._advice_due_at = self._clock() + pause_s
 
-    async def _fetch_advice(self, names: list[str]) -> None:
+    async def _fetch_advice(self, names: list[str]) -> bool:
+        """Fetch the advice for some names. Return False if the CA gave none, or did not finish."""
         policy, now, read = self._policy, self._wall(), self._deps.files.read
-        if self._hold_on(RENEWAL_INFO):
-            raise OperatorError("the CA has asked for a pause")
+        names = [name for name in names if self._host(name)]
         files = {
             name: file
             for name, file in await asyncio.to_thread(lambda: [(name, read(name)) for name in names])
             if file and file.certificate.issuer == policy.issuer and now < file.certificate.not_after
         }
         if not files:
-            return
+            return True
         chains = {name: file.chain for name, file in files.items()}
-        result = await self._deps.run_order(
-            msg.RenewalInfoRequest(policy.acme.directory, policy.acme.ca, chains)
-        )
-        assert isinstance(result, msg.RenewalAdvice)
-        for name, advice in result.by_name.items():
+        results = await fetch_advice(self._deps.run_order, self._holds, policy.acme, chains, self._wall)
+        for name, advice in results.items():
             at = RenewalInfo(chains[name], advice.window, now, 0.0).renewal_time
             if at < now + 2 * ARI_INTERVAL_MAX_S:  # Later times are fetched again before they matter.
                 self._advised_at[name] = files[name].certificate.obtained_at, at
                 self._plan(name)
             elif not advice.error:
                 self._advised_at.pop(name, None)
-        errors = [each.error for each in result.by_name.values() if each.error]
-        if result.wait_s:
-            raise RateLimitedError(errors[-1], result.wait_s, RENEWAL_INFO)
-        if len(errors) == len(files) or len(result.by_name) < len(files):
-            raise OperatorError(errors[-1])
-
-
-def _is_in_state(host: Host, state: HostState) -> bool:
-    return host.failure is not None and host.failure.state is state
-
-
-def _has_only_waited_for_dns(host: Host, now: float) -> bool:
-    """Return whether no order has failed yet, and this one is not placed despite wrong DNS."""
-    return host.failure is not None and not host.failure.count and schedule.needs_dns_check(host, now)
+        return len(results) == len(files) and not all(each.error for each in results.values())

@@ -1,4 +1,4 @@
-"""What the config says about the certificates of runtime host names."""
+"""What the certificates of runtime host names need from the config and from the controller."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
-from ipaddress import ip_address
 from typing import Final
 
+from lb.cluster.member import ClusterMember
 from lb.config.acme import Acme
-from lb.discovery.dns import DnsAnswer, LookupFailedError
+from lb.control.acme.account import AcmeAccount
+from lb.control.acme.holds import Holds
+from lb.control.acme.host_dns import Lookup
+from lb.control.acme.host_files import HostFiles
+from lb.control.acme.order_process import RunRequest
 
 ISSUER_DIGITS: Final = 8
-ADDRESSES_LISTED_MAX: Final = 4
-
-Lookup = Callable[[str], Awaitable[DnsAnswer]]
 
 
 @dataclass(frozen=True)
@@ -45,28 +46,24 @@ def issuer_of(acme: Acme) -> str:
     return sha256(f"{acme.directory} {acme.profile or ''}".encode()).hexdigest()[:ISSUER_DIGITS]
 
 
-async def dns_problem(name: str, targets: Sequence[str], lookup: Lookup) -> str:
+@dataclass(frozen=True, slots=True)
+class HostDeps:
     """
-    Return why a name does not point to any of `targets`, or "" if it does.
+    What `HostOrders` and `HostCopies` need from the rest of the controller.
 
-    Addresses are compared, so both a CNAME and a copied A record pass. One common address is enough,
-    because a DNS service may return a different subset each time. If a target cannot be resolved, the
-    name passes: that fault is not the name's, and the CA has its own resolver.
+    Attributes:
+        policy: Returns the settings, as the same object until they change.
+        account: Returns the ACME account, or None if the config uses no ACME.
+        wait_routed: `SnapshotPublisher.wait_routed`.
+        wall: Returns Unix time.
     """
-    expected: set[str] = set()
-    for target in targets:
-        try:
-            expected.add(str(ip_address(target)))
-        except ValueError:
-            try:
-                expected.update((await lookup(target)).addresses)
-            except LookupFailedError:
-                return ""
-    advice = f"point it to {' or '.join(targets)}"
-    try:
-        found = (await lookup(name)).addresses
-    except LookupFailedError as error:
-        return f"the DNS lookup failed: {error.strerror}; {advice}"
-    if expected.isdisjoint(found):
-        return f"the name resolves to {', '.join(sorted(found)[:ADDRESSES_LISTED_MAX])}; {advice}"
-    return ""
+
+    cluster: ClusterMember
+    files: HostFiles
+    holds: Holds
+    policy: Callable[[], HostPolicy]
+    account: Callable[[], AcmeAccount | None]
+    wait_routed: Callable[[int, float], Awaitable[bool]]
+    run_order: RunRequest
+    lookup: Lookup
+    wall: Callable[[], float]

@@ -10,7 +10,7 @@ from math import ceil, inf
 from typing import Final, NamedTuple
 
 from lb.control.acme.renewal import ARI_RENEWAL_GAP_S, OrderFailure
-from lb.control.acme.schedule import renewal_time
+from lb.control.acme.schedule import needs_renewal, renewal_time
 from lb.registry import Host, HostCertificate, HostFailure, HostState
 from lb.registry.host_commands import storable_reason
 
@@ -22,14 +22,14 @@ class Priority(IntEnum):
     """The kinds of orders, the most urgent first."""
 
     RENEWAL = 0
-    FAILED_RENEWAL = 1
+    SUSPECT_RENEWAL = 1
     NEW = 2
     NEW_ISSUER = 3  # The certificate is valid, but the config has another CA or profile.
-    RETRY = 4
+    UNPROVEN = 4  # No order has failed, but the name does not point to an address that is known to work.
+    SUSPECT = 5
 
 
-# Names that have failed before may take long to fail again, so they get only half of the capacity.
-SUSPECT: Final = (Priority.FAILED_RENEWAL, Priority.RETRY)
+SUSPECTS: Final = (Priority.SUSPECT_RENEWAL, Priority.SUSPECT)
 
 
 class Plan(NamedTuple):
@@ -44,20 +44,32 @@ def valid_certificate(host: Host, now: float) -> HostCertificate | None:
     return host.certificate if host.certificate and now < host.certificate.not_after else None
 
 
+def priority_of(host: Host, issuer: str, now: float, *, is_promising: bool) -> Priority:
+    """Return how urgent a name is once it is due. A name is promising if its DNS seems to be right."""
+    issued, has_failed = valid_certificate(host, now), host.failure is not None and host.failure.count > 0
+    if issued is not None and (issued.issuer == issuer or needs_renewal(issued, now)):
+        return Priority.RENEWAL if is_promising and not has_failed else Priority.SUSPECT_RENEWAL
+    if has_failed:
+        return Priority.SUSPECT
+    if not is_promising:
+        return Priority.UNPROVEN
+    return Priority.NEW if issued is None else Priority.NEW_ISSUER
+
+
 def plan_order(host: Host, issuer: str, now: float, advised_at: float = inf) -> Plan:
     """Return the next attempt for a name. `advised_at` is the renewal time that the CA suggests."""
-    issued, failure = valid_certificate(host, now), host.failure
-    at, priority = 0.0, Priority.NEW
-    if issued is not None:
+    issued, failure, at = valid_certificate(host, now), host.failure, 0.0
+    if issued is not None and issued.issuer == issuer:
         at = min(renewal_time(issued), max(advised_at, issued.obtained_at + ARI_RENEWAL_GAP_S))
-        priority = Priority.RENEWAL
-        if issued.issuer != issuer and at > now:
-            at, priority = 0.0, Priority.NEW_ISSUER
-    if failure is None:
-        return Plan(at, priority)
-    if failure.state in (HostState.FAILED, HostState.WAITING_FOR_DNS):
-        priority = Priority.FAILED_RENEWAL if priority is Priority.RENEWAL else Priority.RETRY
-    return Plan(max(at, failure.next_attempt(now)), priority)
+    if failure is not None:
+        at = max(at, failure.next_attempt(now))
+    is_promising = not is_in_state(host, HostState.WAITING_FOR_DNS)
+    return Plan(at, priority_of(host, issuer, now, is_promising=is_promising))
+
+
+def is_in_state(host: Host, state: HostState) -> bool:
+    """Return whether the last attempt for a name ended in this state, even if its certificate is valid."""
+    return host.failure is not None and host.failure.state is state
 
 
 def needs_dns_check(host: Host, now: float) -> bool:
@@ -76,13 +88,17 @@ def needs_dns_check(host: Host, now: float) -> bool:
 
 
 def waiting_for_dns(host: Host, reason: str, now: float) -> HostFailure:
-    """Return the state after a failed DNS check. It is unchanged if the name is waiting already."""
-    if host.failure and host.failure.state is HostState.WAITING_FOR_DNS:
-        return host.failure
+    """Return the state after a failed DNS check."""
     issued, wait_s = valid_certificate(host, now), ORDER_DESPITE_DNS_S
     if issued is not None:
         wait_s = min(wait_s, int(issued.not_after - now) // 2)
     return _failure(host, HostState.WAITING_FOR_DNS, reason, now, now + wait_s)
+
+
+def waiting_for_members(host: Host, members: str, now: float) -> HostFailure:
+    """Return the state while some members cannot serve the challenge. `members` lists them."""
+    reason = f"waiting until {members} can serve the CA's challenge; all members need the same config"
+    return _failure(host, HostState.PENDING, reason, now, now)
 
 
 def rate_limited(host: Host, reason: str, now: float, until: float) -> HostFailure:
@@ -159,12 +175,17 @@ class WorkQueue:
 
     def start_next(self) -> str | None:
         """Move the most urgent name to `running` and return it. Return None if none can start."""
-        if len(self.running) >= self._capacity:
-            return None
-        suspects = sum(each in SUSPECT for each in self.running.values())
         for priority, names in self._waiting.items():
-            if names and (priority not in SUSPECT or suspects < self._capacity // 2):
+            if names and self._has_room_for(priority):
                 name, _ = names.popitem(last=False)
                 self.running[name] = priority
                 return name
         return None
+
+    def _has_room_for(self, priority: Priority) -> bool:
+        """An order can take long to fail, so the names that are likely to fail must leave slots free."""
+        suspects = sum(each in SUSPECTS for each in self.running.values())
+        if priority in SUSPECTS and suspects >= self._capacity // 2:
+            return False
+        reserved = self._capacity // 4 if priority >= Priority.UNPROVEN else 0
+        return len(self.running) < self._capacity - reserved
