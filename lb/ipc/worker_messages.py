@@ -114,6 +114,6 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 
 
 EjectionReport = OutlierDetected | EndpointRecovered
-FromWorker = WorkerHello | SnapshotApplied | EjectionReport | QueryResult
+FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | QueryResult
 Query = RequestsQuery | ClientsQuery | CacheQuery
 FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | Query

@@ -23,6 +23,7 @@ from lb.config.certificates import format_utc_minute
 from lb.control.acme import host_schedule as schedule
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
+from lb.control.acme.ca_requests import fetch_advice, order_request
 from lb.control.acme.holds import ACCOUNT, RENEWAL_INFO, Hold, name_subject
 from lb.control.acme.host_copies import HostCopies
 from lb.control.acme.host_dns import DnsCheck, KnownAddresses, check_dns
@@ -38,8 +39,6 @@ from lb.control.acme.renewal import (
     UNTIMED_LIMIT_MAX_S,
     URGENT_FRACTION,
     WRITE_ERRORS,
-    fetch_advice,
-    order_request,
 )
 from lb.control.acme.schedule import (
     ARI_ERROR_INTERVAL_S,

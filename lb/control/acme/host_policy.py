@@ -15,6 +15,7 @@ from lb.control.acme.holds import Holds
 from lb.control.acme.host_dns import Lookup
 from lb.control.acme.host_files import HostFiles
 from lb.control.acme.order_process import RunRequest
+from lb.http.runtime_hosts import HostRules
 
 ISSUER_DIGITS: Final = 8
 
@@ -39,6 +40,25 @@ class HostPolicy:
     def issuer(self) -> str:
         """The `HostCertificate.issuer` of new certificates."""
         return issuer_of(self.acme)
+
+
+class CurrentPolicy:
+    """Returns the `HostPolicy` for the settings from `source`, as the same object until they change."""
+
+    def __init__(self, source: Callable[[], tuple[Acme, HostRules]]) -> None:
+        self._source = source
+        self._latest: tuple[HostRules, HostPolicy] | None = None
+
+    def __call__(self) -> HostPolicy:
+        acme, rules = self._source()
+        if self._latest is not None:
+            known_rules, policy = self._latest
+            if rules is known_rules and (acme is policy.acme or acme == policy.acme):
+                return policy
+        points_to = {name: site.points_to for name, site in rules.sites.items() if site.tls == "acme"}
+        policy = HostPolicy(acme, points_to, rules.needs_certificate)
+        self._latest = rules, policy
+        return policy
 
 
 def issuer_of(acme: Acme) -> str:

@@ -30,11 +30,12 @@ from lb.cluster.leader_rpc import LeaderRpc
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.cluster.transport.rpc import Call
-from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, Acme, AcmeDns
+from lb.config.acme import PROPAGATION_TIMEOUT_MAX_S, AcmeDns
 from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
+from lb.control.acme.ca_requests import fetch_advice, order_request
 from lb.control.acme.holds import (
     ACCOUNT,
     CACHE_MARGIN_S,
@@ -51,7 +52,6 @@ from lb.control.acme.order_process import (
     CaRefusedError,
     OrderProcess,
     RateLimitedError,
-    RunRequest,
     TransientError,
 )
 from lb.control.acme.schedule import (
@@ -223,52 +223,6 @@ def challenge_type(name: str, dns: AcmeDns | None, acme_names: Collection[str]) 
 def is_locked_for_order(lock: Lock | None, now: float) -> bool:
     """Return whether a member holds the lock for a current order, rather than an API client."""
     return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_HELD_MAX_S
-
-
-def order_request(acme: Acme, name: str, account: AcmeAccount, replaces: str | None) -> msg.OrderRequest:
-    """Return an order with the HTTP-01 challenge. `replaces` is the PEM certificate that it renews."""
-    return msg.OrderRequest(
-        name=name,
-        account_key=account.pem,
-        directory=acme.directory,
-        ca=acme.ca,
-        email=acme.email,
-        eab_id=acme.eab_id,
-        eab_key=acme.eab_key,
-        profile=acme.profile,
-        replaces=replaces,
-    )
-
-
-async def fetch_advice(
-    run: RunRequest, holds: Holds, acme: Acme, chains: dict[str, str], wall: Callable[[], float]
-) -> dict[str, msg.Advice]:
-    """
-    Ask the CA when to renew the PEM certificates in `chains`, which are keyed by hostname (RFC 9773).
-
-    Errors are logged. If the CA asks for a pause, it is added to `holds`, and some names may be missing.
-    """
-    try:
-        outcome = await run(msg.RenewalInfoRequest(acme.directory, acme.ca, chains))
-        assert isinstance(outcome, msg.RenewalAdvice)
-        results, wait_s = outcome.by_name, outcome.wait_s
-    except OperatorError as error:
-        results = {name: msg.Advice(error=error.message) for name in chains}
-        wait_s = error.wait_s if isinstance(error, RateLimitedError) else None
-    now = wall()
-    if wait_s:
-        holds.add([Hold(acme.directory, RENEWAL_INFO, now, wait_s)], now)
-        await holds.save()
-    if failed := [name for name, result in results.items() if result.error]:
-        log.warning(
-            "%s: cannot fetch renewal information from %s, so a revocation would go unnoticed: %s;"
-            " next attempt at %s",
-            failed[0] + (f" and {len(failed) - 1} more" if failed[1:] else ""),
-            acme.directory,
-            results[failed[0]].error,
-            format_utc_minute(now + max(wait_s or 0.0, ARI_ERROR_INTERVAL_S)),
-        )
-    return results
 
 
 class AcmeManager:

@@ -8,7 +8,6 @@ the controller is down.
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections import OrderedDict
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from weakref import WeakKeyDictionary
 
 from lb.ipc.worker_messages import UnusableCertificate
 from lb.net.tls import load_cert_and_key
+from lb.support.file_stamp import file_stamp
 from lb.support.host_shards import certificate_path
 
 CONTEXTS_MAX = 2_000  # Per listener. Each takes about 30 KiB. Not Final: tests patch it.
@@ -81,7 +81,7 @@ class HostContexts:
                 self._entries.popitem(last=False)
         self._entries.move_to_end(name)
         path = certificate_path(self._source.directory, name)
-        stamp = _stamp(path)
+        stamp = file_stamp(path)
         if stamp != entry.stamp or monotonic() >= entry.retry_at:
             entry.stamp = stamp
             self._load(name, path, entry)
@@ -99,11 +99,3 @@ class HostContexts:
             return
         entry.context, entry.retry_at = context, inf
         self.names[context] = name
-
-
-def _stamp(path: str) -> object:
-    try:
-        found = os.stat(path)
-    except OSError:
-        return None
-    return found.st_ino, found.st_mtime_ns, found.st_size
