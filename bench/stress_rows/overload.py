@@ -47,6 +47,7 @@ _GOODPUT_MIN = 1.0  # Percent. This keeps the ratio finite if a proxy serves nob
 _SATURATED_MIN = 0.7  # A proxy that uses less of its CPU share was not overloaded.
 # The part of the client's file descriptors that waiting users may hold. Idle connections need the rest.
 _FILES_FRACTION = 0.4
+_BUSY_USERS = 32  # The requests in flight while the capacity is measured.
 _CPU_PERIOD_US = 20_000
 _CPU_QUOTA_US_MIN = 1000  # The kernel accepts no smaller quota.
 _NGINX_DEFAULT_BACKLOG = 511
@@ -173,6 +174,27 @@ def _offer_load(poll: select.epoll, users: Users, rate: float, total: int) -> No
             users.on_ready(fd)
 
 
+def _measure_capacity(poll: select.epoll, users: Users, seconds: float) -> float:
+    """
+    Return the responses per second while a fixed number of users send one request after another.
+
+    These users keep the proxy busy, but cannot overload it. The first quarter of `seconds` is a warm-up.
+    """
+    sent, rate = 0, 0.0
+    for duration in (seconds / 4, 3 * seconds / 4):
+        start, served_before = time.monotonic(), len(users.served)
+        while (elapsed := time.monotonic() - start) < duration:
+            while sent < len(users.served) + _BUSY_USERS:
+                users.send(sent)
+                sent += 1
+            for fd, _ in poll.poll(0.004):
+                users.on_ready(fd)
+        rate = (len(users.served) - served_before) / elapsed
+    for number in range(sent):
+        users.give_up(number)
+    return rate
+
+
 @contextlib.contextmanager
 def _cpu_limit(server: Server, share: float) -> Iterator[None]:
     """Limit all processes of a proxy to a share of one core, with cgroups of either version."""
@@ -237,7 +259,7 @@ class _Traffic:
     """One kind of client."""
 
     peers: list[str]
-    sample: Workload  # Its CPU time determines the capacity.
+    sample: Workload  # Its CPU time gives a first estimate of the capacity.
     users: Callable[[select.epoll, Server], Users]
 
 
@@ -252,20 +274,21 @@ _TRAFFIC = {
 }
 
 
+def _affordable_share(server: Server, traffic: _Traffic, share: float) -> float:
+    """Return `share`, or less if the users of so fast a proxy would need too many sockets."""
+    rate = share / statistics.median(cpu_per_operation([server], traffic.sample, 3, 1)[server.name])
+    rate_max = _FILES_FRACTION * resource.getrlimit(resource.RLIMIT_NOFILE)[0] / LOAD_FACTOR / PATIENCE_S
+    return share * min(1.0, rate_max / rate)
+
+
 def _goodput_percent(server: Server, traffic: _Traffic, share: float, seconds: float) -> float:
     """Return the rate of timely responses in the second half of a run, as a percentage of the capacity."""
-    capacity = share / statistics.median(cpu_per_operation([server], traffic.sample, 3, 1)[server.name])
-    # Each waiting user may hold a socket, so a fast proxy gets a smaller share.
-    capacity_max = _FILES_FRACTION * resource.getrlimit(resource.RLIMIT_NOFILE)[0] / LOAD_FACTOR / PATIENCE_S
-    if capacity > capacity_max:
-        share, capacity = share * capacity_max / capacity, capacity_max
-    rate, worker = LOAD_FACTOR * capacity, worker_pid(server)
+    share, worker = _affordable_share(server, traffic, share), worker_pid(server)
+    with _limited_users(server, traffic, share) as (poll, users):
+        capacity = _measure_capacity(poll, users, seconds / 2)
+    rate = LOAD_FACTOR * capacity
     total = int(rate * seconds)
-    with (
-        select.epoll() as poll,
-        contextlib.closing(traffic.users(poll, server)) as users,
-        _cpu_limit(server, share),
-    ):
+    with _limited_users(server, traffic, share) as (poll, users):
         before = process_cpu_seconds(worker)
         _offer_load(poll, users, rate, total)
         used = (process_cpu_seconds(worker) - before) / seconds
@@ -275,6 +298,17 @@ def _goodput_percent(server: Server, traffic: _Traffic, share: float, seconds: f
     if used < _SATURATED_MIN * share:
         raise NotMeasurableError(f"{server.name} was not overloaded; use a lower --cpu-share")
     return max(goodput, _GOODPUT_MIN)
+
+
+@contextlib.contextmanager
+def _limited_users(server: Server, traffic: _Traffic, share: float) -> Iterator[tuple[select.epoll, Users]]:
+    """Connect new users to a proxy, and then limit it to `share` of a core."""
+    with (
+        select.epoll() as poll,
+        contextlib.closing(traffic.users(poll, server)) as users,
+        _cpu_limit(server, share),
+    ):
+        yield poll, users
 
 
 def measure_overload(testbed: StressTestbed, row: str) -> Results:
