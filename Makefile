@@ -241,7 +241,7 @@ $(VENV)/pyvenv.cfg: $(BROKEN_VENV)
 
 test-packages:
 	@$(call have_programs,nginx haproxy wrk curl chromium openssl slowhttptest strace tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble /usr/sbin/named ip) || $(call apt_install,$(TEST_PACKAGES))
-	@$(call have_programs,ssh-keygen git php) || $(call apt_install,openssh-client git php-cli)
+	@$(call have_programs,ssh-keygen git php /usr/sbin/rsyslogd) || $(call apt_install,openssh-client git php-cli rsyslog)
 
 compiler-packages:
 	@$(call have_programs,cc) && [ -e "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ] \

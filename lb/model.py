@@ -528,11 +528,13 @@ class PluginCode:
 
 @dataclass(frozen=True, slots=True)
 class AccessLog:
-    """`output` is a path, `stdout` or `off`. `format` is `json`, `combined` or a template."""
+    """`output` is a path, a receiver, `stdout` or `off`. `format` is `json`, `combined` or a template."""
 
     output: str = "stdout"
     format: str = "json"
     redact: tuple[str, ...] = ()
+    fields: tuple[str, ...] = ()
+    reveal: tuple[str, ...] = ()
 
 
 def runtime_pattern(site: str) -> str:
@@ -568,7 +570,6 @@ class RuntimeHostConfig:
     sites: tuple[RuntimeSite, ...] = ()
     routed: tuple[str, ...] = ()  # The hosts of all routes.
     reserved: tuple[str, ...] = ()  # The names of all listeners' certificates, and of `points_to`.
-    acme_directory: str = ""  # Where the names' own certificates are stored.
 
 
 @dataclass(frozen=True, slots=True)

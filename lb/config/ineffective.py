@@ -23,28 +23,19 @@ from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Up
 from lb.config.section import Section, cached_per_section, fixed_default
 from lb.config.store import parse_store_url
 from lb.config.toml_positions import Path
-from lb.config.upstreams import CHECK_TYPES
 from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
 from lb.http.routing import normalise_path_pattern, path_matches
 from lb.model import TCP
-from lb.telemetry.access_log_format import COMBINED, HEADER_FIELDS, TEMPLATE_FIELDS, parse_template
+from lb.telemetry.access_log_format import FIELDS, HEADER_FIELDS, TEMPLATE_FIELDS, Redaction, parse_template
+from lb.telemetry.json_template import DEFAULT_FIELDS
 
 # The health check keys that only some types of check use.
 _HEALTH_KEY_TYPES: Final = {
     "path": ("http",),
     "expect": ("http",),
-    "method": ("http",),
-    "body": ("http", "tcp"),
-    "send": ("tcp",),
-    "headers": ("http", "grpc"),
-    "headers_file": ("http", "grpc"),
-    "username": ("redis",),
-    "password": ("redis",),
-    "password_file": ("redis",),
-    "tls": CHECK_TYPES,
-    "proxy_protocol": CHECK_TYPES,
+    "body": ("http",),
     "host": ("http", "grpc"),
     "service": ("grpc",),
 }
@@ -67,6 +58,7 @@ class IneffectiveSetting(NamedTuple):
 def find_ineffective_settings(config: Config) -> Iterator[IneffectiveSetting]:
     """Yield the settings that have no effect. The config must be free of other errors."""
     yield from _check_token_store_and_kubernetes(config)
+    yield from _check_access_log_fields(config)
     yield from _check_access_log_redact(config)
     for name, listener in config.listener.items():
         yield from _prepend_key_path(("listener", name), _check_listener(listener))
@@ -152,14 +144,41 @@ def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSet
         yield no_effect_finding("kubernetes.ca", "with an http:// server", "use https://, or remove ca")
 
 
+def _logged_headers(config: Config) -> set[str]:
+    """Return the headers that the access log's template or fields name."""
+    log = config.access_log
+    if log.format in ("json", "combined"):
+        return {field.partition(":")[2] for field in log.fields}
+    return {header for _, _, header in parse_template(log.format)}
+
+
+def _check_access_log_fields(config: Config) -> Iterator[IneffectiveSetting]:
+    log = config.access_log
+    if log.fields and log.format != "json":
+        yield no_effect_finding(
+            "access_log.fields", "with this format", 'set format = "json", or remove fields'
+        )
+    for index, field in enumerate(log.fields):
+        if field in FIELDS and DEFAULT_FIELDS in log.fields:
+            message = f'{quote_value(field)} is already one of the "default" fields'
+            yield IneffectiveSetting(("access_log", "fields", index), message, "remove it")
+    for index, name in enumerate(log.reveal):
+        path = ("access_log", "reveal", index)
+        if name in log.redact:
+            yield IneffectiveSetting(path, f"{quote_value(name)} is also in redact", "remove one of them")
+        elif not Redaction(()).hides(name):
+            yield IneffectiveSetting(path, f"{quote_value(name)} is not masked by default", "remove it")
+        elif name not in _logged_headers(config):
+            hint = f'add "header:{name}" to access_log.fields or to the template'
+            yield IneffectiveSetting(path, f"the header {quote_value(name)} is not logged", hint)
+
+
 def _check_access_log_redact(config: Config) -> Iterator[IneffectiveSetting]:
     """Find log fields in `redact`, which would be taken for header names and still be logged."""
-    template = config.access_log.format
-    template = COMBINED if template in ("json", "combined") else template
-    headers = {header for _, _, header in parse_template(template)} | {"query", *HEADER_FIELDS.values()}
+    headers = _logged_headers(config) | {"query", *HEADER_FIELDS.values()}
     for index, name in enumerate(map(str.lower, config.access_log.redact)):
         if name in TEMPLATE_FIELDS and name not in headers:
-            hint = "to omit this field, set format to a template without it"
+            hint = "to omit this field, list the others in access_log.fields, or use a template without it"
             yield IneffectiveSetting(
                 ("access_log", "redact", index),
                 f'{quote_value(name)} is a field of the access log, but only "query" and headers can be'
@@ -380,15 +399,13 @@ def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective
 def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
     """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
     keys = overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
-    checks_use_tls = upstream.health is not None and upstream.health.active and upstream.health.tls
-    if keys and upstream.backends and not checks_use_tls:
+    if keys and upstream.backends:
         addresses = [parse_backend_address(each.address) for each in upstream.backends]
         if not any(each.secure or (each.service and upstream.tls.discovered) for each in addresses):
             yield no_effect_finding(
                 "tls",
                 "here, because no backend uses TLS, so requests would be sent as plain text",
-                "put https:// before each backend's address, set health.tls = true if only the health"
-                " checks use TLS, or remove tls",
+                "put https:// before each backend's address, or remove tls",
             )
 
 
@@ -400,8 +417,6 @@ def _check_health(
             hint = 'add path = "/healthz", or type = "tcp"'
             if health.service:
                 hint = 'add type = "grpc"'
-            elif health.password or health.password_file:
-                hint = 'add type = "redis"'
             yield no_effect_finding("health", "without a path or a type, because no health checks run", hint)
         return
     for key, types in _HEALTH_KEY_TYPES.items():

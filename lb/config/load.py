@@ -32,8 +32,8 @@ from lb.config.validate import (
     find_referenced_files,
     validate_config,
 )
-from lb.support.host_shards import acme_directory_in
 from lb.support.safe_open import ProtectedFiles
+from lb.telemetry.log_receiver import parse_receiver
 
 __all__ = ["ConfigErrors", "LoadedConfig", "Problem", "find_config", "load"]
 
@@ -193,7 +193,7 @@ def _missing_log_dir_warnings(config: Config) -> Iterator[str]:
     """Warn about log files whose directory does not exist."""
     for key, output in (("log", config.log.output), ("access_log", config.access_log.output)):
         directory = os.path.dirname(output)
-        if directory and not os.path.isdir(directory):
+        if directory and parse_receiver(output) is None and not os.path.isdir(directory):
             yield (f"{key}.output: directory {directory} does not exist, so the log cannot be written")
 
 
@@ -276,10 +276,8 @@ def _with_data_dir(config: Config, data_dir: str) -> Config:
     """Set the data directory, and the directories for ACME and self-signed certificates within it."""
 
     def with_directory(pair: Certificate) -> Certificate:
-        directory = acme_directory_in(data_dir) if pair.uses_acme else os.path.join(data_dir, "self-signed")
-        return (
-            pair.model_copy(update={"directory": directory}) if pair.managed_names or pair.runtime else pair
-        )
+        directory = os.path.join(data_dir, "acme" if pair.acme else "self-signed")
+        return pair.model_copy(update={"directory": directory}) if pair.managed_names else pair
 
     listeners = {}
     for name, listener in config.listener.items():

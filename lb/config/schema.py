@@ -59,6 +59,7 @@ from lb.config.value_types import (
     Choice,
     DnsServer,
     Integer,
+    LogField,
     LogFormat,
     LogOutput,
     WorkerCount,
@@ -175,8 +176,8 @@ class Log(Section):
     )
     output: Annotated[str, LogOutput(options=("stderr", "stdout"))] = restart_only_setting(
         "stderr",
-        'Destination of the log: "stderr", "stdout" or a file. A relative path is relative to the'
-        " config file.",
+        'Destination of the log: "stderr", "stdout", a file, or syslog or journald as for'
+        " `access_log.output`. A relative path is relative to the config file.",
     )
     format: Annotated[str, Choice(("text", "json"))] = restart_only_setting(
         "text", 'Log format: "text" for human-readable lines, or "json" for one JSON object per line.'
@@ -191,8 +192,10 @@ class AccessLog(Section):
     output: Annotated[str, LogOutput(options=("stdout", "off"))] = setting(
         "stdout",
         'Destination of the access log: "stdout", a file, or "off" to disable it. A relative path'
-        " is relative to the config file.",
+        ' is relative to the config file. "journald" and "syslog" send the log to this machine\'s'
+        ' service, and "syslog://HOST:PORT" (UDP) or "syslog+tcp://HOST:PORT" to a syslog server.',
         "/var/log/lb/access.log",
+        "syslog+tcp://logs.internal:514?facility=local7&tag=edge",
     )
     format: Annotated[str, LogFormat()] = setting(
         "json",
@@ -200,6 +203,16 @@ class AccessLog(Section):
         " custom template.",
         "combined",
         '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}',
+    )
+    fields: OneOrMany[Annotated[str, LogField()]] = setting(
+        [],
+        'Fields of the "json" format, in order. "default" stands for the fields that are logged without'
+        ' this key. "header:NAME" and "response_header:NAME" log a request or response header.',
+        ["default", "user_agent", "header:x-tenant", "response_header:content-type"],
+    )
+    reveal: OneOrMany[Annotated[str, HeaderName()]] = setting(
+        [],
+        'Headers with credentials that are logged in full. Otherwise their value is logged as "***".',
     )
     redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],

@@ -26,7 +26,8 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 from lb.config.addresses import BadAddressError, parse_backend_address, parse_ip, parse_listen_address
 from lb.errors import OperatorError
 from lb.support.duration import UNIT_SECONDS, parse_duration
-from lb.telemetry.access_log_format import check_format
+from lb.telemetry.access_log_format import check_format, parse_field
+from lb.telemetry.log_receiver import parse_receiver
 
 REDACTED: Final = "***"
 CORRECTIONS_MAX = 4  # successive corrections that `ValueType._correct_or_drop_hint` tries
@@ -71,7 +72,7 @@ _PASSWORD = re.compile(
 )
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
 _SUGGESTION = re.compile(rf"write ({_QUOTED}|\[{_QUOTED}(?:, {_QUOTED})*\])")
-_OUTPUT_KEYWORDS = {"stdout", "stderr", "off", "none", "syslog", "-"}
+_OUTPUT_KEYWORDS = {"stdout", "stderr", "off", "none", "-"}
 _PERCENT = re.compile(r"(\d{1,3}(?:\.\d{1,9})?)%")
 
 
@@ -266,11 +267,17 @@ class FileName(Text):
 
 @dataclass(frozen=True, slots=True)
 class LogOutput(FileName):
-    """A log destination: a keyword or a path."""
+    """A log destination: a keyword, a syslog server, journald or a path."""
 
     def describe(self) -> str:
         """List the keywords."""
-        return ", ".join(f'"{option}"' for option in self.options) + " or a path"
+        return (
+            ", ".join(f'"{option}"' for option in self.options)
+            + ', "syslog", "journald", a syslog URL or a path'
+        )
+
+    def _resolve_path(self, name: str, info: core_schema.ValidationInfo) -> str:
+        return name if parse_receiver(name) else FileName._resolve_path(self, name, info)
 
     def parse(self, value: object) -> str:
         """Parse a keyword or path. Another setting's keyword is not accepted as a path."""
@@ -280,6 +287,10 @@ class LogOutput(FileName):
                 f"{quote_value(text)} is not one of {', '.join(self.options)}",
                 f'write "./{text}" to use a file with that name',
             )
+        try:
+            parse_receiver(text)
+        except OperatorError as error:
+            raise value_error(error.message, error.hint) from None
         return text
 
     def schema(self) -> dict[str, Any]:
@@ -304,6 +315,20 @@ class LogFormat(ValueType):
 
     def schema(self) -> dict[str, Any]:
         return enum_or_other_schema(("json", "combined"), {"type": "string", "pattern": r"\{"})
+
+
+@dataclass(frozen=True, slots=True)
+class LogField(ValueType):
+    """A field of the JSON access log."""
+
+    description = "access log field"
+
+    def parse(self, value: object) -> str:
+        """Validate a field's name."""
+        try:
+            return parse_field(self.require_str(value))
+        except OperatorError as error:
+            raise value_error(error.message, error.hint) from None
 
 
 @dataclass(frozen=True, slots=True)

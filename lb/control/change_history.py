@@ -31,7 +31,6 @@ from lb.registry import (
     Command,
     EndLocks,
     PurgeCache,
-    RecordHostOrders,
     Registry,
     ReleaseLock,
     RenewLease,
@@ -54,7 +53,7 @@ RETENTION_S: Final = 31 * 86_400.0
 HISTORY_BYTES_MAX: Final = 4 << 20
 POLL_S: Final = 1.0
 # These commands occur by the thousand and are irrelevant to incidents, so they are not recorded.
-UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease, RecordHostOrders)
+UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease)
 BACKEND_FIELDS: Final = frozenset({"weight", "state", "backup", "address", "labels"})
 RELOAD_UNDO_PATH: Final = "/v1/config/reload?undo=true"
 

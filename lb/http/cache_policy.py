@@ -24,6 +24,7 @@ from lb.http.message import NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_valu
 from lb.http.name_folding import fold_names
 from lb.http.paths import normalise_path, percent_decode
 from lb.http.routing import normalise_host
+from lb.support.credentials import is_credential_header
 
 DELTA_S_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
 TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
@@ -60,11 +61,6 @@ _ROLES: Final = {
     b"origin": _ORIGIN,
 }
 _KEYED_PREFIXES: Final = (b"x-inertia", b"x-pjax", b"x-up")  # Inertia, PJAX, Unpoly
-# Parts of names that identify a user: APIs have many names for keys and tokens.
-_CREDENTIALS: Final = (
-    b"cookie", b"auth", b"token", b"apikey", b"api-key", b"session", b"secret", b"credential",
-    b"signature", b"password", b"jwt",
-)  # fmt: skip
 _roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_CACHED_MAX.
 
 _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
@@ -179,7 +175,7 @@ def _header_cache_flags(name: bytes) -> int:
         role = _ROLES.get(plain, 0)
         if plain.startswith(_KEYED_PREFIXES) or is_url_override_header(plain):
             role |= _KEYED
-        if is_user_identity_header(plain) or any(part in plain for part in _CREDENTIALS):
+        if is_user_identity_header(plain) or is_credential_header(plain):
             role |= _IDENTIFIES
         if len(_roles_by_name) >= NAMES_CACHED_MAX:
             _roles_by_name.clear()

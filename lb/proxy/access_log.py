@@ -34,7 +34,8 @@ class AccessLogWriter:
 
     On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `has_full_batch()`.
     Call `tick` from the worker's timer at least every 200 ms. `records` and `append` are never
-    rebound, so callers may cache them. `configure` may change `enabled` and `wants_head`.
+    rebound, so callers may cache them. `configure` may change `enabled`, `wants_head` and
+    `wants_response_head`.
     """
 
     def __init__(self, settings: AccessLog, node: str, worker: int, meters: MetricsWriter) -> None:
@@ -42,7 +43,7 @@ class AccessLogWriter:
         self.append = self.records.append
         self.recent = RecentRequests()
         self.enabled = False
-        self.wants_head = False
+        self.wants_head = self.wants_response_head = False
         self._worker = worker
         self._meters = meters
         self._dropped = meters.counter("lb_access_log_dropped_total", worker=str(worker))
@@ -90,8 +91,9 @@ class AccessLogWriter:
                     if len(line) > line_max:
                         lines[index] = self._format.truncated_line(records[index], line_max)
             self._writer.write(lines)
-            for record in records if self.wants_head else ():
-                record.raw_headers = b""  # Do not retain headers: they are large and may hold secrets.
+            for record in records if self.wants_head or self.wants_response_head else ():
+                # Do not retain headers: they are large and may hold secrets.
+                record.raw_headers = record.response_headers = b""
             self.recent.add_batch(lines if isinstance(self._format, JsonFormat) else records)
 
     def recent_requests_json(self, request_id: str) -> bytes:
@@ -130,6 +132,7 @@ class AccessLogWriter:
         self._json_format = JsonFormat(Redaction(settings.redact), node, self._worker)
         self.enabled = settings.output != "off"
         self.wants_head = self.enabled and self._format.needs_headers
+        self.wants_response_head = self.enabled and self._format.needs_response_headers
         if self.enabled and self._writer is None:
             self._writer = LineWriter(settings.output)
             self._lost = 0

@@ -217,8 +217,8 @@ class Exchange(FilterExchange):
         self.started = self._attempt_started = started
         self.status = 0
         self.bytes_in = 0
-        self.bytes_out = 0
-        self.body_out = 0
+        self.bytes_out = self.body_out = 0
+        self.response_headers = b""
         self.backend_key = self.endpoint_name = ""
         self.connect_s = None
         self.first_byte_s = None
@@ -632,6 +632,8 @@ class Exchange(FilterExchange):
         self.status = head.status
         if self._route.requests_client_cert:
             head = replace_cert_vary_with_star(head)
+        if self.worker.log_wants_response_head and self._route.access_log:
+            self.response_headers = _logged_header_lines(head)
         self.bytes_out += self._client.send_head(self.head, head, body, payload)
         self.body_out = len(payload)
         if self._client.write_paused:
@@ -767,6 +769,8 @@ class Exchange(FilterExchange):
         self.set_filters(Tunnel(self, self._backend, now))
         if self.request_complete:  # Otherwise the request body must finish first (RFC 9110 7.8).
             self._open_tunnel()
+        if self.worker.log_wants_response_head and self._route.access_log:
+            self.response_headers = _logged_header_lines(head)
         self.bytes_out += self._client.send_upgrade(head)
         if payload:
             self.on_response_data(payload)
@@ -1056,6 +1060,8 @@ class Exchange(FilterExchange):
         if would_stop_event_source(reply, self.head):
             self._finish(reply.outcome, monotonic(), abort=True)
             return
+        if self.worker.log_wants_response_head and self._route.access_log:
+            self.response_headers = self.worker.render_reply(reply, close=False, method=b"HEAD")
         self.bytes_out += self._client.send_reply(reply, self.method)
         self.body_out = len(reply_body(reply)) if has_body(reply, self.method) else 0
         self._finish(reply.outcome, monotonic())
@@ -1307,3 +1313,9 @@ class BackgroundExchange(Exchange):
 
     def _count_and_log(self, outcome: str, now: float) -> None:
         pass
+
+
+def _logged_header_lines(head: ResponseHead) -> bytes:
+    """Return the response's end-to-end header lines for the access log, each after a line break."""
+    fields = head.fields
+    return fields.forwarded + (b"\r\ncontent-length: %d" % fields.length if fields.length >= 0 else b"")

@@ -15,7 +15,6 @@ from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.sockets.deadlines import DeadlineTimer
-from lb.proxy.sockets.host_contexts import HostCertificateSource
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metric_names import method_label
 from lb.telemetry.metrics import MetricsWriter
@@ -55,7 +54,7 @@ class WorkerState:
         self.log: AccessLogWriter | None = None
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
         self.log_wants_head = False
-        self.host_certificates = HostCertificateSource()
+        self.log_wants_response_head = False
         self.ticket_secrets: TicketSecrets | None = None
         self.error_pages: dict[tuple[str, int], str] = {}  # The error pages, keyed by listener and status.
         self.route_error_pages: dict[tuple[str, int], str] = {}  # Keyed by route and status.

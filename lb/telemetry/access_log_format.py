@@ -11,9 +11,9 @@ A template is text with fields in braces, such as
 
 The fields are those of the JSON format, plus `endpoint` (the address of the last attempt), `time`
 and `protocol` (as in the combined format), `target` (path and query as sent), `body_out`
-(the body's part of `bytes_out`), `user_agent`, `referer` and `header:NAME`. `{{` and `}}` are
-literal braces. An empty or missing value is written as `-`. Values may contain spaces, so quote
-such fields.
+(the body's part of `bytes_out`), `user_agent`, `referer`, `header:NAME` and
+`response_header:NAME`. `{{` and `}}` are literal braces. An empty or missing value is written as
+`-`. Values may contain spaces, so quote such fields. See `json_template` for JSON objects.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ import orjson
 from lb.errors import OperatorError
 from lb.model import AccessLog
 from lb.support.charset import charset, consists_of
+from lb.support.credentials import is_credential_header
 from lb.support.json_bytes import dumps_to_keep
 from lb.telemetry.fast_json_log import (
     REDACTED,
@@ -39,6 +40,13 @@ from lb.telemetry.fast_json_log import (
     TimestampCache,
     format_ms,
     iso_second,
+)
+from lb.telemetry.json_template import (
+    DEFAULT_FIELDS,
+    HEADER_GROUPS,
+    fields_as_template,
+    find_quoted_fields,
+    is_json_template,
 )
 from lb.telemetry.request_record import Record, TcpRecord
 
@@ -50,6 +58,7 @@ MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", 
 # Unsafe ASCII characters and their escapes. The backslash must come first, because the other
 # escapes contain one.
 UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7f', *range(0x20))]
+_URL_HEADERS: Final = frozenset({"referer", "location", "content-location"})  # They contain query strings.
 _SAFE: Final = charset(SAFE_BYTES)
 
 
@@ -66,6 +75,10 @@ class LogFormat(Protocol):
     def needs_headers(self) -> bool:
         """Whether records must include the raw request headers."""
 
+    @property
+    def needs_response_headers(self) -> bool:
+        """Whether records must include the response headers."""
+
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return one line for each record."""
 
@@ -74,43 +87,86 @@ class LogFormat(Protocol):
 
 
 def make_log_formatter(settings: AccessLog, node: str, worker: int) -> LogFormat:
-    """Return the formatter for `access_log.format`."""
-    redaction = Redaction(settings.redact)
+    """Return the formatter for `access_log.format` and `access_log.fields`."""
+    redaction = Redaction(settings.redact, settings.reveal)
+    selected = [field for field in settings.fields if field != DEFAULT_FIELDS]
     match settings.format:
+        case "json" if selected:
+            base = JsonFormat(redaction, node, worker) if DEFAULT_FIELDS in settings.fields else None
+            return JsonTemplateFormat(fields_as_template(selected), redaction, node, worker, base)
         case "json":
             return JsonFormat(redaction, node, worker)
         case "combined":
             return CombinedFormat(redaction, node, worker)
+        case template if is_json_template(template):
+            return JsonTemplateFormat(template, redaction, node, worker)
         case template:
             return TemplateFormat(template, redaction, node, worker)
 
 
 class Redaction:
-    """Hides the query string and the named headers, as `access_log.redact` specifies."""
+    """Hides what `access_log.redact` names, and the credentials that `access_log.reveal` does not name."""
 
-    def __init__(self, redact: Sequence[str]) -> None:
+    def __init__(self, redact: Sequence[str], reveal: Sequence[str] = ()) -> None:
         names = {name.lower() for name in redact}
         self.query = "query" in names
         self.headers = frozenset(names - {"query"})
+        self._revealed = frozenset(reveal)
+
+    def hides(self, header: str) -> bool:
+        """Whether the whole value of the header with this lower-case name is hidden."""
+        return header in self.headers or (
+            header not in self._revealed and is_credential_header(header.encode())
+        )
 
     def redact_target(self, target: bytes) -> tuple[bytes, bytes]:
         path, _, query = target.partition(b"?")
         return path, REDACTED if query and self.query else query
 
-    def redact_header(self, name: str, value: bytes) -> bytes:
-        """Return a header's redacted value. Referer contains the previous page's query string."""
-        if value and name in self.headers:
-            return REDACTED
-        if name == "referer" and self.query:
-            path, separator, _ = value.partition(b"?")
-            return path + separator + REDACTED if separator else path
-        return value
+
+class HeaderReader:
+    """Extracts the redacted values of the headers that a format uses from blocks of header lines."""
+
+    def __init__(self, redaction: Redaction) -> None:
+        self.names: list[bytes] = []
+        self._redaction = redaction
+        self._hidden: list[int] = []  # Indexes into `names`.
+        self._urls: list[int] = []
+        self._cache: dict[bytes, list[bytes]] = {}  # Blocks often repeat within a batch.
+
+    def add(self, name: str) -> int:
+        """Register a lower-case header name, and return the index of its value in `values`."""
+        index = len(self.names)
+        self.names.append(name.encode())
+        if self._redaction.hides(name):
+            self._hidden.append(index)
+        elif self._redaction.query and name in _URL_HEADERS:
+            self._urls.append(index)
+        return index
+
+    def values(self, block: bytes) -> list[bytes]:
+        """Return the value of each registered header, or b"" if it is absent."""
+        found = self._cache.get(block)
+        if found is None:
+            lowered = block.lower()
+            found = self._cache[block] = [_find_header(block, lowered, name) for name in self.names]
+            for index in self._hidden:
+                found[index] = found[index] and REDACTED
+            for index in self._urls:
+                path, separator, _ = found[index].partition(b"?")
+                found[index] = path + separator + REDACTED if separator else path
+        return found
+
+    def forget(self) -> None:
+        """Empty the cache, whose blocks may contain secrets."""
+        self._cache.clear()
 
 
 class JsonFormat:
     """Writes one JSON object per line, with the fields in a fixed order."""
 
     needs_headers = False
+    needs_response_headers = False
 
     def __init__(self, redaction: Redaction, node: str, worker: int) -> None:
         self._redaction = redaction
@@ -154,8 +210,8 @@ class TemplateFormat:
         self._redaction = redaction
         fixed = {"": b"", "node": node.encode(), "worker": b"%d" % worker}
         self._getters: list[Callable[[Record], bytes]] = []
-        self._header_names: list[str] = []
-        self._headers: dict[bytes, list[bytes]] = {}  # per-batch cache, as headers often repeat
+        self._request = HeaderReader(redaction)
+        self._response = HeaderReader(redaction)
         text = []
         for literal, name, header in parse_template(template):
             text.append(literal.encode().replace(b"%", b"%%"))
@@ -165,18 +221,23 @@ class TemplateFormat:
                 text.append(b"%b")
                 self._getters.append(self._field_getter(name, header))
         self._template = b"".join((*text, b"\n"))
-        self.needs_headers = bool(self._header_names)
+        self.needs_headers = bool(self._request.names)
+        self.needs_response_headers = bool(self._response.names)
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         lines = [self._format_line(record) for record in records]
-        self._headers.clear()  # The cached headers may contain secrets.
+        self._forget_headers()
         return lines
 
     def truncated_line(self, record: Record, max_bytes: int) -> bytes:
         """Return a line with client-supplied fields truncated to fit `max_bytes` bytes."""
         line = _truncate_line(self._format_line, record, max_bytes)
-        self._headers.clear()
+        self._forget_headers()
         return line
+
+    def _forget_headers(self) -> None:
+        self._request.forget()
+        self._response.forget()
 
     def _format_line(self, record: Record) -> bytes:
         values = [read(record) or b"-" for read in self._getters]
@@ -187,9 +248,11 @@ class TemplateFormat:
     def _field_getter(self, name: str, header: str) -> Callable[[Record], bytes]:
         redaction = self._redaction
         if name in {"header", *HEADER_FIELDS}:
-            at = len(self._header_names)
-            self._header_names.append(HEADER_FIELDS.get(name, header))
-            return lambda record: self._header_values(record.raw_headers)[at]
+            at = self._request.add(HEADER_FIELDS.get(name, header))
+            return lambda record: self._request.values(record.raw_headers)[at]
+        if name == "response_header":
+            at = self._response.add(header)
+            return lambda record: self._response.values(record.response_headers)[at]
         if name == "query":
             return lambda record: redaction.redact_target(record.target)[1]
         if name == "target":
@@ -203,16 +266,71 @@ class TemplateFormat:
         path, query = self._redaction.redact_target(record.target)
         return b"%b?%b" % (path, query) if path and query else path or query
 
-    def _header_values(self, head: bytes) -> list[bytes]:
-        """Return the redacted values of the request headers that the template uses."""
-        found = self._headers.get(head)
-        if found is None:
-            lowered = head.lower()
-            found = self._headers[head] = [
-                self._redaction.redact_header(name, _find_header(head, lowered, name.encode()))
-                for name in self._header_names
-            ]
-        return found
+
+class JsonTemplateFormat(TemplateFormat):
+    """Fills in a template that is a JSON object. With a `base`, it extends that format's lines."""
+
+    def __init__(
+        self, template: str, redaction: Redaction, node: str, worker: int, base: JsonFormat | None = None
+    ) -> None:
+        super().__init__(template, redaction, node, worker)
+        self._base = base
+        self._encoders: list[Callable[[Record], bytes]] = []
+        pieces, getters = parse_template(template), iter(self._getters)
+        text = []
+        for (literal, name, _), is_quoted in zip(pieces, find_quoted_fields(pieces), strict=True):
+            text.append(literal.encode().replace(b"%", b"%%"))
+            if name in ("node", "worker"):
+                value: object = node if name == "node" else worker
+                encoded = orjson.dumps(str(value))[1:-1] if is_quoted else orjson.dumps(value)
+                text.append(encoded.replace(b"%", b"%%"))
+            elif name:
+                text.append(b"%b")
+                self._encoders.append(_json_encoder(name, next(getters), is_quoted=is_quoted))
+        self._template = b"".join((*text, b"\n"))
+
+    def lines(self, records: Sequence[Record]) -> list[bytes]:
+        if self._base is None:
+            return super().lines(records)
+        pairs = zip(self._base.lines(records), records, strict=True)
+        lines = [_merge_objects(line, self._fill_in(record)) for line, record in pairs]
+        self._forget_headers()
+        return lines
+
+    def _format_line(self, record: Record) -> bytes:
+        line = self._fill_in(record)
+        return line if self._base is None else _merge_objects(self._base.lines([record])[0], line)
+
+    def _fill_in(self, record: Record) -> bytes:
+        return self._template % tuple([encode(record) for encode in self._encoders])
+
+
+def _json_encoder(
+    name: str, read: Callable[[Record], bytes], *, is_quoted: bool
+) -> Callable[[Record], bytes]:
+    """Return a function that encodes a field as a JSON value, or as part of a string if `is_quoted`."""
+    if is_quoted:
+        return lambda record: _escape_json(read(record))
+    if name in FIELDS and name != "query":  # Only `read` redacts the query.
+        field = FIELDS[name]
+        return lambda record: orjson.dumps(field(record))
+    if name == "body_out":
+        return read
+    empty = b'""' if name == "query" else b"null"
+    return lambda record: _quote_json(read(record), empty)
+
+
+def _quote_json(value: bytes, empty: bytes) -> bytes:
+    return b'"%b"' % _escape_json(value) if value else empty
+
+
+def _escape_json(value: bytes) -> bytes:
+    return value if consists_of(value, _SAFE) else orjson.dumps(_escape_non_ascii(value))[1:-1]
+
+
+def _merge_objects(first: bytes, second: bytes) -> bytes:
+    """Join two lines that each hold a JSON object."""
+    return b"%b,%b" % (first[:-2], second[1:])
 
 
 COMBINED = (
@@ -231,7 +349,7 @@ class CombinedFormat(TemplateFormat):
         target = record.target
         if self._redaction.query or target.startswith(b"?") or target.endswith(b"?"):
             target = self._target(record)
-        headers = self._header_values(record.raw_headers)
+        headers = self._request.values(record.raw_headers)
         client, method, referer, agent = record.client_address.encode(), record.method, headers[0], headers[1]
         if not consists_of(b"".join([client, method, target, referer, agent]), _SAFE):
             return super()._format_line(record)
@@ -264,7 +382,7 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
         raise OperatorError(f'"{text}" is not a valid template: {error}', hint) from None
     pieces = []
     for literal, name, header, conversion in parsed:
-        if conversion or (header and name != "header") or (name == "header" and not header):
+        if conversion or bool(header) != (name in HEADER_GROUPS):
             raise OperatorError(
                 f'"{text}" is not a valid template: fields must be written as {{name}} or {{header:NAME}}',
                 hint,
@@ -288,7 +406,30 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
 def check_format(text: str) -> None:
     """Raise OperatorError if `text` is not a valid value for `access_log.format`."""
     if text not in {"json", "combined"}:
-        parse_template(text)
+        pieces = parse_template(text)
+        if is_json_template(text):
+            find_quoted_fields(pieces)
+
+
+def parse_field(text: str) -> str:
+    """
+    Return an entry of `access_log.fields`, with any header name in lower case.
+
+    Raises:
+        OperatorError: `text` is not a field.
+    """
+    if text == DEFAULT_FIELDS:
+        return text
+    name, separator, header = text.partition(":")
+    if not name.isidentifier() or (name in TEMPLATE_FIELDS and bool(separator) != (name in HEADER_GROUPS)):
+        raise OperatorError(
+            f'"{text}" is not a field of the access log',
+            'write a name such as "status", "header:NAME" or "response_header:NAME"',
+        )
+    if separator and not _HEADER_NAME.fullmatch(header):
+        raise OperatorError(f'"{header}" is not a valid header name', 'for example "header:user-agent"')
+    parse_template(f"{{{name}}}" if name not in HEADER_GROUPS else f"{{{text}}}")
+    return text.lower()
 
 
 def escape(value: bytes) -> bytes:
@@ -415,7 +556,7 @@ RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
 JSON_FIELDS = tuple(name for name in FIELDS if name not in {"plugin", "cache", "site", "closed_by"})
 TEMPLATE_FIELDS = (
     *JSON_FIELDS, "endpoint", "time", "plugin", "cache", "body_out", "protocol", "target",
-    "user_agent", "referer", "header", "closed_by", "site",
+    "user_agent", "referer", "header", "response_header", "closed_by", "site",
 )  # fmt: skip
 # The source of docs/reference/access-log.md. A test requires an entry for every field.
 FIELD_DESCRIPTIONS: Final = {
@@ -460,7 +601,11 @@ FIELD_DESCRIPTIONS: Final = {
     "target": "Path and query string as the client sent them.",
     "user_agent": "The `User-Agent` request header.",
     "referer": "The `Referer` request header.",
-    "header": "Any request header, written as `{header:NAME}`.",
+    "header": "Any request header, written as `header:NAME`. Several values are joined with commas.",
+    "response_header": (
+        "Any response header, written as `response_header:NAME`, after plugins have changed it. "
+        "Hop-by-hop headers are not available."
+    ),
 }
 
 
@@ -477,24 +622,38 @@ def _truncate_record(record: Record, max_bytes: int) -> Record:
     def cut(value: bytes) -> bytes:
         return value if len(value) <= max_bytes else value[:max_bytes] + b"..."
 
+    def cut_lines(block: bytes) -> bytes:
+        """Shorten each header line, and keep only the first line of a repeated header."""
+        first: dict[bytes, bytes] = {}
+        for line in block.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]:
+            first.setdefault(line.partition(b":")[0].lower(), cut(line))
+        return b"\n".join(first.values())
+
     short = record.copy()
     short.request_id, short.method = cut(record.request_id), cut(record.method)
     short.host = cut(record.host)
     path, separator, query = record.target.partition(b"?")
     short.target = cut(path) + separator + cut(query)
     short.tries = record.tries[-TRUNCATED_ATTEMPTS_MAX:]
-    lines = record.raw_headers.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]
-    short.raw_headers = b"\n".join(map(cut, lines))
+    short.raw_headers, short.response_headers = (
+        cut_lines(record.raw_headers),
+        cut_lines(record.response_headers),
+    )
     return short
 
 
 def _find_header(head: bytes, lowered: bytes, name: bytes) -> bytes:
-    """Return a header's raw value, or b"" if it is absent. `lowered` is `head` in lower case."""
+    """Return a header's raw values, joined with commas, or b"". `lowered` is `head` in lower case."""
     prefix = b"\n%b:" % name
     at = lowered.find(prefix)
-    if at >= 0:
-        value = head[at + len(prefix) :].partition(b"\n")[0]
-        return value.partition(b"\r")[0].strip(b" \t")
+    values: list[bytes] = []
+    while at >= 0:
+        start, end = at + len(prefix), head.find(b"\n", at + 1)
+        value = head[start:end] if end >= 0 else head[start:]
+        values.append(value.partition(b"\r")[0].strip(b" \t"))
+        at = lowered.find(prefix, start)
+    if values:
+        return b", ".join(values)
     if name not in lowered:
         return b""
     # A malformed request may have unusual header syntax.

@@ -57,7 +57,7 @@ class DaemonLogHandler(logging.Handler):
         super().__init__()
         self._process = process
         self._style = style
-        self._writer = LineWriter(output)
+        self._writer = LineWriter(output, is_daemon_log=True)
         self._lost_reported = 0
 
     def configure(self, output: str, style: str) -> str:
@@ -69,7 +69,7 @@ class DaemonLogHandler(logging.Handler):
             self._style = style
             if output == self._writer.target:
                 return ""
-            writer = LineWriter(output)
+            writer = LineWriter(output, is_daemon_log=True)
             if writer.problem:
                 return f"log {output}: {writer.problem}; still logging to {self._writer.target}"
             self._writer.close(wait=0.0)
@@ -112,7 +112,7 @@ class DaemonLogHandler(logging.Handler):
         super().close()
 
     def _format_lines(self, record: logging.LogRecord) -> list[bytes]:
-        prefix = JOURNAL.get(record.levelno, b"") if self._writer.is_journal else b""
+        prefix = JOURNAL.get(record.levelno, JOURNAL[logging.INFO]) if self._writer.wants_severity else b""
         max_bytes = self._writer.line_max
         if max_bytes is not None:
             max_bytes -= len(prefix)

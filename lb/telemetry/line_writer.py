@@ -1,10 +1,11 @@
 """
-Writes whole lines to a file, pipe, terminal or socket without waiting for the reader.
+Writes whole lines to a file, pipe, terminal, socket or log receiver without waiting for the reader.
 
 A regular file gets each batch in one O_APPEND write. A pipe, terminal or socket can block
 indefinitely, so a thread writes to it from a bounded queue, in pieces of at most PIPE_BUF bytes
 that the kernel does not interleave with other processes' output. Lines that cannot be written are
-counted and dropped. The next batch tries again, so logging resumes once there is space.
+counted and dropped. The next batch tries again, so logging resumes once there is space. The same
+thread and queue serve syslog and journald (`log_receiver`).
 
 Inherited descriptors are never made non-blocking, because that would affect every process that
 shares them.
@@ -24,6 +25,7 @@ from threading import Thread
 from time import monotonic
 
 from lb.support.linux import is_journal_stream
+from lb.telemetry.log_receiver import ReceiverSocket, parse_receiver
 
 # Maximum queued chunks. Each has up to PIPE_BUF bytes, so a stalled reader costs 4 MiB.
 QUEUE_CHUNKS_MAX = 1_024
@@ -37,14 +39,14 @@ INHERITED = {"stdout": 1, "stderr": 2}
 
 class LineWriter:
     """
-    Writes newline-terminated lines to `stdout`, `stderr` or a path. It is not thread-safe.
+    Writes newline-terminated lines to `stdout`, `stderr`, a path or a receiver. It is not thread-safe.
 
     `dropped` counts the dropped lines, and `problem` is the reason for the latest drop, or "".
     `reopen_error` is the reason why the path cannot be reopened, while the old file is still being
     written.
     """
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, *, is_daemon_log: bool = False) -> None:
         self.target = target
         self._dropped = 0
         self._problem = self.reopen_error = ""
@@ -52,7 +54,12 @@ class LineWriter:
         self._fd: int | None = None
         self._writer: _WriterThread | None = None
         self._torn = False  # A short write left a partial line at the end of the file.
-        self._open()
+        receiver = parse_receiver(target)
+        self._has_receiver = receiver is not None
+        if receiver is None:
+            self._open()
+        else:
+            self._writer = _WriterThread(ReceiverSocket(receiver, is_daemon_log=is_daemon_log))
 
     @property
     def dropped(self) -> int:
@@ -62,7 +69,7 @@ class LineWriter:
     @property
     def problem(self) -> str:
         """The reason why the last line was dropped, or "" if it was not."""
-        return self._problem or (self._writer.problem if self._writer else "")
+        return self._problem or (self._writer.output.problem if self._writer else "")
 
     @property
     def line_max(self) -> int | None:
@@ -70,22 +77,18 @@ class LineWriter:
         return PIPE_BUF if self._writer else None
 
     @property
-    def is_journal(self) -> bool:
-        """Whether the output is systemd's journal, which parses a priority prefix on each line."""
+    def wants_severity(self) -> bool:
+        """Whether each line of the daemon log must start with its severity, as in sd-daemon(3)."""
         inherited = INHERITED.get(self.target)
-        return inherited is not None and is_journal_stream(inherited)
+        return self._has_receiver or (inherited is not None and is_journal_stream(inherited))
 
     def write(self, lines: Sequence[bytes]) -> None:
         """Write the lines, or drop and count them."""
-        if self._fd is None:
+        if self._fd is None and not self._has_receiver:
             self._open()
         elif self.reopen_error and monotonic() >= self._retry_at:
             self.reopen()
-        if self._fd is None:
-            self._dropped += len(lines)
-        elif self._writer is None:
-            self._append_to_file(self._fd, lines)
-        else:
+        if self._writer is not None:
             for chunk, count in batch_lines_for_pipe(lines):
                 if len(chunk) > PIPE_BUF:
                     self._count_dropped(count, "a line is too long for an atomic write to a pipe")
@@ -93,14 +96,18 @@ class LineWriter:
                     self._problem = ""
                 else:
                     self._count_dropped(count, "the process that reads the log is not keeping up")
+        elif self._fd is not None:
+            self._append_to_file(self._fd, lines)
+        else:
+            self._dropped += len(lines)
 
     def reopen(self) -> None:
         """
-        Reopen the path after log rotation. This does nothing for stdout and stderr.
+        Reopen the path after log rotation. This does nothing for other outputs.
 
         On failure the old file stays in use, and reopening is retried periodically.
         """
-        if self.target in INHERITED:
+        if self.target in INHERITED or self._has_receiver:
             return
         old, writer = self._fd, self._writer
         if self._open():
@@ -134,7 +141,7 @@ class LineWriter:
         self._problem = self.reopen_error = ""
         self._fd, self._writer = fd, None
         if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(fd):
-            self._writer = _WriterThread(fd, owned=inherited is None)
+            self._writer = _WriterThread(_Descriptor(fd, owned=inherited is None))
         elif inherited is not None and stat.S_ISREG(mode):
             # With `lb run > log`, a write at the old offset after copytruncate would leave a hole
             # as large as the old content.
@@ -164,14 +171,41 @@ class LineWriter:
         self._problem = problem
 
 
-class _WriterThread:
-    """A thread that writes queued pieces to one descriptor, in order."""
+class _Descriptor:
+    """A pipe, terminal or socket. `problem` is why the last piece was lost."""
 
     def __init__(self, fd: int, *, owned: bool) -> None:
-        self.dropped = 0  # Only the thread updates this.
         self.problem = ""
         self._fd = fd
         self._owned = owned
+
+    def write(self, chunk: bytes, count: int) -> int:
+        """Write a piece that holds `count` lines, and return how many were lost."""
+        while chunk:
+            try:
+                chunk = chunk[os.write(self._fd, chunk) :]
+            except BlockingIOError:  # Another process made the descriptor non-blocking.
+                poll = select.poll()
+                poll.register(self._fd, select.POLLOUT)
+                poll.poll()
+            except OSError as error:
+                self.problem = error.strerror or str(error)
+                return count
+        self.problem = ""
+        return 0
+
+    def close(self) -> None:
+        """Close the descriptor, unless it was inherited."""
+        if self._owned:
+            os.close(self._fd)
+
+
+class _WriterThread:
+    """A thread that writes queued pieces to one output, in order."""
+
+    def __init__(self, output: _Descriptor | ReceiverSocket) -> None:
+        self.dropped = 0  # Only the thread updates this.
+        self.output = output
         self._queue: Queue[tuple[bytes, int]] = Queue(QUEUE_CHUNKS_MAX)
         self._stopping = False
         # A daemon thread, because it may be blocked in a write when the process exits.
@@ -194,25 +228,8 @@ class _WriterThread:
 
     def _run(self) -> None:
         while not (self._stopping and self._queue.empty()):
-            chunk, count = self._queue.get()
-            try:
-                self._write(chunk)
-            except OSError as error:
-                self.dropped += count
-                self.problem = error.strerror or str(error)
-            else:
-                self.problem = ""
-        if self._owned:
-            os.close(self._fd)
-
-    def _write(self, chunk: bytes) -> None:
-        while chunk:
-            try:
-                chunk = chunk[os.write(self._fd, chunk) :]
-            except BlockingIOError:  # Another process made the descriptor non-blocking.
-                poll = select.poll()
-                poll.register(self._fd, select.POLLOUT)
-                poll.poll()
+            self.dropped += self.output.write(*self._queue.get())
+        self.output.close()
 
 
 def batch_lines_for_pipe(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
@@ -238,6 +255,8 @@ def _open_path(path: str) -> int:
 
 def diagnose_log_path(path: str) -> str:
     """Return why a log file cannot be opened, with a hint, or "" if it can. Create no file."""
+    if parse_receiver(path) is not None:
+        return ""
     directory = os.path.dirname(os.path.realpath(path))
     try:
         try:

@@ -7,8 +7,8 @@ from typing import Final
 RECORD_FIELDS: Final = (
     "backend_key", "body_out", "bytes_in", "bytes_out", "cache", "client_address", "connect_s",
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
-    "request_id", "reused", "route_name", "scheme", "seconds", "site_name", "status", "target",
-    "tries", "upstream_name",
+    "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
+    "status", "target", "tries", "upstream_name",
 )  # fmt: skip
 TCP_VERSION: Final = 3  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
@@ -135,6 +135,7 @@ class Record:
     first_byte_s: float | None
     # The response.
     status: int
+    response_headers: bytes  # the header lines, each after a line break, if the log needs them
     plugin: str  # the plugin that produced the response, if any
     cache: str  # the cache status, or "" if the route has no cache
     bytes_out: int
@@ -159,7 +160,7 @@ class TcpRecord(Record):
         self.request_id, self.client_address = request_id, client
         self.listener_name, self.route_name, self.upstream_name = listener, route, upstream
         self.method, self.scheme, self.minor = b"TCP", b"tcp", TCP_VERSION
-        self.host = self.target = self.raw_headers = b""
+        self.host = self.target = self.raw_headers = self.response_headers = b""
         self.site_name = self.backend_key = self.plugin = self.cache = self.end = ""
         self.status = self.bytes_in = self.bytes_out = self.body_out = 0
         self.ended = self.seconds = 0.0

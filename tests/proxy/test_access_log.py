@@ -290,8 +290,8 @@ def test_long_fields_are_truncated_for_a_pipe_but_not_for_a_file(
 
 def test_long_template_line_is_truncated(fifo: Path, meters: MetricsWriter) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
-    log = open_log(meters, fifo, "{method} {header:cookie} {status}")
-    log.append(record(raw_headers=b"GET /\r\nCookie: " + b"\x01c" * 8_000 + b"\r\n\r\n"))
+    log = open_log(meters, fifo, "{method} {header:x-note} {status}")
+    log.append(record(raw_headers=b"GET /\r\nX-Note: " + b"\x01c" * 8_000 + b"\r\n\r\n"))
     log.close()
     line = read_available(reader)
     os.close(reader)

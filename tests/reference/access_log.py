@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from lb import model
 from lb.config.schema import AccessLog
 from lb.telemetry.access_log_format import (
     COMBINED,
     FIELD_DESCRIPTIONS,
     FIELDS,
     TEMPLATE_FIELDS,
-    JsonFormat,
-    Redaction,
-    TemplateFormat,
+    make_log_formatter,
 )
 from lb.telemetry.request_record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS, Record
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/access-log.md"
 TEMPLATE: Final = '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}'
+JSON_TEMPLATE: Final = '{{"@timestamp":{ts},"http":{{"status":{status},"request":"{method} {path}"}}}}'
+SELECTED: Final = ("ts", "client", "status", "user_agent", "header:x-tenant", "response_header:content-type")
 EXAMPLE: Final = {
     "backend_key": "10.0.0.5:80",
     "body_out": 512,
@@ -38,6 +40,7 @@ EXAMPLE: Final = {
     "raw_headers": b"GET /cart?page=2 HTTP/1.1\r\nUser-Agent: curl/8.14.1\r\n\r\n",
     "plugin": "",
     "request_id": b"3f9c2a71-1b",
+    "response_headers": b"\r\nContent-Type: text/html",
     "reused": True,
     "site_name": "",
     "route_name": "shop",
@@ -56,7 +59,8 @@ TEXT: Final = """\
 
 This page describes the access log's formats, its fields, and the values of `outcome` and `cache`.
 Accord writes one line per request, when the request ends.
-`access_log.output` sets the destination: a file path, `"stdout"` or `"off"`.
+`access_log.output` sets the destination: a file path, `"stdout"`, `"off"`, syslog or journald.
+See [Send logs to syslog or journald](../how-to/monitoring.md#send-logs-to-syslog-or-journald).
 
 ## Formats
 
@@ -71,6 +75,20 @@ The `plugin`, `cache` and `closed_by` fields are present only if they have a val
 ```json
 {json_line}
 ```
+
+`access_log.fields` selects other [fields](#fields).
+`"default"` stands for those above, which then come first.
+
+```toml
+[access_log]
+fields = {selected}
+```
+
+```json
+{selected_line}
+```
+
+A header that is absent is written as `null`.
 
 ### Combined
 
@@ -103,21 +121,44 @@ An empty or missing value is written as `-`.
 For a literal brace, write `{{{{` or `}}}}`.
 Values can contain spaces, so put quotes around fields such as `user_agent`.
 
+### JSON templates
+
+To rename or nest fields, write a template that is a JSON object.
+A field outside quotes is written as a JSON value of its own type.
+A field inside quotes becomes part of that string.
+The lines are always valid JSON.
+
+```toml
+[access_log]
+format = '{json_template}'
+```
+
+```json
+{json_template_line}
+```
+
 ### Escaping and redaction
 
 In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
 In the text formats, control characters, double quotes and backslashes are escaped in the same way.
 
-`access_log.redact` lists the values to replace with `***`: `"query"`, and request header names.
-Redacting `"query"` also hides the query string of the `Referer` header.
+`access_log.redact` lists the values to replace with `***`: `"query"`, and header names.
+Redacting `"query"` also hides the query string of the `Referer`, `Location` and `Content-Location` headers.
+
+Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
+Their names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
+A token in a query string is hidden only by redacting `"query"`.
+
+A line for a pipe, syslog or journald is limited to 4,096 bytes.
+Accord shortens the values in a longer line, so its JSON stays valid.
 
 ## Fields
 
-These fields are available in JSON and in templates.
+These fields are in the default JSON line, and are available in `access_log.fields` and in templates.
 
 {fields}
 
-These fields are available only in templates.
+These fields are available only in `access_log.fields` and in templates.
 
 {template_fields}
 
@@ -153,13 +194,12 @@ On routes with [caching](../how-to/caching.md), the `cache` field has one of the
 """
 
 
-def example(template: str = "") -> str:
-    """Return the example request as a log line: in JSON, unless a template is given."""
+def example(log_format: str = "json", fields: tuple[str, ...] = ()) -> str:
+    """Return the example request as a log line."""
     record = Record()
     for name, value in EXAMPLE.items():
         setattr(record, name, value)
-    common = Redaction(()), "lb-1", 0
-    formatter = TemplateFormat(template, *common) if template else JsonFormat(*common)
+    formatter = make_log_formatter(model.AccessLog(format=log_format, fields=fields), "lb-1", 0)
     return formatter.lines([record])[0].decode().rstrip()
 
 
@@ -174,6 +214,10 @@ def page() -> str:
     return TEXT.format(
         default=AccessLog().format,
         json_line=example(),
+        selected=json.dumps(SELECTED),
+        selected_line=example(fields=SELECTED),
+        json_template=JSON_TEMPLATE,
+        json_template_line=example(JSON_TEMPLATE),
         combined_line=example(COMBINED),
         combined=COMBINED,
         template=TEMPLATE,

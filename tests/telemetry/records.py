@@ -38,6 +38,7 @@ def record(**changes: Any) -> Record:
         "connect_s": None,
         "first_byte_s": 0.01,
         "status": 200,
+        "response_headers": b"",
         "plugin": "",
         "cache": "",
         "bytes_out": 1024,

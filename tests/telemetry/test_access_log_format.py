@@ -163,7 +163,7 @@ def test_combined_format() -> None:
         ("{client} {status}", "192.0.2.7 200"),
         ("{{{method}}} 100% {duration_ms}", "{GET} 100% 12.346"),
         ("{node}/{worker} {reused} {connect_ms}", "a/1 true -"),
-        ("{header:X-Note}|{header:nope}|{referer}", "one|-|http://x/y?token=1"),
+        ("{header:X-Note}|{header:nope}|{referer}", "one, two|-|http://x/y?token=1"),
         ("{backend} {endpoint}", "10.0.0.4:80 10.0.0.4:80"),
         ("{tries} {path} {query} {target}", "10.0.0.4:80:11.000:ok /a b=c /a?b=c"),
         ("é {status}", "é 200"),

@@ -45,7 +45,7 @@ def test_combined_format_logs_the_body_size(
 
 
 def test_record_of_a_failed_request_has_no_cookies(tmp_path: Path) -> None:
-    log = AccessLog(str(tmp_path / "log"), "{status} {header:cookie}")
+    log = AccessLog(str(tmp_path / "log"), "{status} {header:cookie}", reveal=("cookie",))
     with Origin(lambda connection, _: connection.close()) as origin, Proxy([origin]) as proxy:
         proxy.install(replace(proxy._plans, access_log=log))
         assert ask(proxy).startswith(b"HTTP/1.1 502 ")
@@ -69,3 +69,21 @@ def test_log_identifies_the_endpoint_of_each_attempt(tmp_path: Path) -> None:
 
     assert {tried["backend"] for tried in tries} == {"shop"}
     assert {tried["endpoint"] for tried in tries} == {one.address, other.address}
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["a backend's response", "a proxy error"])
+def test_response_headers_are_logged_and_then_forgotten(tmp_path: Path, fails: bool) -> None:
+    names = ("content-type", "content-length", "set-cookie")
+    log = AccessLog(str(tmp_path / "log"), fields=tuple(f"response_header:{name}" for name in names))
+    reply = b"HTTP/1.1 500 No\r\nContent-Type: a/b\r\nSet-Cookie: id=secret\r\nContent-Length: 2\r\n\r\nno"
+    with Origin((lambda *_: None) if fails else response_script(reply)) as origin, Proxy([origin]) as proxy:
+        proxy.install(replace(proxy._plans, access_log=log))
+        body = ask(proxy).partition(b"\r\n\r\n")[2]
+        [record] = proxy.server.worker.failed
+
+    assert json.loads((tmp_path / "log").read_text())["response_headers"] == {
+        "content-type": "text/plain; charset=utf-8" if fails else "a/b",
+        "content-length": str(len(body)),
+        "set-cookie": None if fails else "***",
+    }
+    assert record.response_headers == b""

@@ -1,0 +1,17 @@
+"""Recognises the names of headers that hold credentials."""
+
+from __future__ import annotations
+
+from typing import Final
+
+# APIs have many names for keys and tokens, so parts of names are compared.
+_PARTS: Final = (
+    b"cookie", b"auth", b"token", b"apikey", b"api-key", b"session", b"secret", b"credential",
+    b"signature", b"password", b"jwt",
+)  # fmt: skip
+
+
+def is_credential_header(name: bytes) -> bool:
+    """Whether a lower-case name suggests that the header holds a password, token or session."""
+    plain = name.replace(b"_", b"-")
+    return any(part in plain for part in _PARTS)

@@ -1,0 +1,130 @@
+"""JSON access log lines with selected fields, and templates that are JSON objects."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lb.errors import OperatorError
+from lb.model import AccessLog
+from lb.telemetry.access_log_format import TEMPLATE_FIELDS, check_format, make_log_formatter, parse_field
+from lb.telemetry.request_record import TcpRecord
+from telemetry.records import record
+
+EVERY_FIELD = tuple(f"{name}:x-note" if name.endswith("header") else name for name in TEMPLATE_FIELDS)
+SECRETS = b"GET / HTTP/1.1\r\nAuthorization: Bearer a\r\nCookie: b=c\r\nX-Api-Key: d\r\n\r\n"
+
+
+def entry(settings: AccessLog, **changes: Any) -> Any:
+    [line] = make_log_formatter(settings, "lb-1", 2).lines([record(**changes)])
+    return json.loads(line)
+
+
+def test_fields_are_written_in_order_with_their_own_types() -> None:
+    fields = ("status", "node", "worker", "header:x-note", "connect_ms", "user_agent", "header:absent")
+
+    assert list(entry(AccessLog(fields=fields)).items()) == [
+        ("status", 200),
+        ("node", "lb-1"),
+        ("worker", 2),
+        ("connect_ms", None),
+        ("user_agent", "curl/8"),
+        ("headers", {"x-note": "one, two", "absent": None}),
+    ]
+
+
+def test_default_stands_for_the_usual_fields() -> None:
+    settings = AccessLog(fields=("default", "response_header:etag"))
+
+    extended = entry(settings, response_headers=b'\r\nETag: "v1"')
+
+    assert extended == entry(AccessLog()) | {"response_headers": {"etag": '"v1"'}}
+
+
+def test_a_template_can_rename_and_nest_fields() -> None:
+    template = (
+        '{{"http":{{"code":{status},"line":"{method} {target} 100%"}},"wait":{connect_ms},"by":"{node}"}}'
+    )
+
+    assert entry(AccessLog(format=template)) == {
+        "http": {"code": 200, "line": "GET /a?b=c 100%"},
+        "wait": None,
+        "by": "lb-1",
+    }
+
+
+@given(st.binary(max_size=3000), st.booleans())
+def test_no_client_data_makes_a_line_invalid(data: bytes, is_quoted: bool) -> None:
+    members = [f'"{name}":"{{{name}}}"' if is_quoted else f'"{name}":{{{name}}}' for name in EVERY_FIELD]
+    lines = b"\r\nX-Note: %b\r\nUser-Agent: %b\r\n" % (data, data)
+    hostile = record(host=data, target=data, method=data, raw_headers=lines, response_headers=lines)
+    template = "{{" + ",".join(members) + "}}"
+    for settings in (AccessLog(format=template), AccessLog(fields=("default", "header:x-note"))):
+        formatter = make_log_formatter(settings, 'a"b', 0)
+        for line in (*formatter.lines([hostile]), formatter.truncated_line(hostile, 4096)):
+            assert isinstance(json.loads(line), dict)
+            assert line.isascii()
+            assert line.index(b"\n") == len(line) - 1
+
+
+def test_a_tcp_connection_has_every_field() -> None:
+    connection = TcpRecord(b"id", "192.0.2.7", "db", "db", "db")
+
+    [line] = make_log_formatter(AccessLog(fields=EVERY_FIELD), "lb-1", 0).lines([connection])
+
+    assert json.loads(line)["response_headers"] == {"x-note": None}
+
+
+def test_a_repeated_header_cannot_make_a_line_too_long_for_a_pipe() -> None:
+    formatter = make_log_formatter(AccessLog(fields=("status", "user_agent")), "lb-1", 0)
+    repeated = record(raw_headers=b"GET / HTTP/1.1" + b"\r\nUser-Agent: %b" % (b"a" * 100) * 250)
+
+    assert len(formatter.truncated_line(repeated, 4096)) <= 4096
+
+
+def test_credentials_are_masked_unless_revealed() -> None:
+    fields = ("header:authorization", "header:cookie", "header:x-api-key", "response_header:set-cookie")
+    headers = {"raw_headers": SECRETS, "response_headers": b"\r\nSet-Cookie: e=f"}
+
+    assert entry(AccessLog(fields=fields, reveal=("x-api-key",)), **headers) == {
+        "headers": {"authorization": "***", "cookie": "***", "x-api-key": "d"},
+        "response_headers": {"set-cookie": "***"},
+    }
+
+
+def test_redacting_the_query_covers_every_field_that_has_one() -> None:
+    settings = AccessLog(fields=("query", "target", "referer", "response_header:location"), redact=("query",))
+
+    assert entry(settings, response_headers=b"\r\nLocation: /in?code=1") == {
+        "query": "***",
+        "target": "/a?***",
+        "referer": "http://x/y?***",
+        "response_headers": {"location": "/in?***"},
+    }
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        '{{"a":{status}',
+        '{{"a":{status}ms}}',
+        '{{"a":"\\{path}"}}',
+        '{{"a":"\\u00{path}"}}',
+        '{{"a":1,{path}:2}}',
+    ],
+)
+def test_a_json_template_that_could_be_invalid_is_rejected(template: str) -> None:
+    with pytest.raises(OperatorError, match="would not be valid JSON"):
+        check_format(template)
+
+
+@pytest.mark.parametrize(
+    "field", ["", "agent", "header", "header:", "header:a b", "status:x", "status} {path"]
+)
+def test_an_invalid_field_is_rejected(field: str) -> None:
+    with pytest.raises(OperatorError, match=r"not a (field|valid header name)"):
+        parse_field(field)
