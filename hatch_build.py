@@ -49,6 +49,7 @@ EXCLUDED: Final = {
             "lb/proxy/backends/idle_estimator.py",
             "lb/proxy/listener.py",
             "lb/proxy/plugins/host.py",
+            "lb/proxy/sockets/host_contexts.py",
             "lb/proxy/sockets/send_progress.py",
             "lb/proxy/clients/proxy_header.py",
             "lb/proxy/bodies/splice_download.py",

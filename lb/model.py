@@ -570,6 +570,7 @@ class RuntimeHostConfig:
     sites: tuple[RuntimeSite, ...] = ()
     routed: tuple[str, ...] = ()  # The hosts of all routes.
     reserved: tuple[str, ...] = ()  # The names of all listeners' certificates, and of `points_to`.
+    acme_directory: str = ""  # Where the names' own certificates are stored.
 
 
 @dataclass(frozen=True, slots=True)

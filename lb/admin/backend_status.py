@@ -86,7 +86,7 @@ class StatusReader:
         """
         instance, address, ejections = self._instance, backend.address, self._ejections
         endpoints = self._check_statuses(address)
-        health, last, passed, failed, since, down_s = self._backend_check_status(endpoints.values())
+        health, last, passed, failed, since, down_s, _ = self._backend_check_status(endpoints.values())
         ejected = bool(ejections and endpoints) and all(each in ejections for each in endpoints)
         forced = self._forced.get(backend.key)
         barred = instance.barred_endpoints(self._upstream, backend)
@@ -173,6 +173,7 @@ def combine_check_statuses(checks: Collection[CheckStatus]) -> CheckStatus:
         failed=sum(each.failed for each in checks),
         since=max((each.since for each in checks if each.since and each.health == best), default=None),
         down_s=min((each.down_s for each in checks), default=0.0),
+        denied=bool(checks) and all(each.denied for each in checks),
     )
 
 

@@ -13,7 +13,7 @@ from lb.admin.operation_decorator import FILES, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 
 SCRIPTS = (
-    *("app", "actions", "alarms", "changes", "charts", "clients", "cluster", "events", "page"),
+    *("app", "actions", "alarms", "changes", "charts", "clients", "cluster", "events", "hosts", "page"),
     *("requests", "session", "traffic", "upstreams"),
 )
 CONTENT_TYPES = {

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 from lb.admin import api_types as api
+from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.http.runtime_hosts import HostRules
-from lb.registry import Host, HostState
+from lb.registry import Host, HostState, HostTable
 from lb.registry.hosts import INACTIVE
+from lb.support.wall_clock import wall_time
 
 UNCOVERED: Final = "no certificate in the site's tls covers it"
+# A name in one of these states has a problem if it has a reason. Waiting for a customer's DNS is normal.
+PROBLEM_STATES: Final = (HostState.READY, HostState.FAILED, HostState.RATE_LIMITED, INACTIVE)
 
 
 def host_state(name: str, host: Host, rules: HostRules, now: float) -> tuple[str, str]:
@@ -38,3 +46,76 @@ def host_dict(name: str, host: Host, rules: HostRules, now: float) -> api.Host:
         "expires": host.certificate.not_after if is_ordered and host.certificate else None,
         "next_attempt": host.failure.next_attempt(now) if is_ordered and host.failure else None,
     }
+
+
+@dataclass(frozen=True, slots=True)
+class _ShardSummary:
+    """
+    The names of one shard by site and state. It is valid until the next certificate expires.
+
+    `most_urgent` has the expiry time and the name of the most urgent case of each problem, by state.
+    """
+
+    shard: Mapping[str, str]
+    rules: HostRules
+    valid_until: float
+    counts: Counter[tuple[str, str]]
+    failing_renewals: int
+    most_urgent: dict[str, tuple[float, str]]
+
+
+class HostSummarizer:
+    """Summarises the names for the status and the metrics. Only changed shards are read again."""
+
+    def __init__(self, instance: ControllerApi) -> None:
+        self._instance = instance
+        self._known: dict[int, _ShardSummary] = {}
+
+    async def summary(self) -> api.HostSummary:
+        """Return the current summary."""
+        hosts = self._instance.store.registry.hosts
+        if not hosts:
+            self._known = {}
+            return {"counts": [], "failing_renewals": 0, "problems": []}
+        rules, now = self._instance.snapshot.host_rules, wall_time()
+        return await run_in_thread(lambda: self._summarize(hosts, rules, now))
+
+    def _summarize(self, hosts: HostTable, rules: HostRules, now: float) -> api.HostSummary:
+        shards = [self._shard(index, shard, rules, now) for index, shard in enumerate(hosts.shards)]
+        counts = sum((each.counts for each in shards), Counter[tuple[str, str]]())
+        problems = []
+        for state in PROBLEM_STATES:
+            if cases := [each.most_urgent[state] for each in shards if state in each.most_urgent]:
+                _, name = min(cases)
+                problems.append(host_dict(name, hosts[name], rules, now))
+        return {
+            "counts": [
+                {"site": site, "state": state, "count": count}
+                for (site, state), count in sorted(counts.items())
+            ],
+            "failing_renewals": sum(each.failing_renewals for each in shards),
+            "problems": problems,
+        }
+
+    def _shard(self, index: int, shard: Mapping[str, str], rules: HostRules, now: float) -> _ShardSummary:
+        known = self._known.get(index)
+        if known is None or known.shard is not shard or known.rules is not rules or now >= known.valid_until:
+            known = self._known[index] = _summarize_shard(shard, rules, now)
+        return known
+
+
+def _summarize_shard(shard: Mapping[str, str], rules: HostRules, now: float) -> _ShardSummary:
+    counts: Counter[tuple[str, str]] = Counter()
+    most_urgent: dict[str, tuple[float, str]] = {}
+    valid_until, failing_renewals = inf, 0
+    for name, row in shard.items():
+        host = Host.decode(row)
+        state, reason = host_state(name, host, rules, now)
+        counts[host.site, state] += 1
+        expires = host.certificate.not_after if host.certificate else inf
+        if expires > now:
+            valid_until = min(valid_until, expires)
+        if reason and state in PROBLEM_STATES:
+            failing_renewals += state == HostState.READY
+            most_urgent[state] = min((expires, name), most_urgent.get(state, (expires, name)))
+    return _ShardSummary(shard, rules, valid_until, counts, failing_renewals, most_urgent)

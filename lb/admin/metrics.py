@@ -7,7 +7,7 @@ Each scrape combines the workers' counters with freshly computed controller metr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple, get_args
 
@@ -18,12 +18,14 @@ from lb.admin import api_types as api
 from lb.admin.alarms import ALARMS, AlarmMonitor
 from lb.admin.backend_status import BackendStatus, StatusReader
 from lb.admin.controller_api import ControllerApi, InstanceStatus, compute_from_counters_in_thread
+from lb.admin.host_status import HostSummarizer
 from lb.admin.middleware import JsonResponse, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.read_endpoints import upstream_entry
 from lb.cluster.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import BackendEntry
+from lb.registry.hosts import REPORTED_HOST_STATES
 from lb.telemetry.exposition import (
     OPENMETRICS,
     RenderedFamily,
@@ -71,6 +73,16 @@ def _site_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     yield make_family(
         "lb_site_maintenance", [({"site": site}, site in maintenance) for site in config.site_names()]
     )
+
+
+def _host_metrics(summary: api.HostSummary, sites: Iterable[str]) -> Iterator[RenderedFamily]:
+    counts = {(site, state): 0 for site in sites for state in REPORTED_HOST_STATES}
+    counts |= {(each["site"], each["state"]): each["count"] for each in summary["counts"]}
+    yield make_family(
+        "lb_runtime_hosts",
+        [({"site": site, "state": state}, count) for (site, state), count in counts.items()],
+    )
+    yield make_family("lb_runtime_hosts_failing_renewal", [({}, summary["failing_renewals"])])
 
 
 def _worker_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:
@@ -192,6 +204,7 @@ class ProbeAndMetricsHandlers:
     def __init__(self, instance: ControllerApi, alarms: AlarmMonitor) -> None:
         self._instance = instance
         self._alarms = alarms
+        self._hosts = HostSummarizer(instance)
         # Scrapes in progress, keyed by whether they use the OpenMetrics format.
         self._scrapes: dict[bool, asyncio.Task[tuple[bytes, str]]] = {}
 
@@ -229,10 +242,11 @@ class ProbeAndMetricsHandlers:
 
     async def _render_metrics(self, accept: str) -> tuple[bytes, str]:
         instance = self._instance
+        hosts = _host_metrics(await self._hosts.summary(), instance.snapshot.host_rules.sites)
         cluster = instance.cluster.status()
 
         def render(reading: MetricsSnapshot) -> tuple[bytes, str]:
             own = chain(controller_metrics(instance, cluster), self._alarm_metrics(cluster, reading))
-            return render_metrics(reading, chain(own, backend_metrics(instance)), accept)
+            return render_metrics(reading, chain(own, hosts, backend_metrics(instance)), accept)
 
         return await compute_from_counters_in_thread(render, instance)

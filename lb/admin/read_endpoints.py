@@ -16,6 +16,7 @@ from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import StatusReader, backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.host_status import HostSummarizer
 from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json
 from lb.admin.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problem_details import ApiProblem
@@ -67,6 +68,7 @@ class ReadHandlers:
         self._alarms = alarms
         self._recent = recent
         self._query_views = query_views
+        self._hosts = HostSummarizer(instance)
 
     @Operation("GET", "/v1/status", Permission.READ)
     async def status(self, request: web.Request) -> JsonResponse[api.Status]:
@@ -86,6 +88,7 @@ class ReadHandlers:
                 "recent_changes": latest_change_per_kind(
                     instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
+                "hosts": await self._hosts.summary(),
             },
             X_Revision=str(instance.routed_revision()),
         )

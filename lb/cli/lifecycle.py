@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
@@ -289,8 +290,27 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
         echo(f"  and {len(cert_errors) - CERTS_LISTED_MAX} more certificates; see `lb status -o json`")
     for each in data["forced"]:
         echo(f"  {each['upstream']}/{each['backend']} is forced {each['to']} on this instance only")
+    _print_hosts(data["hosts"])
     for upstream in upstreams:
         _print_upstream(upstream)
+
+
+def _print_hosts(summary: api.HostSummary) -> None:
+    """Print the number of runtime host names in each state, and one example of each problem."""
+    counts: Counter[str] = Counter()
+    for each in summary["counts"]:
+        counts[each["state"]] += each["count"]
+    if counts:
+        echo("hosts      " + ", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
+    for host in summary["problems"]:
+        state = host["state"]
+        if state == "ready":
+            problem, others, command = "cannot be renewed", summary["failing_renewals"] - 1, "lb host list"
+        else:
+            problem = "has failed" if state == "failed" else f"is {state}"
+            others, command = counts[state] - 1, f"lb host list --state {state}"
+        more = f" (and {others:,} more; see `{command}`)" if others else ""
+        echo(f"  {host['name']} of site {host['site']} {problem}: {host['reason']}{more}")
 
 
 def _print_config_status(data: api.Status) -> None:

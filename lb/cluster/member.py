@@ -677,8 +677,8 @@ class ClusterMember:
 
     # --- Calls to other members ---------------------------------------------------------------
 
-    async def call_all_members(self, request: Call[R], seconds: float) -> Replies[R]:
-        """Send a request to all other members concurrently, with a timeout of `seconds`."""
+    async def call_all_members(self, request: Call[R], seconds: float, only: str = "") -> Replies[R]:
+        """Send a request to all other members, or to the member named `only`, with a timeout of `seconds`."""
         replies: Replies[R] = Replies({}, {})
         if self.peers is None or self.replica is None:
             return replies
@@ -691,6 +691,7 @@ class ClusterMember:
                 return error
 
         others = [each for each in self.active.registry.members.values() if each.id != self.own_id]
+        others = [each for each in others if only in ("", each.name)]
         results = await asyncio.gather(*(call(each.id) for each in others))
         for member, result in zip(others, results, strict=True):
             if isinstance(result, AccordError):

@@ -23,6 +23,7 @@ from lb.config.schema import Config, Health, Listener, ListenerLimits, Route, Up
 from lb.config.section import Section, cached_per_section, fixed_default
 from lb.config.store import parse_store_url
 from lb.config.toml_positions import Path
+from lb.config.upstreams import CHECK_TYPES
 from lb.config.value_types import Size, quote_value
 from lb.errors import ClientError
 from lb.http.paths import decode_punctuation, normalise_aggressively, normalise_path
@@ -35,7 +36,16 @@ from lb.telemetry.json_template import DEFAULT_FIELDS
 _HEALTH_KEY_TYPES: Final = {
     "path": ("http",),
     "expect": ("http",),
-    "body": ("http",),
+    "method": ("http",),
+    "body": ("http", "tcp"),
+    "send": ("tcp",),
+    "headers": ("http", "grpc"),
+    "headers_file": ("http", "grpc"),
+    "username": ("redis",),
+    "password": ("redis",),
+    "password_file": ("redis",),
+    "tls": CHECK_TYPES,
+    "proxy_protocol": CHECK_TYPES,
     "host": ("http", "grpc"),
     "service": ("grpc",),
 }
@@ -399,13 +409,15 @@ def _check_queue(upstream: Upstream, defaults: Upstream) -> Iterator[Ineffective
 def _check_upstream_tls(upstream: Upstream, defaults: Upstream) -> Iterator[IneffectiveSetting]:
     """Find TLS settings for backends that all use plain HTTP. An empty upstream may get any backend."""
     keys = overridden_keys(upstream, defaults, "tls.verify", "tls.ca", "tls.server_name", "tls.cert")
-    if keys and upstream.backends:
+    checks_use_tls = upstream.health is not None and upstream.health.active and upstream.health.tls
+    if keys and upstream.backends and not checks_use_tls:
         addresses = [parse_backend_address(each.address) for each in upstream.backends]
         if not any(each.secure or (each.service and upstream.tls.discovered) for each in addresses):
             yield no_effect_finding(
                 "tls",
                 "here, because no backend uses TLS, so requests would be sent as plain text",
-                "put https:// before each backend's address, or remove tls",
+                "put https:// before each backend's address, set health.tls = true if only the health"
+                " checks use TLS, or remove tls",
             )
 
 
@@ -417,6 +429,8 @@ def _check_health(
             hint = 'add path = "/healthz", or type = "tcp"'
             if health.service:
                 hint = 'add type = "grpc"'
+            elif health.password or health.password_file:
+                hint = 'add type = "redis"'
             yield no_effect_finding("health", "without a path or a type, because no health checks run", hint)
         return
     for key, types in _HEALTH_KEY_TYPES.items():

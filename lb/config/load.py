@@ -32,6 +32,7 @@ from lb.config.validate import (
     find_referenced_files,
     validate_config,
 )
+from lb.support.host_shards import acme_directory_in
 from lb.support.safe_open import ProtectedFiles
 from lb.telemetry.log_receiver import parse_receiver
 
@@ -276,8 +277,10 @@ def _with_data_dir(config: Config, data_dir: str) -> Config:
     """Set the data directory, and the directories for ACME and self-signed certificates within it."""
 
     def with_directory(pair: Certificate) -> Certificate:
-        directory = os.path.join(data_dir, "acme" if pair.acme else "self-signed")
-        return pair.model_copy(update={"directory": directory}) if pair.managed_names else pair
+        directory = acme_directory_in(data_dir) if pair.uses_acme else os.path.join(data_dir, "self-signed")
+        return (
+            pair.model_copy(update={"directory": directory}) if pair.managed_names or pair.runtime else pair
+        )
 
     listeners = {}
     for name, listener in config.listener.items():

@@ -2,8 +2,8 @@
 What a caller without a token may put in a rollout, a backend or a backup.
 
 Any local program can reach an admin API on loopback, so such a rollout must be self-contained: it
-may not make the daemon read a file or an environment variable, load code, open a Unix socket, or
-relay TCP connections.
+may not make the daemon read a file or an environment variable, load code, open a Unix socket,
+relay TCP connections, or send commands in a health check.
 The rule covers every use, not only serving, because error messages, TLS handshakes and requests
 to backends also disclose what the daemon has read. The check needs only the text of the rollout.
 A backend that such a caller adds or restores follows the same rule as one in its rollout.
@@ -36,6 +36,11 @@ _PRIVILEGED: Final[dict[Path, str]] = {
 _TCP_KEYS: Final[dict[Path, tuple[object, ...]]] = {
     ("listener", "protocol"): ("http",),
     ("route", "passthrough"): (False, "false"),
+}
+# The keys with which a health check could change a server, and the values with which it cannot.
+_HARMLESS_CHECK_VALUES: Final[dict[Path, tuple[object, ...]]] = {
+    ("health", "send"): (),
+    ("health", "method"): ("GET", "HEAD", "OPTIONS"),
 }
 
 
@@ -75,6 +80,8 @@ def _reason_token_is_required(value: Any, path: Path) -> str:
 
 
 def _reason_string_requires_token(text: str, path: Path) -> str:
+    if text not in _HARMLESS_CHECK_VALUES.get(path[-2:], (text,)):
+        return "lets a health check send commands, which look local to a backend"
     if has_variables(text):
         return "uses an environment variable"
     if is_file_setting(path) or is_plugin_file_setting(path, served=True):

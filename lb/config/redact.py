@@ -41,7 +41,7 @@ _STRING: Final = re.compile(
 _REST_OF_LINE: Final = re.compile(r"[^\n]*")
 _NON_SPACE: Final = re.compile(r"[^\s]")
 _QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
-_SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key")
+_SECRET_WORD: Final = re.compile(r"secret|token|password|credential|_key|headers")
 _URL_USER: Final = re.compile(r"://[^/:@]*@")
 
 

@@ -342,6 +342,14 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     runtime_hosts: RuntimeHosts | None = internal_field(None, "*runtime_hosts")
     site_certificates: list[str] = internal_field(list, "*site_certificates")
 
+    @model_validator(mode="before")
+    @classmethod
+    def _read_dumped_runtime_hosts(cls, value: object, info: ValidationInfo) -> object:
+        """Accept the key that `redact` adds to a dump, but not from a file."""
+        if isinstance(value, dict) and "runtime_hosts" in value and "folder" not in (info.context or {}):
+            return {"*runtime_hosts" if key == "runtime_hosts" else key: each for key, each in value.items()}
+        return value
+
     @field_validator("host", mode="wrap")
     @classmethod
     def _keep_runtime_patterns(
@@ -388,7 +396,7 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         """Add the site's keys that may change nothing else about the route to a dump for diffing."""
         if marked and self.skipped:
             dump["skip"] = self.skipped
-        if marked and self.runtime_hosts is not None:
+        if self.runtime_hosts is not None:  # `lb config diff` and the config hash use unmarked dumps.
             dump["runtime_hosts"] = self.runtime_hosts.model_dump()
 
     def conditions(self) -> dict[str, Any]:

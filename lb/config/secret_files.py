@@ -15,6 +15,7 @@ from lb.config.acme import DnsProvider
 from lb.config.admin import Token
 from lb.config.cluster import Cluster
 from lb.config.cross_checks import ConfigErrorAtKey
+from lb.config.http_types import TOKEN
 from lb.config.permission_hints import permission_hint
 from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.schema import Acme, AcmeDns, Config
@@ -28,6 +29,7 @@ from lb.config.secrets import (
 )
 from lb.config.section import Section
 from lb.config.toml_positions import Path
+from lb.config.upstreams import CheckHeaderName, Health, Upstream
 from lb.config.value_types import ValueType
 from lb.support.safe_open import describe_read_error, protect
 
@@ -52,7 +54,18 @@ def secret_file_paths(config: Config) -> tuple[str, ...]:
     paths += [acme.secret_file, acme.eab_key_file]
     paths += [each.token_file for each in config.acme_dns.by_path().values()] if config.acme_dns else []
     paths += [cluster.secret_file, cluster.store_password_file] if cluster else []
-    return tuple(filter(None, paths))
+    for check in _checks_with_files(config).values():
+        paths += [check.password_file, check.headers_file]
+    return tuple(dict.fromkeys(filter(None, paths)))
+
+
+def _checks_with_files(config: Config) -> dict[str, Health]:
+    """Return the health checks that name a secret file, by upstream."""
+    return {
+        name: check
+        for name, upstream in config.upstream.items()
+        if (check := upstream.health) is not None and (check.password_file or check.headers_file)
+    }
 
 
 def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
@@ -65,6 +78,8 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsResult:
         update["acme_dns"] = reader.load_dns_tokens(config.acme_dns)
     if config.cluster is not None:
         update["cluster"] = reader.load_cluster_secrets()
+    if checks := _checks_with_files(config):
+        update["upstream"] = config.upstream | reader.load_check_secrets(checks)
     resolved = config.model_copy(update=update)
     warnings = reader.warnings + list(weak_secret_warnings(tree, reader.texts))
     return SecretsResult(resolved, reader.findings, warnings if not reader.findings else [], reader.texts)
@@ -77,6 +92,7 @@ class _SecretReader:
         self.findings: list[ConfigErrorAtKey] = []
         self.warnings: list[str] = []
         self.texts: dict[str, str] = {}
+        self._check_files: dict[str, str] = {}  # The contents of the files of health checks, by name.
 
     def load_cluster_secrets(self) -> Cluster:
         cluster = self._config.cluster
@@ -109,6 +125,35 @@ class _SecretReader:
                     "use only the value of `secret` in the key's definition, without the quotes",
                 )
         return dns
+
+    def load_check_secrets(self, checks: Mapping[str, Health]) -> dict[str, Upstream]:
+        """Return the upstreams that `checks` names, with the secrets of their health checks."""
+        upstreams = {}
+        for name, check in checks.items():
+            path: Path = ("upstream", name, "health")
+            filled = self._fill_from_file(check, (*path, "password_file"), UnhashedSecret(), "password")
+            if check.headers_file:
+                headers = self._read_headers((*path, "headers_file"), check.headers_file)
+                filled = filled.model_copy(update={"headers": check.headers | headers})
+            upstreams[name] = self._config.upstream[name].model_copy(update={"health": filled})
+        return upstreams
+
+    def _read_headers(self, path: Path, name: str) -> dict[str, str]:
+        headers = {}
+        text = self._read_file(path, name, ".".join(map(str, path)))
+        for number, line in enumerate(text.splitlines(), 1):
+            if not line.strip():
+                continue
+            header, colon, value = line.partition(":")
+            # The error must not quote the line, which may be a bare secret.
+            if not colon or not TOKEN.fullmatch(header) or "*" in header:
+                self._add_finding(path, f"{name}: line {number} is not a header", "write Name: value")
+                continue
+            try:
+                headers[CheckHeaderName().parse(header)] = UnhashedSecret().parse(value)
+            except PydanticCustomError as error:
+                self._add_finding(path, f"{name}: line {number}: {error.message()}")
+        return headers
 
     def load_admin_tokens(self) -> Any:
         admin = self._config.admin
@@ -153,6 +198,13 @@ class _SecretReader:
 
     def _read_file(self, path: Path, name: str, label: str) -> str:
         """Return a file's content, or record an error and return an empty string."""
+        if path[0] != "upstream":
+            return self._read_file_from_disk(path, name, label)
+        if name not in self._check_files:  # Thousands of upstreams can inherit one file.
+            self._check_files[name] = self._read_file_from_disk(path, name, label)
+        return self._check_files[name]
+
+    def _read_file_from_disk(self, path: Path, name: str, label: str) -> str:
         reason = hint = ""
         protected = None if path[0] in LOCAL_SECTIONS else protect(self._config.node.protected)
         try:

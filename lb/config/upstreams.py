@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated
 
@@ -12,21 +13,26 @@ from lb.balance.outlier import FAILURES_MAX
 from lb.config.addresses import is_host_name_or_ip
 from lb.config.http_types import (
     BackendHostHeader,
+    HeaderName,
     HostHeader,
     KeywordOrPluginName,
+    Method,
     RequestHashKey,
     StatusCodeRanges,
     UrlPath,
 )
+from lb.config.secrets import UnhashedSecret
 from lb.config.section import (
     Bool,
     Bytes,
+    File,
     Fraction,
     NameStr,
     OneOrMany,
     PositiveSeconds,
     Seconds,
     Section,
+    String,
     require_cert_and_key,
     setting,
 )
@@ -35,7 +41,11 @@ from lb.model import SNI_FROM_HOST
 
 WEIGHT_MAX = 1000
 CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
-CHECK_TYPES = ("http", "tcp", "grpc")
+CHECK_TYPES = ("http", "tcp", "grpc", "redis")
+# The headers that describe the connection or the body of a health check, and so are Accord's to set.
+_RESERVED_CHECK_HEADERS = (
+    "connection", "content-length", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade",
+)  # fmt: skip
 # A restart takes longer than a busy backend needs to finish a request, so more requests wait for longer.
 WAITING_DEFAULTS = {"queue": 1000, "queue_timeout": "10s"}
 STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
@@ -74,6 +84,20 @@ class Backend(Section):
         return {"address": value} if isinstance(value, str | int | float) else value
 
 
+@dataclass(frozen=True, slots=True)
+class CheckHeaderName(HeaderName):
+    """The name of a header that a health check may send."""
+
+    def parse(self, value: object) -> str:
+        """Accept a header name and lowercase it, unless the probe sets that header itself."""
+        name = HeaderName.parse(self, value)
+        if name == "host":
+            raise value_error("the Host header has its own setting", "use health.host")
+        if name in _RESERVED_CHECK_HEADERS:
+            raise value_error(f"a health check cannot set the header {quote_value(name)}", "remove it")
+        return name
+
+
 class Health(Section):
     """An active health check. It runs only if `path` is set or `type` is not "http"."""
 
@@ -81,8 +105,9 @@ class Health(Section):
 
     type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
         "http",
-        'Type of health check: "http" requests `path`, "tcp" only checks that the port is open, and'
-        ' "grpc" calls the gRPC health service. Plugins can add other types.',
+        'Type of health check: "http" requests `path`, "tcp" checks that the port is open or exchanges'
+        ' `send` for `body`, "grpc" calls the gRPC health service, and "redis" passes only for the Redis'
+        " master. Plugins can add other types.",
     )
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
@@ -101,8 +126,26 @@ class Health(Section):
     port: Annotated[int, Integer(1, 65535)] | None = setting(
         None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
-    tls: Bool = setting(
-        True, "Use TLS for health checks of backends that use TLS. If false, checks use plain HTTP."
+    tls: Bool | None = setting(
+        None,
+        "Use TLS for health checks, with the settings of the upstream's tls table. By default, a check"
+        " uses TLS if its backend does.",
+        True,
+    )
+    proxy_protocol: Bool | None = setting(
+        None,
+        "Start health checks with a PROXY protocol header, of the upstream's version or else of version 1."
+        " By default, a check sends one if the upstream does and `port` is not set.",
+        True,
+    )
+    method: Annotated[str, Method()] = setting("GET", 'Request method of an "http" health check.')
+    headers: dict[Annotated[str, CheckHeaderName()], Annotated[str, UnhashedSecret()]] = setting(
+        dict,
+        "Additional request headers for health checks. Their values are treated as secrets.",
+        {"X-Api-Key": "${HEALTH_KEY}"},
+    )
+    headers_file: File | None = setting(
+        None, "File with further request headers, one `Name: value` per line.", "health.headers"
     )
     host: Annotated[str, HostHeader()] | None = setting(
         None,
@@ -110,8 +153,18 @@ class Health(Section):
         " else to the backend's address.",
     )
     body: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
-        None, "Text that the response body must contain for the check to succeed.", "ok"
+        None, 'Text that the response body, or the reply to a "tcp" check, must contain.', "ok"
     )
+    send: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
+        None, 'Text that a "tcp" health check sends after it has connected.', "PING\r\n"
+    )
+    username: String | None = setting(
+        None, 'User as which a "redis" health check logs in, if it is not the default user.', "health"
+    )
+    password: Annotated[str, UnhashedSecret()] = setting(
+        "", 'Password with which a "redis" health check logs in.', "${REDIS_PASSWORD}"
+    )
+    password_file: File | None = setting(None, "File that contains the password.", "redis.password")
 
     service: Annotated[str, Text(bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None,
@@ -125,6 +178,23 @@ class Health(Section):
         "Reset a backend's TCP connections when it becomes unhealthy, so that connection pools leave a"
         ' demoted primary. This requires panic_threshold = "0%", and does not affect HTTP requests.',
     )
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> Health:
+        if self.type == "http" and self.method == "HEAD" and self.body is not None:
+            raise value_error(
+                "the response to a HEAD request has no body, so every check would fail",
+                "remove method or body",
+                at=("body",),
+            )
+        if self.type == "redis" and self.username and not (self.password or self.password_file):
+            raise value_error("username requires a password", "add password_file", at=("username",))
+        return self
+
+    @property
+    def connects_only(self) -> bool:
+        """Whether the check only finds out if the port is open, without exchanging any data."""
+        return self.type == "tcp" and not (self.send or self.body or self.tls or self.proxy_protocol)
 
     @property
     def active(self) -> bool:

@@ -31,6 +31,7 @@ from lb.registry import (
     Command,
     EndLocks,
     PurgeCache,
+    RecordHostOrders,
     Registry,
     ReleaseLock,
     RenewLease,
@@ -53,7 +54,7 @@ RETENTION_S: Final = 31 * 86_400.0
 HISTORY_BYTES_MAX: Final = 4 << 20
 POLL_S: Final = 1.0
 # These commands occur by the thousand and are irrelevant to incidents, so they are not recorded.
-UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease)
+UNRECORDED: Final = (AcquireLock, ReleaseLock, EndLocks, RenewLease, RecordHostOrders)
 BACKEND_FIELDS: Final = frozenset({"weight", "state", "backup", "address", "labels"})
 RELOAD_UNDO_PATH: Final = "/v1/config/reload?undo=true"
 

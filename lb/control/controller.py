@@ -34,9 +34,14 @@ from lb.cluster.calls import GetStatus, InstanceReport
 from lb.cluster.member import ClusterMember
 from lb.cluster.operations import ClusterOperations
 from lb.cluster.registry_store import RefusedError
+from lb.config.acme import Acme
 from lb.config.schema import Config
 from lb.control import certificates
 from lb.control.acme import renewal
+from lb.control.acme.host_dns import lookup_uncached
+from lb.control.acme.host_files import HostFiles
+from lb.control.acme.host_orders import HostOrders
+from lb.control.acme.host_policy import CurrentPolicy, HostDeps
 from lb.control.acme.renewal import GetCertificate
 from lb.control.active_config import PART, ActiveConfig, read_saved_snapshot, via_pseudonym
 from lb.control.audit import format_requester, write_audit_lines
@@ -62,6 +67,7 @@ from lb.health.ejections import OutlierEjector
 from lb.health.overrides import BackendOverrides, Forced
 from lb.health.probe import run_probe
 from lb.health.prober import Prober, ProbeTargetCollector
+from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, explain_endpoint_denial
@@ -72,6 +78,7 @@ from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.registry.describe import summarize_changes
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
 from lb.support.gc_control import gc_paused
+from lb.support.host_shards import acme_directory_in
 from lb.support.json_bytes import dumps_to_keep
 from lb.support.linux import malloc_trim
 from lb.support.reclaim import reclaim_periodically
@@ -217,6 +224,8 @@ class Controller:
         self._restarting.start(self.rollouts.run)
         self._restarting.start(self._acme.run)
         self._restarting.start(self._acme.poll_renewal_info)
+        for task in self._host_orders.tasks:
+            self._restarting.start(task)
         self._restarting.start(self._isolation.run)
         self._restarting.start(lambda: self._address_cache.persist_loop(self._resolver))
         self._restarting.start(lambda: self._changes.run(self))
@@ -245,6 +254,7 @@ class Controller:
             *backend_rpc_handlers(self),
             WaitForRollout.handled_by(self.rollouts.wait_applied),
             GetCertificate.handled_by(self._acme.share_certificate_with_peer),
+            *self._host_orders.copies.rpc_handlers(),
             GetSummary.handled_by(admin.overview.summary),
             FindRequest.handled_by(admin.requests.find_local_request_record),
             GetBusiestClients.handled_by(admin.clients.local_busiest_clients),
@@ -298,21 +308,23 @@ class Controller:
             self._resolver.restore(self._address_cache.read())
             self._changes.record("start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH])
         else:
-            ejections = from_json(dict[str, SavedEjections], orjson.loads(saved.parts[OUTLIERS_PART]))
-            self._ejections.restore(ejections)
-            self._overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
-            self._prober.restore(orjson.loads(saved.parts[CHECKS_PART]))
-            self._resolver.restore(orjson.loads(saved.parts[DNS_PART]))
+            self._restore_backend_state(saved)
         self._purges = PurgeHistory(b"[]" if saved is None else saved.parts.get(PURGES, b"[]"))
         self._publisher = SnapshotPublisher(
             SnapshotBuilder(self.name, via_pseudonym(self._cluster.registry.id, self.name), self._purges),
             self._sources_to_publish,
-            self._supervisor.save_snapshot,
+            self._on_new_snapshot,
             self._controller_state_parts,
             saved,
             self._supervisor.running_slots,
         )
-        self._links = WorkerConnections(self._publisher, self._ejections, self._replace_unlinked_worker)
+        self._host_orders = self._build_host_orders(config)
+        self._links = WorkerConnections(
+            self._publisher,
+            self._ejections,
+            self._replace_unlinked_worker,
+            self._host_orders.copies.on_unusable_file,
+        )
         self._watcher = FileWatcher(
             self._parser.parse, self._on_file_change, self._wait_for_reloads, wall_time
         )
@@ -343,6 +355,32 @@ class Controller:
         self._isolation = IsolationDetector(self, lambda: others.reports, self._publisher.schedule_publish)
         self._bind_api_methods()
         self._activate_config(self._active)
+
+    def _restore_backend_state(self, saved: ConfigSnapshot) -> None:
+        """Continue with the previous controller's ejections, overrides, health and DNS results."""
+        ejections = from_json(dict[str, SavedEjections], orjson.loads(saved.parts[OUTLIERS_PART]))
+        self._ejections.restore(ejections)
+        self._overrides.restore(orjson.loads(saved.parts[FORCED_PART]))
+        self._prober.restore(orjson.loads(saved.parts[CHECKS_PART]))
+        self._resolver.restore(orjson.loads(saved.parts[DNS_PART]))
+
+    def _build_host_orders(self, config: Config) -> HostOrders:
+        def settings() -> tuple[Acme, HostRules]:
+            # The published rules decide, because workers answer challenges according to them.
+            return self.config.acme, self._publisher.snapshot.host_rules if self._started else NO_HOST_RULES
+
+        deps = HostDeps(
+            cluster=self._cluster,
+            files=HostFiles(acme_directory_in(config.node.data_dir)),
+            holds=self._acme.holds,
+            policy=CurrentPolicy(settings),
+            account=lambda: self._certificates.account,
+            wait_routed=self._publisher.wait_routed,
+            run_order=self._acme.orders.run,
+            lookup=lambda name: lookup_uncached(name, self.config.node.resolver),
+            wall=wall_time,
+        )
+        return HostOrders(deps)
 
     def _bind_api_methods(self) -> None:
         """Expose the components' methods to the admin API, as declared by `ControllerApi`."""
@@ -501,6 +539,10 @@ class Controller:
             renewal.PART: self._acme.serialize(),
             certificates.PART: self._certificates.serialize(),
         }
+
+    def _on_new_snapshot(self, snapshot: ConfigSnapshot) -> None:
+        self._supervisor.save_snapshot(snapshot)
+        self._host_orders.on_change()  # Every change of the config or the host names causes a snapshot.
 
     def _on_health_change(self) -> None:
         self._ejections.on_health_change()

@@ -28,14 +28,20 @@ class WorkerConnections:
     The streams to the connected workers, by slot.
 
     `replace` is called with a worker's slot `REPLACE_DELAY_S` after its stream has closed.
+    `on_unusable_certificate` is called with a runtime host name whose file a worker cannot load.
     """
 
     def __init__(
-        self, publisher: SnapshotPublisher, ejections: OutlierEjector, replace: Callable[[int], None]
+        self,
+        publisher: SnapshotPublisher,
+        ejections: OutlierEjector,
+        replace: Callable[[int], None],
+        on_unusable_certificate: Callable[[str], None],
     ) -> None:
         self._publisher = publisher
         self._ejections = ejections
         self._replace = replace
+        self._on_unusable_certificate = on_unusable_certificate
         self._streams: dict[int, FrameStream] = {}
         self._query_ids = count(1)
         self._pending: dict[int, tuple[set[int], list[Any], asyncio.Future[None]]] = {}
@@ -68,6 +74,8 @@ class WorkerConnections:
                 self._ejections.on_outlier(slot, upstream, address, cause)
             case link.EndpointRecovered(upstream, address):
                 self._ejections.on_recovered(upstream, address)
+            case link.UnusableCertificate(name):
+                self._on_unusable_certificate(name)
             case link.QueryResult(number):
                 self._on_response(slot, number, orjson.loads(body))
 

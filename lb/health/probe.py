@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from lb import __version__
 from lb.config.schema import Health
-from lb.health import http1_probe, http2_probe
+from lb.config.secrets import reveal
+from lb.health import http1_probe, http2_probe, redis_probe
 from lb.health.connection import ProbeConnection, ProbeError
 from lb.model import ENABLE_TLS_HINT, HTTPS, endpoint_id, sni_from_host
 from lb.net.tls import alert_hint, alert_name_from_error
@@ -34,6 +35,7 @@ from lb.support.linux import is_local_resource_error
 
 REASON_MAX = 300
 UNCONNECTED = "no connection"  # Exception note: the probe was cancelled before it connected.
+WRONG_REPLY = "wrong reply"  # Exception note: it was cancelled after a reply without the expected text.
 REDIRECT_MARKER = ", to "  # Precedes the redirect target in a probe's reason.
 USER_AGENT = f"accord-lb/{__version__} health"
 PROBE_HEADERS = {
@@ -41,6 +43,8 @@ PROBE_HEADERS = {
     "Accept": "*/*",
     "Accept-Encoding": "identity",  # `body` cannot be matched against compressed bytes.
 }
+METHODS_WITH_BODY = frozenset({"POST", "PUT", "PATCH"})  # Servers expect a Content-Length with these.
+LOGIN_STATUSES = frozenset({401, 403})  # These responses say nothing about the server's role.
 
 PLAIN_TO_TLS = rb"(?i)plain HTTP request was sent|speaking plain HTTP|HTTP request to an HTTPS"
 BAD_HOST_STATUSES = frozenset({400, 403, 404, 421})  # Typical responses to an unknown Host.
@@ -85,25 +89,34 @@ class ProbeTarget:
 
     @property
     def fingerprint(self) -> list[object]:
-        """The settings that identify the check. The health status is reset only if they change."""
+        """
+        The settings that identify the check. The health status is reset only if they change.
+
+        Secrets are left out, because the result is saved, and a new password asks the same question.
+        """
         check = self.check
         digest = self.code["digest"] if self.code is not None else ""
         return [check.type, digest, check.path, check.port, check.host, check.expect, check.body,
                 self.host, self.server_name, self.tls is not None, self.http2,
-                check.service]  # fmt: skip
+                check.service, check.method, check.send, bool(self.proxy_header)]  # fmt: skip
 
 
 class ProbeResult(NamedTuple):
     """
     The result of a probe, with a human-readable `reason`.
 
-    `inconclusive` means that the result is inconclusive, because this machine ran out of file
-    descriptors, ports or memory.
+    Attributes:
+        inconclusive: This machine ran out of file descriptors, ports or memory.
+        denied: The probe failed although the server gave a valid answer, as a replica does when it is
+            asked whether it is the primary. False if the server was unreachable or refused the login.
+        replicas: The number of replicas of a Redis master.
     """
 
     ok: bool
     reason: str
     inconclusive: bool = False
+    denied: bool = False
+    replicas: int = 0
 
 
 async def run_probe(target: ProbeTarget) -> ProbeResult:
@@ -111,20 +124,23 @@ async def run_probe(target: ProbeTarget) -> ProbeResult:
     Probe once. The caller is responsible for the timeout.
 
     If the probe is cancelled before it connects, the CancelledError has the note `UNCONNECTED`.
+    If it is cancelled while it waits for the rest of an unexpected reply, the note is `WRONG_REPLY`.
     """
     inconclusive = False
     try:
         if target.code is not None:
             return await _probe_plugin(target, target.code)
         if target.check.type == "tcp":
-            return await _probe_tcp(target)
+            return await (_probe_port(target) if target.check.connects_only else _probe_tcp(target))
+        if target.check.type == "redis":
+            return await _probe_redis(target)
         if target.http2 or target.check.type == "grpc":
             return await _probe_http2(target)
         return await _probe_http1(target)
     except ProbeError as error:
         reason = str(error)
         if isinstance(error, http1_probe.NoResponseError) and target.tls is None:
-            reason += f"; if the backend uses TLS, {ENABLE_TLS_HINT}"
+            reason += f"; if the backend uses TLS, {_enable_tls_hint(target.check)}"
     except OSError as error:
         reason, inconclusive = _format_connect_error(error), _is_local_resource_error(error, target)
     return ProbeResult(False, " ".join(reason.split())[:REASON_MAX], inconclusive)
@@ -164,9 +180,14 @@ async def _probe_http1(target: ProbeTarget, *, over_tls: bool = False) -> ProbeR
     headers = [("Host", check.host or target.host), *PROBE_HEADERS.items()]
     if over_tls:
         headers.append(("X-Forwarded-Proto", "https"))
+    if check.method in METHODS_WITH_BODY:
+        headers.append(("Content-Length", "0"))
+    if check.headers:
+        headers = [each for each in headers if each[0].lower() not in check.headers]
+        headers += [(name, reveal(value)) for name, value in check.headers.items()]
     with ProbeConnection(_probed_address(target)) as connection:
         await _connect(connection, target)
-        response = await http1_probe.send_request(connection, "GET", path, headers)
+        response = await http1_probe.send_request(connection, check.method, path, headers)
         repeat = not over_tls and _redirects_to_https(response, path) and _expects_2xx(check)
         if not repeat:
             return await _evaluate_http1_response(response, target)
@@ -178,14 +199,20 @@ async def _evaluate_http1_response(response: http1_probe.Http1Response, target: 
     if not _is_expected(check, status):
         reason = f"status {status}, expected {check.expect}"
         if status == 400 and target.tls is None and await response.body_matches(PLAIN_TO_TLS):
-            reason += f"; the backend requires TLS: {ENABLE_TLS_HINT}"
-        else:
-            reason += _host_header_mismatch_hint(target, status)
-        return ProbeResult(False, reason[:REASON_MAX])
+            return ProbeResult(False, f"{reason}; the backend requires TLS: {_enable_tls_hint(check)}")
+        return _unexpected_response(reason + _host_header_mismatch_hint(target, status), status)
     if check.body is not None and not await response.body_matches(re.escape(check.body.encode())):
         reason = f"status {status}, but the body does not contain {check.body!r}"
-        return ProbeResult(False, reason[:REASON_MAX])
+        return _unexpected_response(reason, status)
     return ProbeResult(True, f"status {status}{_describe_redirect(response)}"[:REASON_MAX])
+
+
+def _unexpected_response(reason: str, status: int) -> ProbeResult:
+    return ProbeResult(False, reason[:REASON_MAX], denied=status not in LOGIN_STATUSES)
+
+
+def _enable_tls_hint(check: Health) -> str:
+    return ENABLE_TLS_HINT if check.port is None and check.tls is None else "set health.tls = true"
 
 
 def _is_expected(check: Health, status: int) -> bool:
@@ -233,32 +260,78 @@ async def _probe_http2(target: ProbeTarget) -> ProbeResult:
     is_grpc = check.type == "grpc"
     path = http2_probe.GRPC_CHECK if is_grpc else (check.path or "/").encode()
     headers = [
-        (b":method", b"POST" if is_grpc else b"GET"),
+        (b":method", b"POST" if is_grpc else check.method.encode()),
         (b":scheme", b"http" if target.tls is None else b"https"),
         (b":path", path),
         (b":authority", (check.host or target.host).encode()),
-        (b"user-agent", USER_AGENT.encode()),
     ]
+    fields = {"user-agent": USER_AGENT, **check.headers}
+    if is_grpc:
+        fields |= {"content-type": "application/grpc", "te": "trailers"}
+    headers += [(name.encode(), value.encode()) for name, value in fields.items()]
     with ProbeConnection(_probed_address(target)) as connection:
         await _connect(connection, target)
         if is_grpc:
-            headers += [(b"content-type", b"application/grpc"), (b"te", b"trailers")]
             request = http2_probe.encode_grpc_check(check.service or "")
             response = await http2_probe.send_request(connection, headers, request)
             problem = http2_probe.grpc_health_failure_reason(response) + _host_header_mismatch_hint(
                 target, response.status
             )
-            return ProbeResult(not problem, problem[:REASON_MAX] or "serving")
+            return _unexpected_response(problem, response.status) if problem else ProbeResult(True, "serving")
         response = await http2_probe.send_request(connection, headers)
     if not _is_expected(check, response.status):
         reason = f"status {response.status}, expected {check.expect}"
-        return ProbeResult(False, (reason + _host_header_mismatch_hint(target, response.status))[:REASON_MAX])
+        return _unexpected_response(
+            reason + _host_header_mismatch_hint(target, response.status), response.status
+        )
     if check.body is not None and check.body.encode() not in response.body:
-        return ProbeResult(False, f"the body does not contain {check.body!r}"[:REASON_MAX])
+        return _unexpected_response(f"the body does not contain {check.body!r}", response.status)
     return ProbeResult(True, f"status {response.status}")
 
 
+async def _probe_redis(target: ProbeTarget) -> ProbeResult:
+    with ProbeConnection(_probed_address(target)) as connection:
+        await _connect(connection, target)
+        replicas = await redis_probe.count_replicas(connection, target.check.username, target.check.password)
+    if replicas is None:
+        return ProbeResult(False, "the server is a replica", denied=True)
+    return ProbeResult(
+        True, f"master with {replicas} replica{'' if replicas == 1 else 's'}", replicas=replicas
+    )
+
+
 async def _probe_tcp(target: ProbeTarget) -> ProbeResult:
+    """Complete a connection, send the check's `send`, and read until the reply contains its `body`."""
+    check, reply = target.check, b""
+    with ProbeConnection(_probed_address(target)) as connection:
+        await _connect(connection, target)
+        await connection.send((check.send or "").encode())
+        if check.body is None:
+            return ProbeResult(True, "connected")
+        expected = check.body.encode()
+        try:
+            while len(reply) < http1_probe.BODY_BYTES_MAX and (data := await connection.receive()):
+                reply += data
+                if expected in reply[-len(data) - len(expected) :]:
+                    return ProbeResult(True, "received the expected reply")
+        except asyncio.CancelledError as error:
+            if reply:
+                error.add_note(WRONG_REPLY)
+            raise
+        except ConnectionResetError:
+            if not reply:
+                raise
+    if not reply:
+        raise ProbeError("the backend closed the connection without a reply")
+    return wrong_reply(check)
+
+
+def wrong_reply(check: Health) -> ProbeResult:
+    """Return the result of a "tcp" check whose reply lacks the expected text."""
+    return ProbeResult(False, f"the reply does not contain {check.body!r}"[:REASON_MAX], denied=True)
+
+
+async def _probe_port(target: ProbeTarget) -> ProbeResult:
     """
     Check that the port is open, without making the server accept a connection.
 

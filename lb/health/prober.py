@@ -21,9 +21,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
 
 from lb.balance.health import HealthState, SavedHealth
-from lb.config.schema import Config
+from lb.config.schema import Config, Upstream
 from lb.errors import InternalError
-from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, ProbeResult, ProbeTarget
+from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResult, ProbeTarget, wrong_reply
+from lb.health.redis_probe import RedisMasters
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
 from lb.ipc.backend_endpoints import allowed_endpoints, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
@@ -75,6 +76,7 @@ class CheckStatus(NamedTuple):
         failed: Failed probes in the same period.
         since: When the health status last changed, in Unix time.
         down_s: The seconds that the endpoint was unhealthy before that change.
+        denied: The last probe failed although the server answered; see `ProbeResult.denied`.
     """
 
     health: Health
@@ -83,6 +85,7 @@ class CheckStatus(NamedTuple):
     failed: int = 0
     since: float | None = None
     down_s: float = 0.0
+    denied: bool = False
 
 
 class SavedCheck(TypedDict):
@@ -90,6 +93,7 @@ class SavedCheck(TypedDict):
 
     health: SavedHealth
     last_check: LastCheck | None
+    denied: bool
     target: list[object]
 
 
@@ -100,6 +104,7 @@ class _ProbeState:
     target: ProbeTarget
     health: HealthState
     last: LastCheck | None = None
+    denied: bool = False
     passed: int = 0
     failed: int = 0
     in_service: bool = True
@@ -117,6 +122,7 @@ class _ProbeState:
             self.cached = {
                 "health": self.health.to_dict(),
                 "last_check": self.last,
+                "denied": self.denied,
                 "target": self.target.fingerprint,
             }
         return self.cached
@@ -133,7 +139,7 @@ class ProbeTargetCollector:
     """
 
     def __init__(self, context: Context | None = None) -> None:
-        self._context = context  # Returns the TLS context for an upstream's https:// backends.
+        self._context = context  # Returns the TLS context for an upstream's health checks.
         self._last: SnapshotInputs | None = None
         self._targets: dict[str, list[ProbeTarget]] = {}
 
@@ -177,16 +183,16 @@ def _upstream_targets(
         return ()
     code = config.plugins.code.get(f"health_check:{check.type}")
     http2 = upstream.protocol == HTTP2
-    version = upstream.proxy_protocol
-    proxy_header = b"" if version == "off" else encode_proxy_header(version, None)
+    proxy_header = _proxy_header_of_checks(upstream)
     for row in backend_rows(name, upstream, entry):
         # Include draining and disabled backends, so their health is known when they are re-enabled.
         host = backend_hostname(row.address)
         in_service = row.state == State.ACTIVE and row.weight > 0
         addresses = allowed_endpoints(row, sources.resolved, sources.admins)
         tls = None
-        if context is not None and check.tls and addresses and addresses[0].startswith(HTTPS):
-            tls = context(config, name)
+        if context is not None and addresses:
+            uses_tls = addresses[0].startswith(HTTPS) if check.tls is None else check.tls
+            tls = context(config, name) if uses_tls else None
         for address in addresses:
             host_header = upstream.host_header  # The same Host header as for proxied requests.
             if host_header in ("preserve", "backend"):
@@ -205,17 +211,31 @@ def _upstream_targets(
     return found.values()
 
 
+def _proxy_header_of_checks(upstream: Upstream) -> bytes:
+    """Return the PROXY protocol header with which an upstream's checks start, or b"" for none."""
+    check, version = upstream.health, upstream.proxy_protocol
+    assert check is not None
+    wanted = check.proxy_protocol
+    if wanted is None:  # Another port usually belongs to another program, which expects no header.
+        wanted = version != "off" and check.port is None
+    return encode_proxy_header("v1" if version == "off" else version, None) if wanted else b""
+
+
 def _passed_without_redirect(last: LastCheck | None) -> bool:
     """Return whether the last probe passed with a response that was not a redirect."""
     return last is not None and last["ok"] and REDIRECT_MARKER not in last["reason"]
 
 
-def _describe_timeout(error: TimeoutError, seconds: float) -> str:
-    """Describe a timeout, distinguishing a missing connection from a missing response."""
+def _timeout_result(error: TimeoutError, target: ProbeTarget) -> ProbeResult:
+    """Describe a timeout, distinguishing a missing connection from a missing or wrong response."""
     # `__cause__` would be the same exception, but Debian 12's Python does not set it.
-    if UNCONNECTED in getattr(error.__context__, "__notes__", ()):
-        return f"no connection within {seconds:g}s: check for a firewall or an overloaded backend"
-    return f"no response within {seconds:g}s"
+    notes, seconds = getattr(error.__context__, "__notes__", ()), target.check.timeout
+    if WRONG_REPLY in notes:
+        return wrong_reply(target.check)
+    if UNCONNECTED in notes:
+        reason = f"no connection within {seconds:g}s: check for a firewall or an overloaded backend"
+        return ProbeResult(False, reason)
+    return ProbeResult(False, f"no response within {seconds:g}s")
 
 
 class Prober:
@@ -244,6 +264,7 @@ class Prober:
         self._slots = asyncio.Semaphore(PROBES_MAX)
         self._locks: dict[str, asyncio.Lock] = {}  # For each address that has several endpoints.
         self._states: dict[Key, _ProbeState] = {}
+        self._redis: dict[str, RedisMasters] = {}  # For each upstream with a "redis" check.
         self._batches: dict[int, list[asyncio.Future[None]]] = {}  # By due time, in units of `BATCH_S`.
         self._cancelled: set[asyncio.Task[None]] = set()
         self._restored: dict[Key, SavedCheck] = {}
@@ -275,7 +296,7 @@ class Prober:
             return None
         health = watch.health
         counts = watch.passed, watch.failed
-        return CheckStatus(health.state, watch.last, *counts, health.changed_at, health.down_s)
+        return CheckStatus(health.state, watch.last, *counts, health.changed_at, health.down_s, watch.denied)
 
     def count_awaiting_first_result(self) -> int:
         """Count the endpoints without a first status; 0 after `FIRST_RESULTS_S`."""
@@ -307,6 +328,7 @@ class Prober:
         uses = Counter(each.address for each in wanted.values())
         shared = [address for address, count in uses.items() if count > 1]
         self._locks = {address: self._locks.get(address) or asyncio.Lock() for address in shared}
+        self._update_redis_masters(wanted)
         for key in self._states.keys() - wanted.keys():
             self._stop_probing(self._states.pop(key))
         for key, target in wanted.items():
@@ -329,12 +351,21 @@ class Prober:
 
     # Internals
 
+    def _update_redis_masters(self, targets: Mapping[Key, ProbeTarget]) -> None:
+        endpoints: dict[str, list[str]] = {}
+        for (upstream, endpoint), target in targets.items():
+            if target.check.type == "redis":
+                endpoints.setdefault(upstream, []).append(endpoint)
+        self._redis = {upstream: self._redis.get(upstream) or RedisMasters() for upstream in endpoints}
+        for upstream, masters in self._redis.items():
+            masters.set_endpoints(endpoints[upstream])
+
     def _add_target(self, key: Key, target: ProbeTarget) -> None:
         check = target.check
         before = self._restored.pop(key, None)
         if before is not None and before["target"] == target.fingerprint:
             health = HealthState.from_dict(before["health"], check.rise, check.fall)
-            watch = _ProbeState(target, health, before["last_check"])
+            watch = _ProbeState(target, health, before["last_check"], before["denied"])
         else:
             watch = _ProbeState(target, HealthState(check.rise, check.fall))
             watch.health.was_healthy = before is not None and before["health"]["was_healthy"]
@@ -346,7 +377,7 @@ class Prober:
         check = target.check
         if watch.target.fingerprint == target.fingerprint:
             health = HealthState.from_dict(watch.health.to_dict(), check.rise, check.fall)
-            after = _ProbeState(target, health, watch.last)
+            after = _ProbeState(target, health, watch.last, watch.denied)
         else:
             after = _ProbeState(target, HealthState(check.rise, check.fall))
             after.health.was_healthy = watch.health.was_healthy
@@ -426,11 +457,20 @@ class Prober:
                 async with limit:
                     result = await self._probe(target)
             except TimeoutError as error:
-                result = ProbeResult(False, _describe_timeout(error, target.check.timeout))
+                result = _timeout_result(error, target)
         return result, limit.spent
 
     def _record_result(self, watch: _ProbeState, result: ProbeResult, elapsed: float) -> None:
         target = watch.target
+        masters = self._redis.get(target.upstream)
+        if masters is not None and not result.inconclusive:
+            masters.record(target.endpoint, result.replicas)
+            if result.ok and not result.replicas:
+                if other := masters.master_with_replicas:
+                    reason = f"master without replicas, while {other} is a master with replicas"
+                    result = ProbeResult(False, reason, denied=True)
+                elif not masters.is_complete:
+                    return  # A server that has yet to answer may be the real master.
         if result.ok and REDIRECT_MARKER in result.reason and _passed_without_redirect(watch.last):
             self._warn_redirect(target, result.reason)
         watch.cached = None
@@ -445,6 +485,7 @@ class Prober:
             # down.
             self._warn_local_exhaustion(target, result.reason)
             return
+        watch.denied = result.denied
         if result.ok:
             watch.passed += 1
         else:

@@ -10,7 +10,7 @@ import orjson
 from lb.http.runtime_hosts import is_runtime_pattern
 from lb.ipc.site_certificates import FilePair
 from lb.model import CertificateRef, RuntimeHostConfig, RuntimeSite
-from lb.support.host_shards import SHARDS
+from lb.support.host_shards import SHARDS, acme_directory_in
 from lb.support.json_bytes import dumps_to_keep
 
 if TYPE_CHECKING:
@@ -43,7 +43,12 @@ def build_runtime_host_config(
         sites.append(RuntimeSite(route.site, allow, points_to, tls, tuple(sorted(usable)), tuple(secure)))
         reserved += points_to
     routed = (host for route in config.route.values() for host in route.host if not is_runtime_pattern(host))
-    return RuntimeHostConfig(tuple(sites), tuple(dict.fromkeys(routed)), tuple(dict.fromkeys(reserved)))
+    return RuntimeHostConfig(
+        tuple(sites),
+        tuple(dict.fromkeys(routed)),
+        tuple(dict.fromkeys(reserved)),
+        acme_directory_in(config.node.data_dir),
+    )
 
 
 def _certified_names(

@@ -39,6 +39,12 @@ class EndpointRecovered(Message):
     address: str
 
 
+class UnusableCertificate(Message):
+    """The certificate file of a runtime host name is missing or cannot be loaded."""
+
+    name: str
+
+
 class QueryResult(Message):
     """The response to a `WorkerQuery`. The frame's body is a JSON list of the query's `Row` type."""
 
@@ -108,6 +114,6 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 
 
 EjectionReport = OutlierDetected | EndpointRecovered
-FromWorker = WorkerHello | SnapshotApplied | EjectionReport | QueryResult
+FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | QueryResult
 Query = RequestsQuery | ClientsQuery | CacheQuery
 FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | Query

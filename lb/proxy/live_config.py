@@ -87,6 +87,7 @@ class LiveConfig:
     ) -> None:
         self.router = Router((), (), ())
         self.runtime_hosts = RuntimeHosts()
+        worker.host_certificates.serves = self.runtime_hosts.has_own_certificate_on
         self.tcp_routes = TcpRoutes(worker.meters, self.runtime_hosts)
         self.trusted_proxies: dict[str, Networks] = {}
         self.tls: dict[str, ServerTls] = {}
@@ -304,6 +305,7 @@ class LiveConfig:
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
         self.router, self.runtime_hosts.rules = tables.router, tables.host_rules
+        self._worker.host_certificates.directory = config.runtime_hosts.acme_directory
         self.tcp_routes.install(config, self._listeners.values(), names)
         for name in self.upstreams.keys() - names:
             removed = self.upstreams.pop(name)

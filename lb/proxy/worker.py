@@ -296,6 +296,12 @@ class Worker:
         self._report_serving_and_snapshot()
         if self._server is not None:
             self._server.config.ejections.attach(self._stream.send)
+            self._server.worker.host_certificates.report = self._report_unusable_certificate
+
+    def _report_unusable_certificate(self, message: link.UnusableCertificate) -> None:
+        """Clients can cause these reports, so drop them while the controller is not reading. They recur."""
+        if self._stream is not None and not self._stream.buffered_bytes:
+            self._stream.send(message)
 
     def _on_controller_lost(self, stream: FrameStream) -> None:
         """Make outlier ejection decisions locally until a controller reconnects."""

@@ -15,6 +15,7 @@ from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.recent_requests import RecentRequests
 from lb.proxy.sockets.deadlines import DeadlineTimer
+from lb.proxy.sockets.host_contexts import HostCertificateSource
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metric_names import method_label
 from lb.telemetry.metrics import MetricsWriter
@@ -55,6 +56,7 @@ class WorkerState:
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
         self.log_wants_head = False
         self.log_wants_response_head = False
+        self.host_certificates = HostCertificateSource()
         self.ticket_secrets: TicketSecrets | None = None
         self.error_pages: dict[tuple[str, int], str] = {}  # The error pages, keyed by listener and status.
         self.route_error_pages: dict[tuple[str, int], str] = {}  # Keyed by route and status.

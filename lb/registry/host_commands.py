@@ -195,11 +195,18 @@ class RetryHosts(SiteHostCommand):
 
 @dataclass(frozen=True, slots=True)
 class HostOrder:
-    """The outcome of an attempt to obtain a certificate. Without `certificate`, the previous one stays."""
+    """The outcome of an attempt to obtain a certificate. `lost` means that no member has the recorded one."""
 
     name: str
     certificate: HostCertificate | None = None
     failure: HostFailure | None = None
+    lost: bool = False
+
+    def apply_to(self, host: Host) -> Host:
+        """Return the name's row after this outcome. An older certificate never replaces a newer one."""
+        known = filter(None, (self.certificate, None if self.lost else host.certificate))
+        newest = max(known, key=lambda each: each.obtained_at, default=None)
+        return replace(host, certificate=newest, failure=self.failure)
 
     def describe(self) -> str:
         """Describe the outcome as a clause that can stand alone."""
@@ -207,7 +214,7 @@ class HostOrder:
             return f"{self.name} is in the state {self.failure.state}: {self.failure.reason}"
         if self.certificate is not None:
             return f"{self.name} has a certificate until {format_time(self.certificate.not_after)}"
-        return f"{self.name} has no failure"
+        return f"{self.name} needs a new certificate"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,7 +234,7 @@ class RecordHostOrders(HostCommand):
             if not all(len(text) <= REASON_LENGTH_MAX and _PRINTABLE.fullmatch(text) for text in texts):
                 raise InvalidCommandError("the outcome of a certificate order has invalid text")
             if host := hosts.get(order.name):
-                edits[order.name] = replace(host, certificate=issued or host.certificate, failure=failure)
+                edits[order.name] = order.apply_to(host)
         return edits
 
     def describe(self, reply: Reply, registry: RegistryView) -> str:

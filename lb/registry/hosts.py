@@ -24,7 +24,7 @@ DNS_CHECK_FIRST_S: Final = 10
 DNS_CHECK_LAST_S: Final = 600
 
 _SEPARATOR: Final = "\t"
-_FIELD_COUNT: Final = 12
+_FIELD_COUNT: Final = 13
 _NO_ROWS: Final[Mapping[str, str]] = {}
 
 
@@ -48,11 +48,13 @@ class HostCertificate:
     The latest certificate of a name. The times are Unix times.
 
     `issuer` is a short digest of the CA and the profile, so that a change of either causes a renewal.
+    `obtained_at` identifies the certificate, and is later than that of its predecessor.
     """
 
     not_before: int
     not_after: int
     issuer: str
+    obtained_at: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +119,9 @@ class Host:
         """Return the stored form. The order of its fields must never change after a release."""
         issued, failure = self.certificate, self.failure
         fields: list[object] = [self.site, self.owner, self.added_at]
-        fields += (issued.not_before, issued.not_after, issued.issuer) if issued else ("", "", "")
+        fields += (
+            (issued.not_before, issued.not_after, issued.issuer, issued.obtained_at) if issued else [""] * 4
+        )
         if failure:
             fields += failure.state.value, failure.count, failure.at, failure.retry_at
             fields += failure.reason, "skip-dns-check" if failure.skip_dns_check else ""
@@ -128,10 +132,11 @@ class Host:
         """Parse the result of `encode`. Raise ValueError if it is malformed."""
         fields = row.split(_SEPARATOR)
         fields += [""] * (_FIELD_COUNT - len(fields))
-        site, owner, added_at, not_before, not_after, issuer, state, count, at, retry_at, reason, skip = (
-            fields
-        )
-        issued = HostCertificate(int(not_before), int(not_after), issuer) if not_after else None
+        site, owner, added_at, not_before, not_after, issuer, obtained_at = fields[:7]
+        state, count, at, retry_at, reason, skip = fields[7:]
+        issued = None
+        if not_after:
+            issued = HostCertificate(int(not_before), int(not_after), issuer, int(obtained_at))
         failure = None
         if state:
             failure = HostFailure(HostState(state), int(count), int(at), int(retry_at), reason, bool(skip))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from hashlib import sha256
 from typing import Final
 from zlib import crc32
@@ -13,6 +14,11 @@ FILE_STEM_LENGTH_MAX: Final = 200  # A host name and a suffix can exceed the lim
 def shard_of(name: str) -> int:
     """Return the index of the shard that holds a name."""
     return crc32(name.encode(errors="replace")) % SHARDS
+
+
+def acme_directory_in(data_dir: str) -> str:
+    """Return the directory in which an instance stores everything that concerns ACME."""
+    return os.path.join(data_dir, "acme")
 
 
 def shard_directory(acme_directory: str, shard: int) -> str:

@@ -257,6 +257,10 @@ FAMILIES: dict[str, MetricFamily] = {
         "route site", "Always 1, for each route of a site. Join on the route label to group a metric by site."
     ),
     "lb_site_maintenance": _gauge("site", "1 while the site is in maintenance mode."),
+    "lb_runtime_hosts": _gauge("site state", "Host names that were added at runtime, by state."),
+    "lb_runtime_hosts_failing_renewal": _gauge(
+        "", "Runtime host names whose certificate is still valid, but whose last renewal failed."
+    ),
     "lb_alarm": _gauge(
         "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."
     ),

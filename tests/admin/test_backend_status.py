@@ -96,7 +96,7 @@ def test_unhealthy_backend_also_shows_its_lookup_failure(
 @pytest.mark.parametrize("health", HEALTH_ORDER)
 def test_single_endpoint_needs_no_combining(health: Health) -> None:
     """`StatusReader` relies on this to skip the call."""
-    for check in (CheckStatus(health), CheckStatus(health, LATER, 3, 4, 5.0, 6.0)):
+    for check in (CheckStatus(health), CheckStatus(health, LATER, 3, 4, 5.0, 6.0, denied=True)):
         assert combine_check_statuses([check]) == check
 
 
@@ -104,5 +104,5 @@ def test_backend_is_as_healthy_as_its_best_endpoint() -> None:
     healthy = CheckStatus(Health.HEALTHY, EARLIER, passed=3, failed=1, since=5.0, down_s=2.0)
     unhealthy = CheckStatus(Health.UNHEALTHY, LATER, passed=1, failed=4, since=9.0, down_s=7.0)
 
-    assert combine_check_statuses([unhealthy, healthy]) == (Health.HEALTHY, LATER, 4, 5, 5.0, 2.0)
+    assert combine_check_statuses([unhealthy, healthy]) == (Health.HEALTHY, LATER, 4, 5, 5.0, 2.0, False)
     assert combine_check_statuses([]) == CheckStatus(Health.CHECKING)

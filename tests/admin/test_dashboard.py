@@ -156,3 +156,38 @@ def test_dashboard_reports_an_unreachable_instance(
             assert view.abroad == []
     finally:
         daemon.end()
+
+
+def test_host_names_are_searched_and_added(browser: Browser, tmp_path: Path) -> None:
+    site = '[site.shop]\nruntime_hosts.allow = "*.example.org"\ntls = false\nrespond.status = 204\n'
+    config = '[listener.web]\naddress = "127.0.0.1:{port}"\n' + site
+    daemon = Daemon(tmp_path, config, workers=1)
+    with contextlib.ExitStack() as stack:
+        stack.callback(daemon.end)
+        daemon.start()
+        names = [f"n{number:03}.example.org" for number in range(150)]
+        daemon.admin("/v1/sites/shop/hosts", "PATCH", body={"add": names})
+        daemon.write(config + '[route.own]\nhost = "n002.example.org"\nrespond.status = 200\n')
+        daemon.admin("/v1/config/reload", "POST")
+        view = stack.enter_context(view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/"))
+        view.open("hosts")
+
+        view.expect_text("#hosts-sum", "Showing 100 of 150 names")
+        view.expect_text(view.row("n002.example.org"), "the config file routes n002.example.org")
+        view.tab.screenshot(path=tmp_path / "hosts.png")
+        view.tab.get_by_label("Find a host name").fill("N149")
+        view.expect_text(view.row("n149.example.org"), "ready")
+        view.tab.get_by_label("State", exact=True).select_option("inactive")
+        view.expect_text("#hosts-sum", "No name matches")
+        assert view.errors == []
+
+        view.click("Add a host name")
+        view.tab.get_by_label("Name", exact=True).fill("shop.example.net")
+        view.click("Add")
+        view.expect_text("dialog .trouble", "matches only *.example.org")
+        view.tab.get_by_label("Name", exact=True).fill("Shop.example.org")
+        view.click("Add")
+        view.expect_text(view.row("shop.example.org"), "ready")
+        assert daemon.ask(fields={"Host": "shop.example.org"}).status == 204
+        view.tab.set_viewport_size({"width": 390, "height": 900})
+        assert not view.is_wider_than_the_screen()

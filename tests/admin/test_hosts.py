@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
+from lb.admin.peer_calls import config_hash
 from lb.config.load import ConfigErrors, load
+from lb.registry import HostFailure, HostOrder, HostState, RecordHostOrders
+from lb.support.wall_clock import wall_time
+from registry.harness import BY
+from registry.test_hosts import ISSUED
 
 CONFIG = """
 listener.web.address = "127.0.0.1:8080"
@@ -96,6 +102,54 @@ def test_unchanged_config_has_no_differences(hosts: AdminHarness) -> None:
     assert "runtime" not in result.output
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "line"),
+    [
+        ('allow = "*",', 'allow = "*.org",', 'customers.runtime_hosts.allow ["*"] -> ["*.org"]'),
+        ("edge.example.org", "cdn.example.org", 'points_to ["edge.example.org"] -> ["cdn.example.org"]'),
+    ],
+)
+def test_changed_rules_are_a_difference(hosts: AdminHarness, old: str, new: str, line: str) -> None:
+    path = hosts.instance.path
+    path.write_text(path.read_text().replace(old, new))
+
+    result = run(hosts, "config", "diff", "-c", str(path), "--admin", hosts.address)
+
+    assert result.exit_code == 1
+    assert line in result.output
+    assert config_hash(load(str(path), {}).config) != config_hash(hosts.instance.config)
+
+
+def test_status_and_metrics_count_names_and_show_problems(
+    hosts: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "hosts " not in run(hosts, "status").output
+    names = [f"{each}.example.org" for each in ("new", "bad1", "bad2", "old")]
+    hosts.ask("PATCH", "/v1/sites/customers/hosts", {"add": names})
+    hosts.ask("PUT", SHOP, {})
+    expires = int(wall_time()) + 3600
+    failure = HostFailure(HostState.FAILED, 1, 1, 61, "CAA forbids it")
+    orders = [HostOrder(name, failure=failure) for name in names[1:3]]
+    orders.append(HostOrder(names[3], replace(ISSUED, not_after=expires), failure))
+    hosts.propose(RecordHostOrders(orders=tuple(orders), by=BY, at=1.0))
+    assert "hosts      2 failed, 2 ready, 1 pending" in run(hosts, "status").output
+
+    configure(hosts, CONFIG.partition("[site.plain]")[0])
+    status = run(hosts, "status").output
+    assert "old.example.org of site customers cannot be renewed: CAA forbids it\n" in status
+    assert "bad1.example.org of site customers has failed: CAA forbids it (and 1 more; see" in status
+    assert "shop.example.org of site plain is inactive: the config has no site plain" in status
+    assert {
+        'lb_runtime_hosts{site="customers",state="failed"} 2.0',
+        'lb_runtime_hosts{site="plain",state="inactive"} 1.0',
+        'lb_runtime_hosts{site="apps",state="ready"} 0.0',
+        "lb_runtime_hosts_failing_renewal 1.0",
+    } <= set(hosts.get("/metrics").body.decode().splitlines())
+
+    monkeypatch.setattr("lb.admin.host_status.wall_time", lambda: expires)
+    assert "old.example.org of site customers has failed" in run(hosts, "status").output
+
+
 def test_register_token_is_limited_to_its_sites_and_its_own_names(hosts: AdminHarness) -> None:
     configure(hosts, CONFIG + TOKENS)
     assert hosts.ask("PUT", SHOP, {}, Authorization=ONE).status == 201
@@ -138,6 +192,7 @@ def test_sync_works_in_batches_and_rejects_a_truncated_or_invalid_file(
         ('runtime_hosts.allow = "*.a.example"\nhost = "*.example"\ntls = false', "takes precedence"),
         ('runtime_hosts = { allow = "*", points_to = "a.example" }\ntls = false', "points_to has no effect"),
         ('runtime_hosts = { allow = "*", own_backends = true }', "own_backends"),
+        ('host = "a.example"\n[route.r]\nruntime_hosts.allow = "*"\nupstream = "a"', "runtime_hosts"),
         ("runtime_hosts.allow = []", "must not be empty"),
         ('runtime_hosts.allow = "*"\n[route.r]\nhost = ["runtime:a"]\nrespond.status = 404', "is not a host"),
     ],

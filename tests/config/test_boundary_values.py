@@ -124,6 +124,9 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "upstream.hash_key": {"upstream": {"x": {"balance": "hash"}}},
     "upstream.health": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.health.service": {"upstream": {"x": {"health": {"type": "grpc"}}}},
+    "upstream.health.send": {"upstream": {"x": {"health": {"type": "tcp"}}}},
+    "upstream.health.username": {"upstream": {"x": {"health": {"type": "redis", "password": "a"}}}},
+    "upstream.health.password": {"upstream": {"x": {"health": {"type": "redis"}}}},
     "upstream.health.type": {},
     "upstream.host_header": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.limits": {"upstream": {"x": {"limits": {"requests_per_backend": 1}}}},
@@ -178,7 +181,9 @@ def candidates(field: FieldInfo) -> list[Any]:
     kinds = list(_flatten_annotations((*field.metadata, field.annotation)))
     names_file = any(isinstance(kind, FileName) for kind in kinds)
     values: list[Any]
-    values = ["", ".", "a", "a.pem", "a.key", "é\n", LONG] if names_file else [*STRINGS, *URL_PATHS]
+    values = (
+        ["", ".", "a", "a.pem", "a.key", "a.headers", "é\n", LONG] if names_file else [*STRINGS, *URL_PATHS]
+    )
     for kind in kinds:
         if isinstance(kind, LogOutput):  # Logging must not change the files that other keys read.
             values = [each for each in values if not each.startswith("a")] + [LONG, "b.log"]
@@ -295,6 +300,7 @@ def config_runner(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConfigRu
     certificate.cert_chain_pems[0].write_to_path(directory / "a.pem")
     certificate.private_key_pem.write_to_path(directory / "a.key")
     (directory / "a").write_text(SECRET)
+    (directory / "a.headers").write_text(f"X-Key: {SECRET}")
     with ThreadingHTTPServer(("127.0.0.1", 0), Origin) as origin:
         thread = threading.Thread(target=origin.serve_forever, args=(0.01,))
         thread.start()

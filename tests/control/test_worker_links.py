@@ -35,7 +35,9 @@ async def test_only_a_worker_that_ends_its_stream_is_replaced(
     """Regression: an upgrade killed serving workers if the controller took a second to exit."""
     monkeypatch.setattr(worker_links, "REPLACE_DELAY_S", 0.0)
     publisher, replaced = NoPublisher(), asyncio.Queue[int]()
-    links = WorkerConnections(cast("SnapshotPublisher", publisher), cast("Any", None), replaced.put_nowait)
+    links = WorkerConnections(
+        cast("SnapshotPublisher", publisher), cast("Any", None), replaced.put_nowait, lambda _name: None
+    )
     ours, theirs = socket.socketpair()
     await links.open(3, ours)
     ended = asyncio.Event()

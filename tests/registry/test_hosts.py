@@ -35,7 +35,7 @@ from lb.registry.host_commands import storable_reason
 from registry.harness import BY, apply_accepted, json_round_trip, refusal_code_fast, run
 
 SHOP, BLOG = "shop.example.org", "blog.example.org"
-ISSUED = HostCertificate(100, 1_000, "ca")
+ISSUED = HostCertificate(100, 1_000, "ca", 100)
 FAILED = HostFailure(HostState.FAILED, 2, 50, 350, "connection refused")
 
 

@@ -5,7 +5,7 @@ from typing import Annotated, NotRequired, Required
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
-from lb.admin.api_types.registry import Change, ChangeStamp, Latency, LockHolder, UnixTime
+from lb.admin.api_types.registry import Change, ChangeStamp, HostSummary, Latency, LockHolder, UnixTime
 from lb.admin.json_schema import SchemaKeywords
 from lb.admin.problem_details import PROBLEM_KINDS
 from lb.config import diagnostics
@@ -170,6 +170,7 @@ class Status(InstanceSummary):
     traffic: TrafficTotals
     alarms: list[Alarm]
     recent_changes: list[Change]
+    hosts: HostSummary
 
 
 class Refusal(TypedDict):

@@ -245,6 +245,22 @@ class Hosts(TypedDict):
     sites: Annotated[list[str], "The sites that accept names at runtime."]
 
 
+class HostCount(TypedDict):
+    """The number of a site's runtime host names that are in one state."""
+
+    site: str
+    state: HostState
+    count: int
+
+
+class HostSummary(TypedDict):
+    """The runtime host names of all sites."""
+
+    counts: Annotated[list[HostCount], "The counts that are not zero."]
+    failing_renewals: Annotated[int, "The number of ready names whose last renewal failed."]
+    problems: Annotated[list[Host], "The most urgent name with each kind of problem."]
+
+
 class Split(TypedDict):
     """A route's traffic split. `shares` has a percentage, such as `10%`, for each upstream."""
 

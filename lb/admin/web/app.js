@@ -7,6 +7,7 @@ import { followChanges, placeChanges } from "./changes.js";
 import { followClients, placeClients } from "./clients.js";
 import { closeEvents, followEvents } from "./events.js";
 import { alarm, drawCluster, followInstances, isHealthy, placeCluster } from "./cluster.js";
+import { followHosts, placeHosts } from "./hosts.js";
 import { Table, byId, facts, printable, setText, span, time, wordCell } from "./page.js";
 import { followRequests, placeRequests } from "./requests.js";
 import { NoTokenError, ask, askForToken, learnRole, listenForToken } from "./session.js";
@@ -16,6 +17,7 @@ import { drawUpstreams, listenForUpstreams, upstreamsQuery } from "./upstreams.j
 const EVERY_MS = 1000;
 const FOLLOWED = {
   overview: () => Promise.all([followHistory(), followRequests()]),
+  hosts: followHosts,
   requests: followRequests,
   clients: followClients,
   cluster: followInstances,
@@ -177,6 +179,7 @@ placeCluster();
 placeChanges();
 placeClients();
 placeRequests();
+placeHosts(look);
 byId("workers").append(workers.element);
 listenForUpstreams(look);
 afterActions(look);

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 
 from lb.config.schema import Config
 from lb.errors import error_reason
-from lb.ipc.worker_config import acme_cert_paths
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
 from lb.storage.data_dir import DIRECTORY_MODE
 from lb.support.lazy_import import LazyModule
@@ -93,14 +92,14 @@ def acme_account_for(config: Config) -> AcmeAccount | None:
 
     The first call for a secret blocks. The result is then cached.
     """
-    ordered = acme_cert_paths(config)
-    if not ordered:
+    entries = (entry for listener in config.listener.values() for entry in listener.tls)
+    directory = next((entry.directory for entry in entries if entry.uses_acme), None)
+    if directory is None:
         return None
     if config.acme.secret:
         return _cached_account(config.acme.secret.encode())
     if config.cluster is not None:
         return _cached_account(config.cluster.secret[0].encode()) if config.cluster.secret else None
-    directory = os.path.dirname(next(iter(ordered.values()))[0])
     try:
         return _cached_account(_load_or_create_seed(directory))
     except (OSError, NotDurableError) as error:

@@ -27,6 +27,7 @@ STDERR_BYTES_MAX: Final = 4096
 LINE_BYTES_MAX: Final = 16 << 20  # Of the output. A result may quote a response of the CA.
 
 RecordHandler = Callable[[msg.RecordInUse], Awaitable[None]]
+RunRequest = Callable[[msg.Request], Awaitable[msg.Success]]  # The type of `OrderProcess.run`.
 _Output = msg.Progress | msg.Success | msg.Failure
 
 

@@ -35,6 +35,7 @@ from lb.config.certificates import CertKeyPair, format_utc_minute
 from lb.config.schema import Config
 from lb.control.acme import order_messages as msg
 from lb.control.acme.account import AcmeAccount
+from lb.control.acme.ca_requests import fetch_advice, order_request
 from lb.control.acme.holds import (
     ACCOUNT,
     CACHE_MARGIN_S,
@@ -53,7 +54,13 @@ from lb.control.acme.order_process import (
     RateLimitedError,
     TransientError,
 )
-from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S, ARI_INTERVAL_S, RenewalInfo, needs_renewal
+from lb.control.acme.schedule import (
+    ARI_ERROR_INTERVAL_S,
+    ARI_INTERVAL_S,
+    RenewalInfo,
+    Validity,
+    needs_renewal,
+)
 from lb.control.certificates import CertificateStore
 from lb.errors import OperatorError, error_reason
 from lb.ipc.worker_config import acme_cert_paths
@@ -126,7 +133,7 @@ class OrderFailure:
     refused: bool  # True if the CA refused the order; False for a local disk or network error.
     transient: NonNegativeInt = 0  # Consecutive transient errors since then, which `count` excludes.
 
-    def backoff_s(self, pair: CertKeyPair | None = None) -> float:
+    def backoff_s(self, pair: Validity | None = None) -> float:
         """Return the seconds until the next attempt; `pair` is the certificate to be renewed."""
         if self.transient:
             return TRANSIENT_BACKOFFS_S[min(self.transient, len(TRANSIENT_BACKOFFS_S)) - 1]
@@ -399,18 +406,10 @@ class AcmeManager:
             return False
         names = [name for name in pairs if name not in known or known[name].is_stale(now, ARI_BATCH_FRACTION)]
         chains = {name: _chain_text(pairs[name]) for name in names[:ARI_BATCH_MAX]}
-        acme = self._config().acme
-        try:
-            outcome = await self.orders.run(msg.RenewalInfoRequest(acme.directory, acme.ca, chains))
-            assert isinstance(outcome, msg.RenewalAdvice)
-            results, wait_s = outcome.by_name, outcome.wait_s
-        except OperatorError as error:
-            results = {name: msg.Advice(error=error.message) for name in chains}
-            wait_s = error.wait_s if isinstance(error, RateLimitedError) else None
-        if wait_s:
-            now = self._wall_clock()
-            self.holds.add([Hold(acme.directory, RENEWAL_INFO, now, wait_s)], now)
-            await self.holds.save()
+        results = await fetch_advice(
+            self.orders.run, self.holds, self._config().acme, chains, self._wall_clock
+        )
+        now = self._wall_clock()
         for name, result in results.items():
             window, interval_s = (
                 result.window,
@@ -419,15 +418,6 @@ class AcmeManager:
             if result.error:
                 window, interval_s = known[name].window if name in known else None, ARI_ERROR_INTERVAL_S
             known[name] = RenewalInfo(pairs[name].digest, window, now, interval_s)
-        if failed := [name for name, result in results.items() if result.error]:
-            log.warning(
-                "%s: cannot fetch renewal information from %s, so a revocation would go unnoticed: %s;"
-                " next attempt at %s",
-                failed[0] + (f" and {len(failed) - 1} more" if failed[1:] else ""),
-                acme.directory,
-                results[failed[0]].error,
-                format_utc_minute(now + max(wait_s or 0.0, ARI_ERROR_INTERVAL_S)),
-            )
         return True
 
     def _advice_for(self, name: str, pair: CertKeyPair) -> RenewalInfo | None:
@@ -613,16 +603,8 @@ class AcmeManager:
             return  # A reload has removed the hostname in the meantime.
         log.info("%s: requesting a certificate from %s", name, acme.directory)
         dns, current = self._dns_settings(name), self._served_cert(name)
-        request = msg.OrderRequest(
-            name=name,
-            account_key=account.pem,
-            directory=acme.directory,
-            ca=acme.ca,
-            email=acme.email,
-            eab_id=acme.eab_id,
-            eab_key=acme.eab_key,
-            profile=acme.profile,
-            replaces=_chain_text(current) if current else None,
+        request = replace(
+            order_request(acme, name, account, _chain_text(current) if current else None),
             dns=dns,
             dns_time_s=_dns_time_s(dns) if dns else 0.0,
             cached_records=tuple(self.holds.cached_records(acme.directory, self._wall_clock())),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from math import inf
+from typing import Final, Protocol
 from zlib import crc32
 
 from lb.config.certificates import CertKeyPair
@@ -19,18 +20,31 @@ ARI_INTERVAL_S: Final = 6 * 3600.0
 ARI_ERROR_INTERVAL_S: Final = 3600.0
 
 
-def needs_renewal(pair: CertKeyPair | None, now: float, fraction: float | None = None) -> bool:
+class Validity(Protocol):
+    """The validity period of a certificate, in Unix time."""
+
+    @property
+    def not_before(self) -> float: ...
+
+    @property
+    def not_after(self) -> float: ...
+
+
+def needs_renewal(pair: Validity | None, now: float, fraction: float | None = None) -> bool:
     """
     Return whether the certificate is missing or has less than `fraction` of its lifetime left.
 
     By default, the fraction is a third, or a half for short-lived certificates. `now` is Unix time.
     """
-    if pair is None:
-        return True
+    return pair is None or now > renewal_time(pair, fraction)
+
+
+def renewal_time(pair: Validity, fraction: float | None = None) -> float:
+    """Return the Unix time after which `needs_renewal` is true."""
     lifetime = pair.not_after - pair.not_before
     if fraction is None:
         fraction = SHORT_RENEW_FRACTION if lifetime < SHORT_LIFETIME_S else RENEW_FRACTION
-    return pair.not_after - now < lifetime * fraction
+    return pair.not_after - lifetime * fraction
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,16 +65,21 @@ class RenewalInfo:
     interval_s: float
 
     def is_due(self, now: float) -> bool:
+        """Return whether the renewal time has come."""
+        return now >= self.renewal_time
+
+    @property
+    def renewal_time(self) -> float:
         """
-        Return whether the renewal time has come.
+        The time at which to renew, or infinity without advice.
 
         That time is a point in the window that depends only on the certificate. It spreads the
         CA's load like a random point, but is the same on all members and after a restart.
         """
         if self.window is None:
-            return False
+            return inf
         start, end = self.window
-        return now >= start + (end - start) * crc32(self.digest.encode()) / 2**32
+        return start + (end - start) * crc32(self.digest.encode()) / 2**32
 
     def is_stale(self, now: float, fraction: float = 1.0) -> bool:
         """Return whether `fraction` of the interval has passed, allowing for clock steps."""

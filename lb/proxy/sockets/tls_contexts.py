@@ -37,6 +37,7 @@ from lb.plugin import Table
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.sockets.certificate_index import CertificateGroup, CertificateIndex, wildcard_for
+from lb.proxy.sockets.host_contexts import HostCertificateSource, HostContexts
 from lb.proxy.sockets.session_tickets import TicketKeys, missed_rotations
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error
 from lb.proxy.worker_state import WorkerState
@@ -80,8 +81,9 @@ class _Contexts:
     new CA and receive a ticket for the previous one.
     """
 
-    def __init__(self, settings: _Settings) -> None:
+    def __init__(self, settings: _Settings, source: HostCertificateSource, listener: str) -> None:
         self.settings = settings
+        self.hosts = HostContexts(source, listener, lambda: self.build(()))
         self.index = CertificateIndex()
         self.pem_data: PemByDigest = {}
         self.groups: dict[ssl.SSLContext, CertificateGroup] = {}  # the certificates of each context
@@ -89,7 +91,11 @@ class _Contexts:
 
     def for_server_name(self, name: str | None) -> ssl.SSLContext:
         """Return the context for an SNI name, or the default. Raises OSError if it cannot be built."""
-        group = (self.index.find(name.lower().rstrip(".")) if name else None) or self.index.default
+        name = (name or "").lower().rstrip(".")
+        found = self.index.find(name) if name else None
+        if found is None and (own := self.hosts.find(name)):  # The config file takes precedence.
+            return own
+        group = found or self.index.default
         context = self._by_digests.get(group.digests)
         if context is None:
             context = self._by_digests[group.digests] = self.build(group.digests)
@@ -138,7 +144,7 @@ class ServerTls:
         self._revocations = revocations
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self._policy: ListenerTls | None = None
-        self._contexts = _Contexts(_Settings("", "", "", (), ()))
+        self._contexts = _Contexts(_Settings("", "", "", (), ()), worker.host_certificates, listener)
         self._base: ssl.SSLContext
         self._base_inputs: object = None  # What `_base` was built from.
         self._tickets: TicketKeys
@@ -165,7 +171,7 @@ class ServerTls:
         )
         previous = self._contexts
         if settings != previous.settings:
-            self._contexts = _Contexts(settings)
+            self._contexts = _Contexts(settings, self._worker.host_certificates, self._listener)
         self._contexts.index, self._contexts.pem_data = index, pem_data
         unused = previous.remove_unless_in(index if previous is self._contexts else CertificateIndex())
         self._worker.loop.call_soon(self._release_gradually, unused)
@@ -297,12 +303,12 @@ class ServerTls:
 
     def is_misdirected(self, transport: TlsTransport, name: str) -> bool:
         """Whether host `name` needs a different certificate (421 Misdirected Request)."""
-        presented = self._contexts.groups.get(transport.context)
-        return (
-            presented is not None
-            and presented.names.isdisjoint((name, wildcard_for(name)))
-            and self._contexts.index.find(name) is not None
-        )
+        contexts = self._contexts
+        if group := contexts.groups.get(transport.context):
+            is_covered = not group.names.isdisjoint((name, wildcard_for(name)))
+        else:
+            is_covered = contexts.hosts.names.get(transport.context, name) == name
+        return not is_covered and (contexts.index.find(name) or contexts.hosts.find(name)) is not None
 
     def _select_certificate(
         self, contexts: _Contexts, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext

@@ -1,0 +1,86 @@
+// The runtime host names. There can be 100,000, so the instance searches them and returns one page.
+
+import { choice, input, label, openDialog } from "./actions.js";
+import { Table, byId, count, nameCell, setText, time, wordCell } from "./page.js";
+import { ask } from "./session.js";
+
+const EVERY_MS = 5000; // A search reads every name, so it is repeated less often than other requests.
+const TYPING_PAUSE_MS = 250;
+const ROWS_MAX = 100;
+const TONES = { ready: "good", pending: "", "waiting-for-dns": "warn", "rate-limited": "warn", failed: "bad", inactive: "bad" };
+
+let askedAt = -Infinity;
+let latestSearch = 0; // Identifies the latest search, to discard the responses to earlier ones.
+let sites = [];
+
+const timeOrNull = (at) => at && time(at);
+
+const hosts = new Table("Runtime host names", [
+  { title: "Name", className: "name reason", fill: nameCell((each) => [each.name, each.owner && `added by ${each.owner}`]) },
+  { title: "Site", show: (each) => each.site },
+  { title: "State", fill: wordCell((each) => [each.state, toneOf(each), ""]) },
+  { title: "Reason", className: "reason", show: (each) => each.reason },
+  { title: "Next attempt", less: true, show: (each) => timeOrNull(each.next_attempt) },
+  { title: "Certificate expires", less: true, show: (each) => timeOrNull(each.expires) },
+], (each) => each.name);
+
+// A ready name has a reason only if its renewal has failed.
+function toneOf({ state, reason }) {
+  return state === "ready" && reason ? "warn" : TONES[state];
+}
+
+export function placeHosts(look) {
+  let typing = 0;
+  const searchSoon = () => {
+    clearTimeout(typing);
+    typing = setTimeout(() => {
+      askedAt = -Infinity;
+      look();
+    }, TYPING_PAUSE_MS);
+  };
+  byId("host-names").append(hosts.element);
+  byId("host-find").addEventListener("input", searchSoon);
+  byId("host-state").addEventListener("change", searchSoon);
+  byId("host-add").addEventListener("click", addHost);
+}
+
+export async function followHosts() {
+  if (performance.now() - askedAt < EVERY_MS) return;
+  askedAt = performance.now();
+  const mine = ++latestSearch;
+  const find = byId("host-find").value.trim();
+  const state = byId("host-state").value;
+  const page = await ask(`/v1/hosts?${new URLSearchParams({ find, state, limit: ROWS_MAX })}`);
+  if (mine !== latestSearch) return;
+  sites = page.sites;
+  byId("host-add").disabled = !sites.length;
+  hosts.update(page.hosts);
+  setText(byId("hosts-sum"), describe(page, Boolean(find || state)));
+}
+
+function describe({ hosts: shown, total }, isFiltered) {
+  if (total > shown.length) return `Showing ${count(shown.length)} of ${count(total)} names. Search to find the others.`;
+  if (total) return "";
+  if (isFiltered) return "No name matches.";
+  return sites.length ? "No names have been added yet."
+    : "No site accepts names at runtime. Add runtime_hosts.allow to a site in the config file, then run lb reload.";
+}
+
+function addHost() {
+  const site = choice(sites.map((each) => [each, each]), sites[0]);
+  const name = input("text", "", { placeholder: "shop.example.org", required: true, autocomplete: "off" });
+  openDialog({
+    title: "Add a host name",
+    intro: "All instances serve the name with the site's routes and plugins.",
+    fields: [label("Name", name), label("Site", site)],
+    verb: "Add",
+    submit: () => [`/v1/sites/${encodeURIComponent(site.value)}/hosts`, "PATCH", { add: [name.value.trim()] }],
+    // There is no undo, because the site may have had the name before.
+    done() {
+      byId("host-find").value = name.value.trim().replace(/\.$/, "");
+      byId("host-state").value = "";
+      askedAt = -Infinity;
+      return { text: `${name.value.trim()} is a name of site ${site.value}.` };
+    },
+  });
+}

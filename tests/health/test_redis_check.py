@@ -1,0 +1,118 @@
+"""The "redis" health check, against real Redis servers."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from e2e.harness import free_ports
+from e2e.programs import program
+from e2e.tcp_servers import background, wait_for_port
+from lb.config.schema import Health as Check
+from lb.health.probe import ProbeResult, ProbeTarget, run_probe
+from lb.health.prober import Prober
+from lb.model import Health
+from waiting import async_until
+
+PASSWORD = "correct-horse-battery-staple"
+Start = Callable[..., str]
+
+
+@pytest.fixture
+def start_redis(tmp_path: Path) -> Iterator[Start]:
+    """Return a function that starts a server with the given options, and returns its port."""
+    with ExitStack() as stack:
+
+        def start(*options: str) -> str:
+            port = str(free_ports(1)[0])
+            command = [program("redis-server"), "--port", port, "--bind", "127.0.0.1", "--save", ""]
+            command += ["--dbfilename", f"{port}.rdb", "--repl-diskless-sync-delay", "0", *options]
+            stack.enter_context(background(command, tmp_path / f"{port}.log", cwd=tmp_path))
+            wait_for_port(int(port))
+            return port
+
+        yield start
+
+
+def target_at(port: str, **fields: str) -> ProbeTarget:
+    check = Check.model_validate({"type": "redis", "interval": "20ms", "timeout": "10s", **fields})
+    return ProbeTarget("redis", f"127.0.0.1:{port}", "", check)
+
+
+async def test_login(start_redis: Start) -> None:
+    users = ["--user", "health", "on", ">other", "+role", "--user", "idle", "on", ">other"]
+    port = start_redis("--requirepass", PASSWORD, *users)
+    assert await run_probe(target_at(port, password=PASSWORD)) == ProbeResult(True, "master with 0 replicas")
+    assert (await run_probe(target_at(port, username="health", password="other"))).ok
+    refusals = {
+        "NOAUTH": target_at(port),
+        "WRONGPASS": target_at(port, password="wrong"),
+        "NOPERM": target_at(port, username="idle", password="other"),
+    }
+    for code, target in refusals.items():
+        result = await run_probe(target)
+        assert (result.ok, result.denied) == (False, False)
+        assert code in result.reason
+
+
+async def test_error_that_repeats_the_password_is_not_quoted(start_redis: Start) -> None:
+    result = await run_probe(target_at(start_redis("--rename-command", "AUTH", ""), password=PASSWORD))
+    assert result.reason.startswith("AUTH failed with ERR")
+    assert PASSWORD not in result.reason
+
+
+async def test_only_the_master_that_replicas_follow_passes(start_redis: Start) -> None:
+    old = start_redis()
+    new, third = (start_redis("--replicaof", "127.0.0.1", old) for _ in range(2))
+    targets = {port: target_at(port) for port in (old, new, third)}
+    prober = Prober(run_probe, lambda: None, lambda: 0.0, random.Random(1))
+
+    def replicaof(port: str, *master: str) -> None:
+        subprocess.run([program("redis-cli"), "-p", port, "REPLICAOF", *master], check=True, timeout=30)
+
+    def reason_if_denied(port: str) -> str:
+        status = prober.check_status("redis", targets[port].endpoint)
+        assert status is not None
+        return status.last_check["reason"] if status.denied and status.last_check else ""
+
+    def healthy() -> list[str]:
+        statuses = prober.statuses["redis"]
+        return [port for port, each in targets.items() if statuses[each.endpoint] is Health.HEALTHY]
+
+    prober.update(targets.values())
+    try:
+        await async_until(lambda: healthy() == [old] and reason_if_denied(new) == "the server is a replica")
+        replicaof(new, "NO", "ONE")  # These are the steps of Sentinel's failover.
+        await async_until(lambda: healthy() == [old] and "without replicas" in reason_if_denied(new))
+        replicaof(third, "127.0.0.1", new)
+        await async_until(lambda: healthy() == [new] and "without replicas" in reason_if_denied(old))
+        del targets[new]
+        prober.update(targets.values())
+        await async_until(lambda: healthy() == [old])
+    finally:
+        await prober.close()
+
+
+async def test_former_master_does_not_pass_by_answering_first() -> None:
+    former, real = target_at("1"), target_at("2")
+    may_answer, probed = asyncio.Event(), []
+
+    async def probe(target: ProbeTarget) -> ProbeResult:
+        probed.append(target)
+        if target is real:
+            await may_answer.wait()
+        return ProbeResult(True, "master", replicas=int(target is real))
+
+    prober = Prober(probe, lambda: None, lambda: 0.0, random.Random(1))
+    prober.update([former, real])
+    await async_until(lambda: probed.count(former) > 1)
+    assert prober.statuses["redis"][former.endpoint] is Health.CHECKING
+    may_answer.set()
+    await async_until(lambda: prober.statuses["redis"][former.endpoint] is Health.STARTING)
+    await prober.close()
