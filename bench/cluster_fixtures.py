@@ -17,7 +17,7 @@ import time
 import urllib.error
 import urllib.request
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,10 +38,10 @@ class ThreeMemberCluster(ABC):
 
     name: str
 
-    def __init__(self, workdir: Path) -> None:
+    def __init__(self, workdir: Path, members: Iterable[str] = "abc") -> None:
         self.directory = workdir
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.members = ("a", "b", "c")
+        self.members = tuple(members)
         self.ports = {member: free_port() for member in self.members}  # Ports that accept writes.
         workdir.mkdir(parents=True)
 
@@ -157,12 +157,12 @@ def running(trio: ThreeMemberCluster) -> Iterator[ThreeMemberCluster]:
 
 
 class Accord(ThreeMemberCluster):
-    """Three instances, each with one worker."""
+    """Three instances by default, each with one worker."""
 
     name = "accord"
 
-    def __init__(self, workdir: Path, lb: str = "", more: str = "") -> None:
-        super().__init__(workdir)
+    def __init__(self, workdir: Path, lb: str = "", more: str = "", members: Iterable[str] = "abc") -> None:
+        super().__init__(workdir, members)
         self._installed = bool(lb)
         self._lb = shlex.split(lb or checkout_lb())
         self.peers = {member: free_port() for member in self.members}
@@ -227,10 +227,10 @@ backends = ["127.0.0.1:9"]
         return int(float(text.split("\nlb_cluster_leader_changes_total ", 1)[1].split()[0]))
 
     def formed(self) -> bool:
-        """Return whether every member reports three voters and the same leader."""
+        """Return whether every member reports all as voters, and the same leader."""
         views = [self.ask(member, "/v1/cluster") for member in self.members]
         voters = [sum(each["role"] == "voter" for each in view["members"]) for view in views]
-        return voters == [3, 3, 3] and len({view["leader"] or None for view in views}) == 1
+        return set(voters) == {len(self.members)} and len({view["leader"] or None for view in views}) == 1
 
     def write(self, number: int) -> bytes:
         """Set the weight of a backend that takes no traffic."""

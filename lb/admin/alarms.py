@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, cast
 from lb.admin import api_types as api
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.recent_stats import RecentStats
-from lb.admin.traffic_rates import COLUMNS, STATUS_CLASSES, TrafficHistory
+from lb.admin.traffic_rates import STATUS_CLASSES, TrafficHistory
 from lb.cluster.status import ClusterStatus
 from lb.support.aligned_timers import sleep_aligned
 from lb.telemetry import daemon_log
@@ -86,7 +86,8 @@ class AlarmMonitor:
         return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
-        problems = self._recent.worker_problems(reading)
+        stats = self._recent.stats(reading)
+        problems = stats.worker_problems()
         rejected = problems.connections_refused
         if rejected or problems.accept_paused:
             yield Alarm(
@@ -114,7 +115,7 @@ class AlarmMonitor:
             yield Alarm("log-dropped", text, "instance")
         if more := self._describe_4xx_spike(reading):
             yield Alarm("client-errors", more, "changes")
-        for name, count in self._recent.untrusted_proxy_listeners(reading).items():
+        for name, count in stats.untrusted_proxy_listeners().items():
             yield Alarm(
                 "unknown-proxy",
                 f"{count:.0%} of requests on listener {name} have X-Forwarded-Proto: https from "
@@ -133,8 +134,7 @@ class AlarmMonitor:
         share = sum(errors.values()) / max(1, sum(codes.values()))
         if sum(errors.values()) < ERRORS_MIN or share < ERRORS_FRACTION:
             return ""
-        columns = [COLUMNS.index(each) for each in STATUS_CLASSES]
-        rows = [[point[column] for column in columns] for point in points]
+        rows = [point.values[: len(STATUS_CLASSES)] for point in points]
         baseline = median([row[2] / sum(row) for row in rows if sum(row)] or [share])
         if share < ERRORS_FACTOR * baseline:
             return ""

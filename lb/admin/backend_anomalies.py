@@ -2,7 +2,7 @@
 Find backends whose traffic, failure rate or latency differs from the rest of their upstream.
 
 `lb top` and the dashboard highlight these values. A backend that differs may still be healthy;
-`RecentStats.problem_backends` reports the ones that have a problem.
+`TrafficStats.problem_backends` reports the ones that have a problem.
 """
 
 from __future__ import annotations

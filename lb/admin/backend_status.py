@@ -82,7 +82,7 @@ class StatusReader:
         Compute a backend's status.
 
         `problem` describes recent failures or slowness seen by the workers; see
-        `RecentStats.problem_backends`.
+        `TrafficStats.problem_backends`.
         """
         instance, address, ejections = self._instance, backend.address, self._ejections
         endpoints = self._check_statuses(address)

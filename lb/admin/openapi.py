@@ -131,6 +131,11 @@ PARAMETERS: dict[str, dict[str, tuple[object, str]]] = {
         "token": (Count, "The fencing token that was returned when the lock was acquired."),
         "consistent": (bool, "Confirm with the leader that the data is current; 503 without a quorum."),
         "view": (Literal["cluster"], "Return `members`, with each member's view or its error."),
+        "instance": (
+            NonEmpty,
+            "The member whose traffic figures to return, or `*` for the sum over all members; see "
+            "`coverage`. By default, they are this instance's. Health is always this instance's view.",
+        ),
         "degraded": (
             bool,
             "Return only configured upstreams with a backend that is unusable or still being checked.",

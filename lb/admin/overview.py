@@ -1,8 +1,8 @@
 """
 `GET /v1/overview`: all the data that the dashboard and `lb top` poll for, in one response.
 
-Clients share a cached response, which is rebuilt once per second, or less often if building it is
-slow. For large upstreams it contains the totals and only the requested number of backend rows.
+Clients share a cached response, which is rebuilt once per second, or less often with many backends.
+For large upstreams it contains the totals and only the requested number of backend rows.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
-from lb.admin.backend_status import BackendStatus, backend_status
+from lb.admin.backend_status import BackendStatus, StatusReader
 from lb.admin.cluster import cluster_status_dict
-from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.cluster_figures import ClusterFigures
+from lb.admin.controller_api import ControllerApi, run_in_thread
+from lb.admin.figures import Figures
 from lb.admin.middleware import JsonResponse, respond, respond_encoded_json
 from lb.admin.operation_decorator import Operation, Permission
-from lb.admin.peer_calls import query_members
+from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import (
     instance_status_dict,
@@ -34,12 +36,9 @@ from lb.admin.read_endpoints import (
     upstream_entry,
     upstream_names,
 )
-from lb.admin.recent_stats import PROBLEMS_MAX, RecentStats
+from lb.admin.recent_stats import PROBLEMS_MAX, TrafficStats
 from lb.admin.traffic_rates import (
     STATUS_CLASSES,
-    CounterSample,
-    SampleInterval,
-    TrafficHistory,
     rates_by_status_class,
     traffic_rates,
 )
@@ -49,11 +48,9 @@ from lb.config.schema import Config, Route
 from lb.config.value_types import Percentage
 from lb.http.value_patterns import redact_pattern_if_secret
 from lb.ipc.worker_config import find_runtime_split, runtime_split_shares
-from lb.model import TCP
+from lb.model import TCP, State
 from lb.registry import BackendEntry, Split, UpstreamEntry
-from lb.telemetry.metrics import MetricsSnapshot
 
-FRESH_S: Final = 0.9  # Clients poll once per second.
 BUILD_FRACTION: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
 # While the state keeps changing, a response that takes longer than this to build may use half of
 # the time.
@@ -61,11 +58,11 @@ SLOW_BUILD_S: Final = 0.25
 CACHED_MAX: Final = 16
 DEFAULT_ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
-VIEW_TIMEOUT_S: Final = 2.0
+DOWN_LISTED_MAX: Final = 3  # Maximum number of down backends that are named per upstream.
 CACHE_HITS: Final = ("hit", "collapsed", "stale")  # The results that count as hits.
 
 
-Builder = Callable[[ClusterStatus, MetricsSnapshot], Any]  # Builds a response; runs in a thread.
+Builder = Callable[[ClusterStatus, TrafficStats], Any]  # Builds a response; runs in a thread.
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +92,8 @@ class CachedResponse:
     response is never stale, because it reads the state only when its build starts.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, fresh_s: float) -> None:
+        self._fresh_s = fresh_s
         self.at = 0.0
         self.version: object = None
         self.task: asyncio.Task[Any]
@@ -110,7 +108,7 @@ class CachedResponse:
             return not self.at or self.version == version
         age = now - self.at
         if self.version == version:
-            return age < max(FRESH_S, self.build_s / BUILD_FRACTION)
+            return age < max(self._fresh_s, self.build_s / BUILD_FRACTION)
         # Even under constant change, leave the event loop at least half of the time.
         return self.build_s > SLOW_BUILD_S and age < 2 * self.build_s
 
@@ -118,22 +116,19 @@ class CachedResponse:
 class OverviewHandlers:
     """Handlers for `/v1/overview` and `/v1/traffic`."""
 
-    def __init__(
-        self, instance: ControllerApi, recent: RecentStats, history: TrafficHistory, alarms: AlarmMonitor
-    ) -> None:
+    def __init__(self, instance: ControllerApi, figures: ClusterFigures, alarms: AlarmMonitor) -> None:
         self._instance = instance
-        self._recent = recent
-        self._history = history
+        self._figures = figures
         self._alarms = alarms
-        self._cache: dict[BackendFilter | None, CachedResponse] = {}  # The key None is the summary.
+        # By selected instance and filter. The summary has no filter.
+        self._cache: dict[tuple[str, BackendFilter | None], CachedResponse] = {}
         # Builds run one at a time to keep the event loop responsive. Summaries have their own lock,
         # because other members wait for them.
         self._locks = asyncio.Lock(), asyncio.Lock()
-        self._last: list[CounterSample] = []  # The two latest samples, as baselines for rates.
 
-    @Operation("GET", "/v1/overview", Permission.READ, params="upstream find limit view")
+    @Operation("GET", "/v1/overview", Permission.READ, params="upstream find limit view instance")
     async def get(self, request: web.Request) -> JsonResponse[api.Overview | api.ClusterOverview]:
-        """Get the data for the dashboard, refreshed once per second; rates are per second."""
+        """Get the data for the dashboard; rates are per second, over about 30 seconds."""
         if request.query.get("view") == "cluster":
             return respond({"members": await self._member_summaries()})
         if "view" in request.query:
@@ -142,90 +137,86 @@ class OverviewHandlers:
         wanted = _parse_filter(request)
         if wanted.upstream:
             require_upstream(self._instance, wanted.upstream)
-        text = await self._get_or_build_response(wanted, partial(self._render_overview, wanted))
+        selection = self._figures.selection(request)
+        text = await self._get_or_build_response(selection, wanted, partial(self._render_overview, wanted))
         return respond_encoded_json(text, 200, {})
 
-    @Operation("GET", "/v1/traffic", Permission.READ)
+    @Operation("GET", "/v1/traffic", Permission.READ, params="instance")
     async def history(self, request: web.Request) -> JsonResponse[api.Traffic]:
-        """Get this instance's traffic history for the last hour."""
-        return respond(
-            await compute_from_counters_in_thread(
-                lambda reading: self._history.to_dict(CounterSample(monotonic(), reading)), self._instance
-            )
-        )
+        """Get the traffic history for the last hour."""
+        return respond(await self._figures.history(self._figures.selection(request)))
 
     async def summary(self, _: GetSummary) -> SummaryReply:
         """Peer call: return a few key figures for this instance."""
-        return SummaryReply(await self._get_or_build_response(None, self._build_summary))
+        return SummaryReply(await self._get_or_build_response(self._instance.name, None, self._build_summary))
 
     async def _member_summaries(self) -> dict[str, api.MemberSummary | api.MemberError]:
         """Collect every member's summary. An unresponsive member has an error entry."""
-        own, others = await asyncio.gather(
-            self.summary(GetSummary()), query_members(self._instance, GetSummary(), VIEW_TIMEOUT_S)
-        )
+        replies = await ask_all_members(self._instance, GetSummary(), self.summary(GetSummary()))
         return {
-            self._instance.name: own.summary,
-            **{name: reply.summary for name, reply in others.received.items()},
-            **{name: {"error": error} for name, error in others.errors.items()},
+            **{name: reply.summary for name, reply in replies.received.items()},
+            **{name: {"error": error} for name, error in replies.errors.items()},
         }
 
-    async def _get_or_build_response(self, wanted: BackendFilter | None, build: Builder) -> Any:
-        """Return the shared response for `wanted`, building it if it is missing or stale."""
-        cached = self._cache.get(wanted)
+    async def _get_or_build_response(
+        self, selection: str, wanted: BackendFilter | None, build: Builder
+    ) -> Any:
+        """Return the shared response for `selection` and `wanted`, building it if it is missing or stale."""
+        key = selection, wanted
+        cached = self._cache.get(key)
         if cached is None or not cached.is_fresh(monotonic(), self._state_version()):
-            self._cache.pop(wanted, None)
+            self._cache.pop(key, None)
             while len(self._cache) >= CACHED_MAX:
                 del self._cache[next(iter(self._cache))]
-            cached = self._cache[wanted] = CachedResponse()
-            coro = self._build(cached, build, self._locks[wanted is None])
+            cached = self._cache[key] = CachedResponse(self._figures.refresh_interval())
+            coro = self._build(cached, selection, build, self._locks[wanted is None])
             cached.task = asyncio.get_running_loop().create_task(coro)
         return await asyncio.shield(cached.task)
 
-    async def _build(self, cached: CachedResponse, build: Builder, lock: asyncio.Lock) -> Any:
+    async def _build(self, cached: CachedResponse, selection: str, build: Builder, lock: asyncio.Lock) -> Any:
+        stats = await self._figures.stats(selection, fresh=False)
         async with lock:
             cached.mark_started(monotonic(), self._state_version())
-            result = await compute_from_counters_in_thread(
-                partial(build, self._instance.cluster.status()), self._instance
-            )
+            result = await run_in_thread(partial(build, self._instance.cluster.status(), stats))
             cached.build_s = monotonic() - cached.at
             return result
 
     def _state_version(self) -> object:
         return self._instance.store.registry.revision, self._instance.status().generation
 
-    def _render_overview(
-        self, wanted: BackendFilter, cluster: ClusterStatus, reading: MetricsSnapshot
-    ) -> str:
-        span = self._sample_interval_for_rates(reading)
-        instance = self._instance
+    def _render_overview(self, wanted: BackendFilter, cluster: ClusterStatus, stats: TrafficStats) -> str:
+        instance, figures = self._instance, stats.figures
+        instances = max(1, len(stats.members.received))
         names = [wanted.upstream] if wanted.upstream else upstream_names(instance)
-        table = _UpstreamRowBuilder(instance, self._recent, span, wanted, len(names))
+        table = _UpstreamRowBuilder(instance, stats, wanted, len(names))
         upstreams = [table.upstream_row(name, upstream_entry(instance, name)) for name in names]
         data: api.Overview = {
             **instance_status_dict(instance, cluster),
             "cluster": cluster_status_dict(cluster),
             "revision": instance.store.registry.revision,
+            "coverage": stats.coverage(),
             "traffic": {
-                **traffic_rates(span),
-                **self._recent_latency_percentiles(reading),
-                **self._recent.problem_summary(reading),
+                **traffic_rates(figures),
+                **figures.latency(),
+                **stats.problem_summary(instance.store.registry),
             },
-            "alarms": self._alarms.to_dicts(cluster, reading),
-            "listeners": list(_listener_rows(instance, span)),
-            "routes": list(_route_rows(instance, span)),
-            "cache": _cache_overview(instance, span),
+            "alarms": self._alarms.to_dicts(cluster, stats.own_reading),
+            "listeners": list(_listener_rows(instance, figures, instances)),
+            "routes": list(_route_rows(instance, figures)),
+            "cache": _cache_overview(instance, figures, instances),
             "upstreams": upstreams,
         }
         return orjson.dumps(data).decode()
 
-    def _build_summary(self, _: ClusterStatus, reading: MetricsSnapshot) -> api.MemberSummary:
-        instance, span = self._instance, self._sample_interval_for_rates(reading)
+    def _build_summary(self, _: ClusterStatus, stats: TrafficStats) -> api.MemberSummary:
+        instance = self._instance
         status = instance.status()
         backends = 0
         unusable: dict[str, str] = {}
         for name in instance.config.upstream:
+            statuses = StatusReader(instance, name)
             for key, backend in upstream_entry(instance, name).backends.items():
-                state = backend_status(instance, name, backend)
+                state = statuses.status(backend)
                 backends += 1
                 if not state.usable:
                     unusable[f"{name}/{key}"] = state.reason
@@ -238,25 +229,9 @@ class OverviewHandlers:
             "usable": backends - len(unusable),
             "backends": backends,
             "unusable": dict(islice(unusable.items(), PROBLEMS_MAX)),
-            **traffic_rates(span),
-            **self._recent_latency_percentiles(reading),
+            **traffic_rates(stats.figures),
+            **stats.figures.latency(),
         }
-
-    def _recent_latency_percentiles(self, reading: MetricsSnapshot) -> api.Percentiles:
-        recent = self._recent.request_latency(reading)
-        return {"p50_ms": recent["p50"], "p99_ms": recent["p99"]}
-
-    def _sample_interval_for_rates(self, reading: MetricsSnapshot) -> SampleInterval:
-        """
-        Return the interval up to `reading`, from a sample `FRESH_S` old if there is one.
-        """
-        now = CounterSample(monotonic(), reading)
-        known = [each for each in (*self._last, self._history.newest) if each is not None]
-        old = [each for each in known if now.at - each.at >= FRESH_S]
-        before = max(old, default=min(known, default=now))
-        if not self._last or now.at - self._last[-1].at >= FRESH_S:
-            self._last = [*self._last[-1:], now]
-        return SampleInterval(before, now)
 
 
 def _parse_filter(request: web.Request) -> BackendFilter:
@@ -274,23 +249,18 @@ class _UpstreamRowBuilder:
     """Builds upstream and backend rows from metric tables that are computed once."""
 
     def __init__(
-        self,
-        instance: ControllerApi,
-        recent: RecentStats,
-        span: SampleInterval,
-        wanted: BackendFilter,
-        upstreams: int,
+        self, instance: ControllerApi, stats: TrafficStats, wanted: BackendFilter, upstreams: int
     ) -> None:
-        self._instance, self._recent = instance, recent
-        self._reading = span.now.reading
-        self._problems = recent.problem_backends(self._reading)
+        figures = stats.figures
+        self._instance, self._stats, self._reading = instance, stats, figures.totals
+        self._problems = stats.problem_backends()
         self._find = wanted.find.lower()
         tcp, http = instance.config.upstreams_by_use()
         self._tcp_only = tcp - http
         self._rows = max(1, wanted.rows // max(1, upstreams)) if wanted.rows else 0
         both = "upstream", "backend"
-        self._rates = span.rates("lb_backend_requests_total", *both)
-        self._failing = _failure_counts(span.rates)
+        self._rates = figures.rates("lb_backend_requests_total", *both)
+        self._failing = _failure_counts(figures.rates)
         self._counts = self._reading.sum_by("lb_backend_requests_total", *both)
         self._responses = self._reading.sum_by("lb_backend_requests_total", *both, "code")
         self._errors = _failure_counts(self._reading.sum_by)
@@ -299,14 +269,15 @@ class _UpstreamRowBuilder:
         self._active = self._reading.sum_by("lb_backend_requests_in_flight", *both)
         self._queue = self._reading.sum_by("lb_queue_length", "upstream")
         self._classes: dict[str, dict[tuple[str, ...], float]] = {}
-        for (name, code), rate in span.rates("lb_backend_requests_total", "upstream", "code").items():
+        for (name, code), rate in figures.rates("lb_backend_requests_total", "upstream", "code").items():
             self._classes.setdefault(name, {})[code,] = rate
 
     def upstream_row(self, name: str, entry: UpstreamEntry) -> api.UpstreamRow:
         """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
+        statuses = StatusReader(self._instance, name)
         state = {
-            key: backend_status(self._instance, name, each, self._problems.get((name, key), ""))
+            key: statuses.status(each, self._problems.get((name, key), ""))
             for key, each in entry.backends.items()
         }
         found = [
@@ -327,9 +298,10 @@ class _UpstreamRowBuilder:
             else None
             if configured is None
             else configured.protocol,
-            "panic": self._reading.total("lb_upstream_panic", upstream=name) > 0,
+            "panic": self._stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
             "usable": sum(each.usable for each in state.values()),
             "total": len(state),
+            "down": "" if configured is None else _describe_down_backends(entry, state),
             "matching": len(found),
             **rates_by_status_class(self._classes.get(name, {})),
             "queue": int(self._queue.get((name,), 0)),
@@ -347,7 +319,8 @@ class _UpstreamRowBuilder:
         self, upstream: str, key: str, backend: BackendEntry, state: BackendStatus
     ) -> api.BackendRow:
         row_key = upstream, key
-        latency = self._recent.backend_latency(self._reading, upstream, key)
+        latency = self._stats.figures.backend_latency(upstream, key)
+        classes = () if upstream in self._tcp_only else STATUS_CLASSES
         return {
             "key": key,
             "address": backend.address,
@@ -361,11 +334,11 @@ class _UpstreamRowBuilder:
             "revision": backend.revision,
             "forced": self._instance.forced().get(upstream, {}).get(key),
             **state.to_dict(),
-            "anomalies": dict(self._recent.anomalies.get(upstream, {}).get(key, {})),
+            "anomalies": dict(self._stats.anomalies(self._instance).get(upstream, {}).get(key, {})),
             "requests_per_s": round(self._rates.get(row_key, 0.0), 2),
             "failures_per_s": round(self._failing.get(row_key, 0.0), 2),
             "requests": int(self._counts.get(row_key, 0)),
-            "responses": {code: int(self._responses.get((*row_key, code), 0)) for code in STATUS_CLASSES},
+            "responses": {code: int(self._responses.get((*row_key, code), 0)) for code in classes},
             "errors": int(self._errors.get(row_key, 0)),
             "retries": int(self._retries.get(row_key, 0)),
             "ejections": int(self._ejections.get(row_key, 0)),
@@ -373,6 +346,19 @@ class _UpstreamRowBuilder:
             "p50_ms": latency["p50"],
             "p99_ms": latency["p99"],
         }
+
+
+def _describe_down_backends(entry: UpstreamEntry, statuses: Mapping[str, BackendStatus]) -> str:
+    """Describe the backends that should receive traffic but cannot, or return "" if there are none."""
+    down = [
+        f"{key} ({statuses[key].reason})"
+        for key, each in entry.backends.items()
+        if not statuses[key].usable and each.state is State.ACTIVE and each.weight
+    ]
+    if not down:
+        return ""
+    more = f" and {len(down) - DOWN_LISTED_MAX} more" if len(down) > DOWN_LISTED_MAX else ""
+    return f"{len(down)} of {len(statuses)} backends down: {', '.join(down[:DOWN_LISTED_MAX])}{more}"
 
 
 def _failure_counts(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
@@ -384,12 +370,12 @@ def _failure_counts(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[
     return failures
 
 
-def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.ListenerRow]:
-    reading = span.now.reading
-    codes = span.rates("lb_requests_total", "listener", "code")
-    bytes_in = span.rates("lb_request_bytes_total", "listener")
-    bytes_out = span.rates("lb_response_bytes_total", "listener")
-    http2 = span.rates("lb_http2_streams_total", "listener")
+def _listener_rows(instance: ControllerApi, figures: Figures, instances: int) -> Iterator[api.ListenerRow]:
+    reading = figures.totals
+    codes = figures.rates("lb_requests_total", "listener", "code")
+    bytes_in = figures.rates("lb_request_bytes_total", "listener")
+    bytes_out = figures.rates("lb_response_bytes_total", "listener")
+    http2 = figures.rates("lb_http2_streams_total", "listener")
     for name, listener in instance.config.listener.items():
         uses = (*instance.config.plugins.use, *listener.plugins)
         yield {
@@ -399,7 +385,7 @@ def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[ap
             "tls": bool(listener.tls),
             "plugins": [] if listener.protocol == TCP else [each.use for each in uses],
             "connections": int(reading.total("lb_connections", listener=name)),
-            "connections_max": listener.limits.connections,
+            "connections_max": listener.limits.connections and listener.limits.connections * instances,
             "refused": int(reading.total("lb_connections_refused_total", listener=name)),
             "limited": int(reading.total("lb_limit_rejections_total", listener=name)),
             **rates_by_status_class({key: rate for key, rate in codes.items() if key[0] == name}),
@@ -409,13 +395,13 @@ def _listener_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[ap
         }
 
 
-def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.RouteRow]:
+def _route_rows(instance: ControllerApi, figures: Figures) -> Iterator[api.RouteRow]:
     """Yield a row per route, and a row per upstream for traffic that matched no route."""
     codes: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
-    for key, rate in span.rates("lb_requests_total", "route", "upstream", "code").items():
+    for key, rate in figures.rates("lb_requests_total", "route", "upstream", "code").items():
         name, upstream, _ = key
         codes.setdefault((name, "" if name else upstream), {})[key] = rate
-    cached = cache_hits_per_second(span)
+    cached = cache_hits_per_second(figures)
     config, splits = instance.config, instance.store.registry.splits  # A reload may replace them.
     known, maintenance = config.route, instance.store.registry.maintenance
     unrouted = sorted(upstream for name, upstream in codes if not name)
@@ -437,7 +423,7 @@ def _route_rows(instance: ControllerApi, span: SampleInterval) -> Iterator[api.R
             "split": split,
             **rates_by_status_class(codes.get((name, upstream), {})),
             "cache_hits_per_s": cached.get(name, 0.0),
-            **span.latency(**labels),
+            **figures.latency(**labels),
         }
 
 
@@ -469,8 +455,8 @@ def describe_route_conditions(route: Route) -> list[str]:
     ]
 
 
-def _cache_overview(instance: ControllerApi, span: SampleInterval) -> api.CacheOverview:
-    reading, rates = span.now.reading, cache_hits_per_second(span)
+def _cache_overview(instance: ControllerApi, figures: Figures, instances: int) -> api.CacheOverview:
+    reading, rates = figures.totals, cache_hits_per_second(figures)
     results: dict[str, dict[str, int]] = {
         name: {} for name, route in instance.config.route.items() if route.cache is not None
     }
@@ -479,7 +465,7 @@ def _cache_overview(instance: ControllerApi, span: SampleInterval) -> api.CacheO
             results[name][result] = int(count)
     return {
         "bytes": int(reading.total("lb_cache_bytes")),
-        "bytes_max": instance.config.cache.memory,
+        "bytes_max": instance.config.cache.memory * instances,
         "evicted": int(reading.total("lb_cache_evicted_total")),
         "routes": [
             {"name": name, "results": each, "hit_ratio": _hit_ratio(each), "hits_per_s": rates.get(name, 0.0)}
@@ -493,10 +479,10 @@ def _hit_ratio(results: Mapping[str, int]) -> float | None:
     return round(hits / sum(results.values()), 3) if results else None
 
 
-def cache_hits_per_second(span: SampleInterval) -> dict[str, float]:
+def cache_hits_per_second(figures: Figures) -> dict[str, float]:
     """Return the requests per second served from the cache, by route."""
     found: dict[str, float] = {}
-    for (route, result), rate in span.rates("lb_cache_requests_total", "route", "result").items():
+    for (route, result), rate in figures.rates("lb_cache_requests_total", "route", "result").items():
         if result in CACHE_HITS:
             found[route] = round(found.get(route, 0.0) + rate, 2)
     return found

@@ -16,11 +16,12 @@ from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
 from lb.admin.backend_status import StatusReader, backend_status
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
+from lb.admin.figures import REQUEST, percentiles
 from lb.admin.host_status import HostSummarizer
 from lb.admin.middleware import JsonResponse, query_flag, respond, respond_encoded_json
 from lb.admin.operation_decorator import BACKEND, READ_PARAMS, UPSTREAM, Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.recent_stats import RecentStats
+from lb.admin.recent_stats import TrafficStats
 from lb.cluster.status import ClusterStatus
 from lb.cluster.transport.rpc import Replies
 from lb.config.addresses import BadAddressError, parse_backend_address
@@ -52,6 +53,7 @@ class BackendViews:
 
 
 Views = Replies[BackendViews]
+FiguresSource = Callable[[web.Request], Awaitable[TrafficStats]]  # Handles `?instance`.
 
 
 class ReadHandlers:
@@ -60,29 +62,31 @@ class ReadHandlers:
     def __init__(
         self,
         instance: ControllerApi,
-        recent: RecentStats,
+        figures: FiguresSource,
         alarms: AlarmMonitor,
         query_views: Callable[[str], Awaitable[Views]],
     ) -> None:
         self._instance = instance
         self._alarms = alarms
-        self._recent = recent
+        self._figures = figures
         self._query_views = query_views
         self._hosts = HostSummarizer(instance)
 
-    @Operation("GET", "/v1/status", Permission.READ)
+    @Operation("GET", "/v1/status", Permission.READ, params="instance")
     async def status(self, request: web.Request) -> JsonResponse[api.Status]:
         """Get the status of this instance."""
         instance = self._instance
+        stats = await self._figures(request)
         cluster = instance.cluster.status()
         summary = instance_status_dict(instance, cluster)
-        traffic, alarms = await compute_from_counters_in_thread(
-            lambda reading: (self._traffic_dict(reading), self._alarms.to_dicts(cluster, reading)), instance
+        traffic, alarms = await run_in_thread(
+            lambda: (self._traffic_dict(stats), self._alarms.to_dicts(cluster, stats.own_reading))
         )
         return respond(
             {
                 **summary,
                 "cluster": cluster_summary_dict(cluster),
+                "coverage": stats.coverage(),
                 "traffic": traffic,
                 "alarms": alarms,
                 "recent_changes": latest_change_per_kind(
@@ -93,7 +97,7 @@ class ReadHandlers:
             X_Revision=str(instance.routed_revision()),
         )
 
-    @Operation("GET", "/v1/upstreams", Permission.READ, params=f"{READ_PARAMS} degraded")
+    @Operation("GET", "/v1/upstreams", Permission.READ, params=f"{READ_PARAMS} degraded instance")
     async def upstreams(self, request: web.Request) -> JsonResponse[api.Upstreams]:
         """List all upstreams."""
         instance = self._instance
@@ -107,43 +111,49 @@ class ReadHandlers:
                     {"revision": revision, "upstreams": []}, 200, **self._revision_headers(revision)
                 )
 
-        def render(reading: MetricsSnapshot) -> str:
+        stats = await self._figures(request)
+
+        def render() -> str:
             chunks = []
             for name, entry in entries.items():
-                shown = upstream_dict(instance, self._recent, reading, name, entry)
+                shown = upstream_dict(instance, stats, name, entry)
                 if views is not None:
                     shown["members"] = _views_for_upstream(views, name)
                 chunks.append(orjson.dumps(shown))
-            return (b'{"revision":%d,"upstreams":[%b]}' % (revision, b",".join(chunks))).decode()
+            upstreams = orjson.Fragment(b"[%b]" % b",".join(chunks))
+            data: api.Upstreams = {"revision": revision, "upstreams": cast(Any, upstreams)}
+            if "instance" in request.query:
+                data["coverage"] = stats.coverage()
+            return orjson.dumps(data).decode()
 
-        text = await compute_from_counters_in_thread(render, instance)
+        text = await run_in_thread(render)
         return respond_encoded_json(text, 200, self._revision_headers(revision))
 
-    @Operation("GET", UPSTREAM, Permission.READ, params=READ_PARAMS)
+    @Operation("GET", UPSTREAM, Permission.READ, params=f"{READ_PARAMS} instance")
     async def upstream(self, request: web.Request) -> JsonResponse[api.Upstream]:
         """Get an upstream and its backends."""
         name = request.match_info["upstream"]
         views = await self._apply_consistent_and_view_params(request, name)
-        instance, recent = self._instance, self._recent
+        instance, stats = self._instance, await self._figures(request)
         entry = upstream_entry(instance, require_upstream(instance, name))
-        data = await compute_from_counters_in_thread(
-            lambda reading: upstream_dict(instance, recent, reading, name, entry), instance
-        )
+        data = await run_in_thread(lambda: upstream_dict(instance, stats, name, entry))
+        if "instance" in request.query:
+            data["coverage"] = stats.coverage()
         if views is not None:
             data["members"] = _views_for_upstream(views, name)
         return self._respond_with_etag(data, data["revision"])
 
-    @Operation("GET", BACKEND, Permission.READ, params=READ_PARAMS)
+    @Operation("GET", BACKEND, Permission.READ, params=f"{READ_PARAMS} instance")
     async def backend(self, request: web.Request) -> JsonResponse[api.Backend]:
         """Get a backend."""
         name = request.match_info["upstream"]
         views = await self._apply_consistent_and_view_params(request, name)
-        instance, recent = self._instance, self._recent
+        instance, stats = self._instance, await self._figures(request)
         entry = upstream_entry(instance, require_upstream(instance, name))
         key = require_backend_key(name, entry, request.match_info["backend"])
-        data = await compute_from_counters_in_thread(
-            lambda reading: backend_dict(instance, recent, reading, name, entry.backends[key]), instance
-        )
+        data = await run_in_thread(lambda: backend_dict(instance, stats, name, entry.backends[key]))
+        if "instance" in request.query:
+            data["coverage"] = stats.coverage()
         if views is not None:
             data["members"] = _views_for_backend(views, name, key)
         return self._respond_with_etag(data, data["revision"])
@@ -195,16 +205,17 @@ class ReadHandlers:
     def _revision_headers(self, revision: int) -> dict[str, str]:
         return {"ETag": f'"{revision}"', "X_Revision": str(self._instance.routed_revision())}
 
-    def _traffic_dict(self, reading: MetricsSnapshot) -> api.TrafficTotals:
+    def _traffic_dict(self, stats: TrafficStats) -> api.TrafficTotals:
+        reading = stats.figures.totals
         by_code = reading.sum_by("lb_requests_total", "code")
         blocks = self._instance.store.registry.blocks.values()
         return {
             "requests": int(sum(by_code.values())),
             "errors": int(sum(count for (code,), count in by_code.items() if code[:1] == "5")),
             "connections": int(reading.total("lb_connections")),
-            "latency_ms": self._recent.request_latency(reading),
+            "latency_ms": percentiles(stats.figures.recent.histogram(REQUEST)),
             "clients_blocked": sum(each.until > wall_time() for each in blocks),
-            **self._recent.problem_summary(reading),
+            **stats.problem_summary(self._instance.store.registry),
         }
 
 
@@ -410,7 +421,7 @@ def cluster_summary_dict(cluster: ClusterStatus) -> api.ClusterSummary:
 
 
 def upstream_dict(
-    instance: ControllerApi, recent: RecentStats, reading: MetricsSnapshot, name: str, entry: UpstreamEntry
+    instance: ControllerApi, stats: TrafficStats, name: str, entry: UpstreamEntry
 ) -> api.Upstream:
     """Return an upstream in the admin API's JSON format."""
     configured = instance.config.upstream.get(name)
@@ -419,23 +430,18 @@ def upstream_dict(
         "revision": entry.revision,
         "configured": configured is not None,
         "balance": None if configured is None else configured.balance,
-        "panic": reading.total("lb_upstream_panic", upstream=name) > 0,
-        "backends": [
-            backend_dict(instance, recent, reading, name, backend) for backend in entry.backends.values()
-        ],
-        "leaving": list(removed_backends_in_flight(reading, name, entry)),
+        "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
+        "backends": [backend_dict(instance, stats, name, backend) for backend in entry.backends.values()],
+        "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
     }
 
 
 def backend_dict(
-    instance: ControllerApi,
-    recent: RecentStats,
-    reading: MetricsSnapshot,
-    upstream: str,
-    backend: BackendEntry,
+    instance: ControllerApi, stats: TrafficStats, upstream: str, backend: BackendEntry
 ) -> api.Backend:
     """Return a backend in the admin API's JSON format."""
-    problem = recent.problem_backends(reading).get((upstream, backend.key), "")
+    reading = stats.figures.totals
+    problem = stats.problem_backends().get((upstream, backend.key), "")
     statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
     status = statuses.status(backend, problem)
     labels = {"upstream": upstream, "backend": backend.key}
@@ -463,7 +469,7 @@ def backend_dict(
             reading.total("lb_backend_errors_total", **labels)
             + reading.total("lb_backend_requests_total", **labels, code="5xx")
         ),
-        "latency_ms": recent.backend_latency(reading, upstream, backend.key),
+        "latency_ms": stats.figures.backend_latency(upstream, backend.key),
         # At revision 0, the backend comes from the config file and is not in the registry yet.
         "changed": to_full_dict(backend.changed) if backend.revision else None,
         "endpoints": statuses.endpoint_dicts(backend.address),

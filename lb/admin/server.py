@@ -24,6 +24,7 @@ from lb.admin.alarms import AlarmMonitor
 from lb.admin.cache import CacheHandlers
 from lb.admin.client_blocks import BlockHandlers, ClientHandlers
 from lb.admin.cluster import ClusterHandlers
+from lb.admin.cluster_figures import ClusterFigures
 from lb.admin.connections import AdminListener, TlsProvider, no_tls
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
@@ -91,7 +92,8 @@ class AdminServer(Server):
         self._recent = RecentStats(instance)
         self._history = TrafficHistory(instance)
         self.alarms = AlarmMonitor(instance, self._recent, self._history)
-        self.overview = OverviewHandlers(instance, self._recent, self._history, self.alarms)
+        self.figures = ClusterFigures(instance, self._recent, self._history)
+        self.overview = OverviewHandlers(instance, self.figures, self.alarms)
         self.requests = RecentRequestHandlers(instance)
         self.clients = ClientHandlers(instance)
         self._samplers: RestartingTasks | None = None
@@ -129,7 +131,7 @@ class AdminServer(Server):
         )
         app.on_response_prepare.append(revision_header_hook(instance))
         view = functools.partial(backend_statuses_by_member, instance)
-        reads = ReadHandlers(instance, self._recent, self.alarms, view)
+        reads = ReadHandlers(instance, self.figures.fresh_stats, self.alarms, view)
         writes = WriteHandlers(instance, self._recent)
         handlers = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),

@@ -40,7 +40,7 @@ from lb.admin.read_endpoints import (
     upstream_dict,
     upstream_entry,
 )
-from lb.admin.recent_stats import RecentStats
+from lb.admin.recent_stats import RecentStats, TrafficStats
 from lb.admin.register_token import (
     check_register_token_scope,
     check_register_ttl_and_weight,
@@ -70,7 +70,6 @@ from lb.registry import (
 )
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.support.wall_clock import wall_time
-from lb.telemetry.metrics import MetricsSnapshot
 
 log = logging.getLogger("lb.admin")
 
@@ -93,7 +92,7 @@ class WriteHandlers:
     def __init__(self, instance: ControllerApi, recent: RecentStats) -> None:
         self._instance = instance
         self._recent = recent
-        self._reading: MetricsSnapshot | None = None
+        self._reading: TrafficStats | None = None
         self._reading_expires = 0.0
 
     @Operation(
@@ -212,13 +211,11 @@ class WriteHandlers:
             data["routed"] &= not own["reason"]
         elif reply.backend is not None:
             data["backend"] = backend_dict(
-                instance, self._recent, await self._cached_counters(), command.upstream, reply.backend
+                instance, await self._cached_counters(), command.upstream, reply.backend
             )
         elif isinstance(command, PatchUpstream):
             name, reading = command.upstream, await self._cached_counters()
-            data["upstream"] = upstream_dict(
-                instance, self._recent, reading, name, upstream_entry(instance, name)
-            )
+            data["upstream"] = upstream_dict(instance, reading, name, upstream_entry(instance, name))
         return respond(
             data,
             201 if reply.outcome is Outcome.CREATED else 200,
@@ -236,7 +233,7 @@ class WriteHandlers:
                 await linearize_read(self._instance)
         return force_if_deregistration(store.registry, command)
 
-    async def _cached_counters(self) -> MetricsSnapshot:
+    async def _cached_counters(self) -> TrafficStats:
         """
         Return cached counters for a response. The slower the summing, the longer they are cached.
         """
@@ -244,7 +241,7 @@ class WriteHandlers:
         if self._reading is None or start >= self._reading_expires:
             # Concurrent writes use the old counters during the refresh.
             self._reading_expires = start + COUNTERS_TTL_MAX_S if self._reading is not None else 0.0
-            self._reading = await compute_from_counters_in_thread(lambda reading: reading, self._instance)
+            self._reading = await compute_from_counters_in_thread(self._recent.stats, self._instance)
             elapsed = time.monotonic() - start
             age = min(max(elapsed / COUNTERS_FRACTION, COUNTERS_TTL_S), COUNTERS_TTL_MAX_S)
             self._reading_expires = start + age

@@ -20,9 +20,18 @@ from lb.cli.admin_client import (
     send_write_request,
 )
 from lb.cli.completion import backend_names, upstream_names
+from lb.cli.coverage import missing_member_warnings
 from lb.cli.events import format_admin_state
 from lb.cli.lifecycle import poll_until
-from lb.cli.options import admin_options, combine_options, note_option, output_option, query_param_option
+from lb.cli.options import (
+    ALL_INSTANCES,
+    admin_options,
+    combine_options,
+    instance_option,
+    note_option,
+    output_option,
+    query_param_option,
+)
 from lb.cli.output import echo, echo_err, format_ms, print_json, print_result, print_table, wants_json
 from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
 from lb.cli.root import SuggestingCommandGroup
@@ -151,14 +160,16 @@ write_options = combine_options(
 @upstream.command("list")
 @admin_options
 @output_option
-def list_upstreams() -> None:
+@instance_option
+def list_upstreams(member: str | None) -> None:
     """List all upstreams with their backend and request counts.
 
     \b
     Examples:
       lb upstream list
     """
-    data = resolve_admin_client().get(api.Upstreams, "/v1/upstreams")
+    data = resolve_admin_client().get(api.Upstreams, "/v1/upstreams", instance=member or ALL_INSTANCES)
+    _warn_about_missing_members(data.get("coverage"))
     rows = []
     for each in data["upstreams"]:
         backends = each["backends"]
@@ -173,30 +184,42 @@ def list_upstreams() -> None:
 
 @upstream.command()
 @read_options
+@instance_option
 @click.argument("upstream", required=False, shell_complete=upstream_names)
-def show(upstream: str | None, consistent: bool, view: str | None) -> None:
+def show(upstream: str | None, consistent: bool, view: str | None, member: str | None) -> None:
     """Show the backends of one upstream, or of all upstreams.
 
     `lb backend list` and `lb upstream show` are the same command.
+
+    Requests, errors and latency are summed over all cluster members. REQUESTS and ERRORS count from
+    each member's start, and P50 and P99 cover about 30 seconds. HEALTH is this instance's view.
 
     \b
     Examples:
       lb upstream show app
       lb backend list
+      lb backend list app --instance lb-2
       lb backend list app --view cluster
     """
     instance = resolve_admin_client()
+    # The table of --view has no traffic, so it need not wait for the members' figures.
+    query = {"consistent": consistent, "view": view, "instance": member or (None if view else ALL_INSTANCES)}
     if upstream:
-        one = instance.get(
-            api.Upstream, api_path("v1", "upstreams", upstream), consistent=consistent, view=view
-        )
+        one = instance.get(api.Upstream, api_path("v1", "upstreams", upstream), **query)
+        _warn_about_missing_members(one.get("coverage"))
         print_result(one, lambda: _print_upstream(one, view))
     else:
-        data = instance.get(api.Upstreams, "/v1/upstreams", consistent=consistent, view=view)
+        data = instance.get(api.Upstreams, "/v1/upstreams", **query)
+        _warn_about_missing_members(data.get("coverage"))
         print_result(data, lambda: _print_upstreams(data, view))
 
 
 backend.add_command(show, "list")
+
+
+def _warn_about_missing_members(coverage: api.Coverage | None) -> None:
+    for line in missing_member_warnings(coverage) if coverage else ():
+        echo_err(f"warning: {line}")
 
 
 def _print_upstreams(data: api.Upstreams, view: str | None) -> None:

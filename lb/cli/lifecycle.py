@@ -6,8 +6,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import Path
+from threading import Thread
 
 import click
 
@@ -20,8 +22,16 @@ from lb.cli.admin_client import (
     send_write_request,
 )
 from lb.cli.cluster_status import cluster_warnings, format_cluster_summary
+from lb.cli.coverage import format_scope, missing_member_warnings
 from lb.cli.events import format_admin_state, format_change, now
-from lb.cli.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.options import (
+    ALL_INSTANCES,
+    admin_options,
+    instance_option,
+    note_option,
+    output_option,
+    query_param_option,
+)
 from lb.cli.output import (
     colourize_state,
     echo,
@@ -32,7 +42,7 @@ from lb.cli.output import (
     wants_json,
 )
 from lb.cli.param_types import DURATION, to_api_duration
-from lb.errors import OperatorError, UsageError
+from lb.errors import AccordError, OperatorError, UsageError
 
 POLL_INTERVAL_S = 0.1  # Polling interval.
 POLL_TIMEOUT_S = 2.0  # Timeout of one polling request.
@@ -55,16 +65,21 @@ CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
     type=click.Choice(["ready"]),
     help="Wait up to DURATION (default: 60s) until the instance is ready.",
 )
+@instance_option
 @click.argument("within", metavar="[DURATION]", type=DURATION, required=False)
-def status(wait: str | None, within: float | None) -> None:
+def status(wait: str | None, member: str | None, within: float | None) -> None:
     """Show the status of the instance, or wait until it is ready.
 
     Shows readiness, config, workers, cluster state, traffic, and any backends with problems. The
     exit status is 1 if the instance is not ready.
 
+    Traffic is summed over all cluster members, unless you use --instance or --wait. Everything else,
+    including the exit status, describes the instance that the command connects to.
+
     \b
     Examples:
       lb status
+      lb status --instance lb-2
       lb status --wait ready 60s
     """
     if within is not None and wait is None:
@@ -72,10 +87,12 @@ def status(wait: str | None, within: float | None) -> None:
     instance = resolve_admin_client()
     if wait:
         wait_until_ready(instance, READY_TIMEOUT_S if within is None else within)
-    data = instance.get(api.Status, "/v1/status")
+    selection = member or (None if wait else ALL_INSTANCES)
+    upstreams = None if wants_json() else _prefetch_upstreams(instance, selection)
+    data = instance.get(api.Status, "/v1/status", instance=selection)
     print_result(
         data,
-        lambda: _print_status(data, instance.get(api.Upstreams, "/v1/upstreams")["upstreams"]),
+        lambda: _print_status(data, upstreams() if upstreams else []),
         status=0 if data["ready"] else 1,
     )
 
@@ -262,6 +279,28 @@ def is_local_lb_process(pid: int) -> bool:
     return b"run" in argv and any(arg.endswith((b"/lb", b"lb.cli")) for arg in argv)
 
 
+def _prefetch_upstreams(instance: AdminClient, selection: str | None) -> Callable[[], list[api.Upstream]]:
+    """
+    Request the upstreams in the background, and return a function that waits for them.
+
+    An unresponsive member then delays `status` only once, although it sends two requests.
+    """
+    get = partial(instance.get, api.Upstreams, "/v1/upstreams", instance=selection)
+    responses: list[api.Upstreams] = []
+
+    def prefetch() -> None:
+        with suppress(AccordError):  # `result` repeats the request, and reports its error.
+            responses.append(get())
+
+    def result() -> list[api.Upstream]:
+        thread.join()
+        return (responses[0] if responses else get())["upstreams"]
+
+    thread = Thread(target=prefetch, daemon=True)  # An executor would make Ctrl-C wait for the response.
+    thread.start()
+    return result
+
+
 def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     state = "stopping" if data["stopping"] else "ready" if data["ready"] else "not ready"
     echo(
@@ -276,7 +315,7 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     echo(f"workers    {up} of {len(data['workers'])} up" + (f", restarts: {restarts}" if restarts else ""))
     _print_recent_changes(data["recent_changes"])
     _print_cluster(data)
-    _print_traffic(data["traffic"])
+    _print_traffic(data)
     warnings = [each["text"] for each in data["alarms"]]
     warnings += map(_format_maintenance, data["maintenance"])
     warnings += map(_format_split, data["splits"])
@@ -376,13 +415,16 @@ def _format_split(split: api.SplitOverride) -> str:
     return f"route {split['route']} is {since}; to undo, run `lb split reset {split['route']}`"
 
 
-def _print_traffic(traffic: api.TrafficTotals) -> None:
+def _print_traffic(data: api.Status) -> None:
+    traffic, coverage = data["traffic"], data["coverage"]
     latency = traffic["latency_ms"]
     echo(
-        f"traffic    {traffic['requests']} requests, {traffic['errors']} errors,"
-        f" {traffic['connections']} connections, p50 {format_ms(latency['p50'])}, p99"
-        f" {format_ms(latency['p99'])}"
+        f"traffic    {format_scope(coverage)}: {traffic['recent_requests']} requests,"
+        f" {traffic['recent_errors']} failed, p50 {format_ms(latency['p50'])}, p99"
+        f" {format_ms(latency['p99'])}; {traffic['connections']} connections"
     )
+    for line in (*missing_member_warnings(coverage), *traffic["slowdowns"]):
+        echo(f"  {line}")
     if failures := traffic["failures"]:
         echo(f"  {failures}")
     if blocked := traffic["clients_blocked"]:

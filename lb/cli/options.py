@@ -18,6 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 META_PREFIX: Final = "lb.cli.kept."  # Prefix of the keys in click's `Context.meta`.
 QUERY_META_KEY: Final = "lb.cli.query"
+ALL_INSTANCES: Final = "*"  # The value of `?instance` that selects the sum over all members.
 CONFIG_HELP: Final = "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."
 
 
@@ -86,6 +87,12 @@ output_option = option_stored_in_context(
     default="text",
     show_default=True,
     help="Output format.",
+)
+instance_option = click.option(
+    "--instance",
+    "member",
+    metavar="NAME",
+    help="Show only the traffic of this cluster member. By default, it is summed over all members.",
 )
 note_option = query_param_option(
     "--note", default="", metavar="TEXT", help="Reason for the change, recorded in the change history."

@@ -17,7 +17,7 @@ import click
 
 from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, resolve_admin_client
-from lb.cli.options import admin_options
+from lb.cli.options import ALL_INSTANCES, admin_options, instance_option
 from lb.cli.top_view import ApiAction, Line, TopViewState
 from lb.errors import AccordError, UsageError
 from lb.support.sanitize import sanitize
@@ -29,8 +29,11 @@ ROWS_MAX: Final = 2_000
 
 @click.command()
 @admin_options
-def top() -> None:
+@instance_option
+def top(member: str | None) -> None:
     """Monitor traffic and manage backends in an interactive terminal view.
+
+    Traffic is summed over all cluster members, unless you select one.
 
     \b
     Keys:
@@ -39,22 +42,25 @@ def top() -> None:
       /         find a backend          x    disable the backend
       c         switch between clients  + -  raise or lower the weight
                 and backends            b    block the client for an hour
-      q         quit                    u    unblock the client
+      i         show the next instance  u    unblock the client
+      q         quit
 
     \b
     Examples:
       lb top
+      lb top --instance lb-2
       lb top --admin 10.0.0.2:9900
     """
     instance = resolve_admin_client()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
-    instance.get(api.Overview, "/v1/overview", limit="0")  # Report errors before curses starts.
+    # Report errors before curses starts.
+    instance.get(api.Overview, "/v1/overview", limit="0", instance=member)
     os.environ.setdefault("ESCDELAY", "25")
     for name in ("COLUMNS", "LINES"):  # These would override the real size, even after a resize.
         os.environ.pop(name, None)
     try:
-        curses.wrapper(_main_loop, instance, TopViewState())
+        curses.wrapper(_main_loop, instance, TopViewState(member=member or ALL_INSTANCES))
     except curses.error as error:
         raise UsageError(f"cannot draw on this terminal: {error}", "check $TERM") from None
 
@@ -83,7 +89,9 @@ def _main_loop(window: curses.window, instance: AdminClient, screen: TopViewStat
 
 def _refresh_data(instance: AdminClient, screen: TopViewState) -> None:
     try:
-        screen.overview = instance.get(api.Overview, "/v1/overview", limit=ROWS_MAX, find=screen.search)
+        screen.overview = instance.get(
+            api.Overview, "/v1/overview", limit=ROWS_MAX, find=screen.search, instance=screen.member
+        )
         if screen.clients is not None:
             screen.clients = instance.get(api.Clients, "/v1/clients")["clients"]
         if path := screen.pending_details_api_path():

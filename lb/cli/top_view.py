@@ -10,13 +10,16 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from lb.admin import api_types as api
 from lb.cli.admin_client import api_path
 from lb.cli.backends import format_backend_health_on_member
+from lb.cli.coverage import format_scope, missing_member_warnings
 from lb.cli.events import format_actor, format_admin_state
+from lb.cli.options import ALL_INSTANCES
 from lb.cli.output import format_ms, format_short_duration, format_utc
 
 KEY_HELP: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
 CLIENT_KEY_HELP: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
 NAME_WIDTH_MIN: Final = 16
-REASON_WIDTH_MAX: Final = 24  # Optional columns are dropped to fit names and this much of the problem text.
+REASON_WIDTH_MAX: Final = 22  # Optional columns are dropped to fit names and this much of the problem text.
+ESSENTIAL_PRIORITY: Final = 3  # Columns up to this `drop_priority` always fit into 80 characters.
 TOTAL_COUNTERS: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
@@ -47,13 +50,13 @@ class Column(NamedTuple, Generic[Row]):
 
 COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
     Column("STATE", "<8", 0, lambda each: each["state"]),
-    Column("HEALTH", "<9", 2, lambda each: "ejected" if each["ejected"] else each["health"]),
+    Column("HEALTH", "<9", 4, lambda each: "ejected" if each["ejected"] else each["health"]),
     Column("WEIGHT", ">6", 5, lambda each: each["weight"]),
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
     Column("IN-FLIGHT", ">9", 6, lambda each: each["in_flight"]),
     Column("FAIL/S", ">6", 1, lambda each: f"{each['failures_per_s']:.1f}"),
-    Column("P50", ">7", 4, lambda each: format_ms(each["p50_ms"])),
-    Column("P99", ">7", 3, lambda each: format_ms(each["p99_ms"])),
+    Column("P50", ">7", 3, lambda each: format_ms(each["p50_ms"])),
+    Column("P99", ">7", 2, lambda each: format_ms(each["p99_ms"])),
 )
 CLIENT_COLUMNS: Final[Sequence[Column[api.Client]]] = (
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
@@ -67,6 +70,7 @@ class TopViewState:
     """The UI state. `handle_key` updates it and returns any API request for the caller to send."""
 
     overview: api.Overview | None = None
+    member: str = ALL_INSTANCES  # Whose traffic is shown.
     selected: RowKey | None = None
     search: str = ""
     searching: bool = False
@@ -123,6 +127,11 @@ class TopViewState:
             f" 5xx  p50 {format_ms(traffic['p50_ms'])}  p99 {format_ms(traffic['p99_ms'])} "
             f" {traffic['connections']} connections"
         )
+        coverage = overview["coverage"]
+        switch = " (i: next instance)" if len(cluster["members"]) > 1 else ""
+        yield Line(f"traffic of the {format_scope(coverage)}{switch}", "faint")
+        for text in (*missing_member_warnings(coverage), *traffic["slowdowns"]):
+            yield Line(text, "warn")
         if failures := traffic["failures"]:
             yield Line(failures, "warn")
         for alarm in overview["alarms"]:
@@ -160,10 +169,10 @@ class TopViewState:
             case "/" if self.clients is None:
                 self._set_details_open(False)
                 self.searching, self.search = True, ""
-            case "up" | "k":
-                self._move_selection(-1)
-            case "down" | "j":
-                self._move_selection(1)
+            case "up" | "k" | "down" | "j":
+                self._move_selection(-1 if key in ("up", "k") else 1)
+            case "i":
+                self._select_next_member()
             case "c":
                 self._set_details_open(False)
                 self.clients, self.selected = ([] if self.clients is None else None), None
@@ -198,6 +207,12 @@ class TopViewState:
                 yield Line(text, _backend_style(backend), (upstream["name"], backend["key"]))
             if (hidden := upstream["matching"] - len(upstream["backends"])) > 0:
                 yield Line(f"  and {hidden} more: press / to search", "faint")
+
+    def _select_next_member(self) -> None:
+        members = self.overview["cluster"]["members"] if self.overview else []
+        choices = [ALL_INSTANCES, *sorted(each["name"] for each in members)]
+        following = choices.index(self.member) + 1 if self.member in choices else 0
+        self.member = choices[following % len(choices)]
 
     def _upstreams(self) -> list[api.UpstreamRow]:
         return self.overview["upstreams"] if self.overview else []
@@ -273,7 +288,9 @@ class _TableLayout(Generic[Row]):
         reason = min(REASON_WIDTH_MAX, max([len(reason) for _, reason in rows], default=0))
         self._columns = list(columns)
         for column in sorted(columns, key=lambda each: each.drop_priority, reverse=True):
-            if self._columns_width() + longest + reason < width or not column.drop_priority:
+            # Long names are shortened before an essential column is dropped.
+            names = longest if column.drop_priority > ESSENTIAL_PRIORITY else NAME_WIDTH_MIN
+            if self._columns_width() + names + reason < width or not column.drop_priority:
                 break
             self._columns.remove(column)
         self._name_width = max(NAME_WIDTH_MIN, min(longest, width - self._columns_width() - reason - 1))

@@ -24,6 +24,7 @@ import orjson
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.client_blocks import GetBusiestClients
+from lb.admin.cluster_figures import GetFigures, GetHistory
 from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.overview import GetSummary
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
@@ -256,6 +257,8 @@ class Controller:
             GetCertificate.handled_by(self._acme.share_certificate_with_peer),
             *self._host_orders.copies.rpc_handlers(),
             GetSummary.handled_by(admin.overview.summary),
+            GetFigures.handled_by(admin.figures.own_figures),
+            GetHistory.handled_by(admin.figures.own_history),
             FindRequest.handled_by(admin.requests.find_local_request_record),
             GetBusiestClients.handled_by(admin.clients.local_busiest_clients),
         ]

@@ -49,7 +49,7 @@ from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
 from lb.http.local_reply import NO_BACKEND, Reply, has_body, reply_body, would_stop_event_source
-from lb.http.long_lived import is_long_poll
+from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import (
@@ -94,6 +94,8 @@ if TYPE_CHECKING:
 # disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes
 # after waiting this long for the request body is not penalised. Not Final: tests patch it.
 ABANDONED_S = 3.0
+
+STREAM_MIN_S: Final = 0.1  # Only responses that last longer are checked for being a stream.
 
 
 class ExchangeState(Enum):
@@ -146,6 +148,7 @@ class Exchange(FilterExchange):
         "_preferred",
         "_queue_entry",
         "_request_sent",
+        "_response_head",
         "_retrying",
         "_route",
         "_state",
@@ -220,8 +223,8 @@ class Exchange(FilterExchange):
         self.bytes_out = self.body_out = 0
         self.response_headers = b""
         self.backend_key = self.endpoint_name = ""
-        self.connect_s = None
-        self.first_byte_s = None
+        self.connect_s = self.first_byte_s = None
+        self._response_head: ResponseHead | None = None
         self.cache = ""
 
     # 1. Entry points: `dispatch` and `start`, `serve_locally` for a local origin, `respond` for a
@@ -249,7 +252,7 @@ class Exchange(FilterExchange):
             self.worker.deadlines.watch(self)
         files = self._route.files
         if files is None or not files(self, self._outgoing_head.target):
-            self.try_cache_or_proxy(now or self.started)
+            self.try_cache_or_proxy(now or monotonic())
 
     def try_cache_or_proxy(self, now: float) -> None:
         self._backend = None
@@ -272,8 +275,8 @@ class Exchange(FilterExchange):
             key: The hash key, for hash load balancing.
             preferred: The endpoint to use for the first attempt.
             excluded: Endpoints that must not receive the request.
-            now: Monotonic time, or 0 for the request's arrival time. Pass it if the request has
-                been delayed, so that the delay is not attributed to a backend.
+            now: Monotonic time, or 0 to read the clock. The request's arrival time would not do,
+                because slow request headers and plugins would then count as the backend's latency.
         """
         assert self.upstream is not None, "internal error: the route has no upstream"
         upstream = self._upstream = self.upstream
@@ -289,9 +292,9 @@ class Exchange(FilterExchange):
         if limits is not None and limits.response:
             self.set_filters(*self.filters, ResponseBufferFilter(self, self._client, limits))
         if self._body is None:
-            self._start_first_attempt(now or self.started)
+            self._start_first_attempt(now or monotonic())
         else:
-            self._start_with_body(self._body, now or self.started)
+            self._start_with_body(self._body, now or monotonic())
 
     def serve_locally(self, origin: BackendStream) -> None:
         if self._body is not None:
@@ -603,6 +606,7 @@ class Exchange(FilterExchange):
         if self.effective_status != 200 and self._endpoint is not None and self._retry_on_status(head, now):
             return
         self.first_byte_s = now - self._attempt_started
+        self._response_head = head
         if self._body is not None:
             self._body.discard_replay_data()
         if head.fields.accel_redirect:
@@ -1157,6 +1161,12 @@ class Exchange(FilterExchange):
         """Update the metrics and append the request to the access log."""
         worker, route = self.worker, self._route
         seconds = self.seconds = now - self.started
+        if seconds > STREAM_MIN_S and self.first_byte_s is not None:
+            response = self._response_head
+            if self.is_tunnel or (response is not None and is_streaming(self.head, response)):
+                # The lifetime of a WebSocket or an event stream is not latency.
+                seconds = self._attempt_started + self.first_byte_s - self.started
+        self._response_head = None
         route.add((self.method, self.status), seconds)
         route.bytes_in += self.bytes_in
         route.bytes_out += self.bytes_out

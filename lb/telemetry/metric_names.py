@@ -77,7 +77,9 @@ FAMILIES: dict[str, MetricFamily] = {
         "attempt. The outcome `ok` means that the backend itself returned the status.",
     ),
     "lb_request_duration_seconds": _histogram(
-        "route upstream", "Time from the first byte of a request to the last byte of its response."
+        "route upstream",
+        "Time from the first byte of a request to the last byte of its response. For a WebSocket or an "
+        "event stream, it ends at the response headers. TCP connections are not included.",
     ),
     "lb_request_bytes_total": _counter(
         "listener route", "Request body bytes and TCP data received from clients."
@@ -182,6 +184,9 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     # Queue and plugins.
     "lb_queue_length": _gauge("upstream", "Requests queued for a backend to become available."),
+    "lb_queue_rejections_total": _counter(
+        "upstream", "Requests that were not queued because the upstream's queue was full."
+    ),
     "lb_rate_limited_total": _counter("route", "Requests rejected by a rate limit."),
     "lb_plugin_errors_total": _counter("plugin hook", "Plugin hook calls that raised an exception."),
     "lb_plugin_seconds": _histogram(

@@ -372,8 +372,16 @@ class MetricsSnapshot:
         self._sums: dict[str, dict[Labels, Values]] = {}
         self._groups: dict[tuple[str, tuple[str, ...]], dict[tuple[str, ...], Values]] = {}
         self._nested: dict[tuple[str, ...], dict[tuple[str, ...], dict[str, float]]] = {}
+        self._derive: Callable[[str], dict[Labels, Values]] | None = None
         if refresh:
             self.refresh()
+
+    @classmethod
+    def derived(cls, derive: Callable[[str], dict[Labels, Values]]) -> MetricsSnapshot:
+        """Return a snapshot without blocks. `derive` returns the series of a name on its first use."""
+        snapshot = cls((), refresh=False)
+        snapshot._derive = derive
+        return snapshot
 
     def refresh(self) -> MetricsSnapshot:
         """Read the blocks again, and return self."""
@@ -433,13 +441,15 @@ class MetricsSnapshot:
             return NO_OBSERVATIONS
         return Histogram(values[:SUM], values[SUM] * MICRO)
 
-    def histograms(self, name: str) -> dict[Labels, Histogram]:
-        """Return every series of a histogram."""
-        series = self.series(name)
-        return {labels: Histogram(values[:SUM], values[SUM] * MICRO) for labels, values in series.items()}
+    def histograms_by(self, name: str, *labels: str) -> dict[tuple[str, ...], Histogram]:
+        """Return a histogram's sums for each combination of the labels named."""
+        groups = self._group_by(name, labels)
+        return {key: Histogram(values[:SUM], values[SUM] * MICRO) for key, values in groups.items()}
 
     def series(self, name: str) -> Mapping[Labels, Values]:
         """Return the raw values of every series of that name."""
+        if self._derive is not None and name not in self._sums:
+            self._sums[name] = self._derive(name)
         return self._sums.get(name, {})
 
     def close(self) -> None:

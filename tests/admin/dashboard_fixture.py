@@ -53,7 +53,7 @@ def history() -> JsonDict:
             "queue": 0,
         }
         points.append([point[column] for column in COLUMNS])
-    return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points}
+    return {"interval_s": POINT_INTERVAL_S, "columns": COLUMNS, "points": points, "unresponsive": []}
 
 
 def backend(key: str, address: str, requests_per_s: float, **more: Any) -> JsonDict:
@@ -103,6 +103,7 @@ def upstream(name: str, backends: list[JsonDict], **more: Any) -> JsonDict:
         "panic": False,
         "usable": sum(each["usable"] for each in backends),
         "total": len(backends),
+        "down": "",
         "matching": len(backends),
         **rates(sum(each["requests_per_s"] for each in backends)),
         "queue": 0,
@@ -246,7 +247,15 @@ def overview() -> JsonDict:
         **standing(),
         "cluster": group(),
         "revision": 31,
-        "traffic": {**TRAFFIC, "failures": "", "problem_backends": []},
+        "coverage": {"instances": ["lb-1", "lb-2", "lb-3"], "unresponsive": {}, "window_s": 34.0},
+        "traffic": {
+            **TRAFFIC,
+            "recent_requests": 50_000,
+            "recent_errors": 100,
+            "failures": "",
+            "slowdowns": [],
+            "problem_backends": [],
+        },
         "alarms": [],
         "member_problems": [],
         "listeners": [

@@ -161,7 +161,7 @@ def test_latencies_cover_the_last_minute(admin_api: AdminHarness) -> None:
     instance.meters.observe(base, 0.004)
 
     def p99() -> Any:
-        return recent.backend_latency(instance.read_counters(), "app", "b")["p99"]
+        return recent.stats(instance.read_counters()).figures.backend_latency("app", "b")["p99"]
 
     assert p99() <= 5
     for _ in range(WINDOW_SAMPLES):
@@ -182,7 +182,9 @@ def test_failing_backend_is_reported(admin_api: AdminHarness) -> None:
         return meters.counter("lb_backend_errors_total", **place, kind=end)
 
     def said() -> dict[str, str]:
-        found = recent.problem_summary(instance.read_counters())["problem_backends"]
+        found = recent.stats(instance.read_counters()).problem_summary(instance.store.registry)[
+            "problem_backends"
+        ]
         return {each["backend"]: each["reason"] for each in found}
 
     meters.view[counter("a", "5xx")] += 900  # Old errors.
@@ -199,14 +201,13 @@ def test_failing_backend_is_reported(admin_api: AdminHarness) -> None:
         for _ in range(10):
             meters.observe(base, seconds)
 
-    assert said() == {
+    found = said()
+    assert found.pop("f").startswith("its median response time is ")
+    assert found == {
         "b": "12 of its last 32 requests failed: it returns 5xx",
         "e": "5 of its last 5 requests failed: clients disconnect before it responds",
     }
-    recent.take_sample(instance.read_counters())
-    assert said()["f"].startswith("its median response time is ")
-    assert "g" not in said()
-    for _ in range(WINDOW_SAMPLES):
+    for _ in range(WINDOW_SAMPLES + 1):
         recent.take_sample(instance.read_counters())
     assert said() == {}
 

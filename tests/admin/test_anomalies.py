@@ -82,9 +82,9 @@ def test_outliers_are_found_in_worker_counters(admin_api: AdminHarness) -> None:
         labels = {"upstream": "app", "backend": key, "code": "2xx"}
         meters.view[meters.counter("lb_backend_requests_total", **labels)] += count
 
-    recent.take_sample(admin_api.instance.read_counters())
+    stats = recent.stats(admin_api.instance.read_counters())
 
-    assert recent.anomalies == {
+    assert stats.anomalies(admin_api.instance) == {
         "app": {odd: {"requests_per_s": "receives 15% of the requests expected for its weight"}}
     }
 

@@ -26,6 +26,7 @@ from admin.dashboard_harness import (
     view_of,
 )
 from lb.support.json_types import JsonDict
+from waiting import until
 
 # Screenshot directory; `make pictures` sets docs/pictures.
 PICTURES = os.environ.get("LB_PICTURES", "")
@@ -93,6 +94,52 @@ def test_every_view_fits_and_is_rendered(
         assert (sum(map(int, ground[4:-1].split(","))) < 200) == (scheme == "dark")
         assert view.errors == []
         assert view.abroad == []
+
+
+def test_traffic_is_summed_until_an_instance_is_selected(view: View, fake: SampleAdmin) -> None:
+    def selections(path: str) -> list[str]:
+        return [each.query["instance"] for each in fake.asked if each.path == path]
+
+    view.open()
+    view.expect_text("#coverage", "the last 34 s. Traffic is from lb-1, lb-2, lb-3;")
+    assert {*selections("/v1/overview"), *selections("/v1/traffic")} == {"*"}
+
+    coverage = {"instances": [], "unresponsive": {"lb-3": "not responding"}, "window_s": 1.0}
+    fake.says("GET /v1/overview", {**dashboard_fixture.overview(), "coverage": coverage})
+    view.tab.select_option("#instance", "lb-3")
+
+    view.expect_text("#coverage", "there was no response: lb-3")
+    until(lambda: selections("/v1/overview")[-1] == selections("/v1/traffic")[-1] == "lb-3", "both follow")
+
+
+def test_banner_names_down_backends_and_slowdowns(view: View, fake: SampleAdmin) -> None:
+    overview = dashboard_fixture.overview()
+    overview["upstreams"][0]["down"] = "1 of 4 backends down: web-2 (refused)"
+    overview["traffic"] |= {
+        "slowdowns": ["instance lb-2 is slow"],
+        "recent_requests": 357,
+        "recent_errors": 16,
+    }
+    fake.says("GET /v1/overview", overview)
+
+    view.open()
+
+    view.expect_text("#alarms", "shop: 1 of 4 backends down: web-2 (refused)")
+    view.expect_text("#alarms", "instance lb-2 is slow")
+    view.expect_text("#tiles", "4.5 %")
+
+
+def test_tcp_backend_has_no_status_classes(view: View, fake: SampleAdmin) -> None:
+    overview = dashboard_fixture.overview()
+    tcp, http = overview["upstreams"][0]["backends"][:2]
+    tcp["responses"] = {}
+    fake.says("GET /v1/overview", overview)
+
+    view.open("upstreams")
+
+    expect(view.row(http["address"]).locator(".classes")).to_be_visible(timeout=WAIT_TIMEOUT_MS)
+    expect(view.row(tcp["address"]).locator(".classes")).to_be_hidden()
+    assert view.errors == []
 
 
 def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:

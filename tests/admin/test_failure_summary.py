@@ -86,11 +86,12 @@ def test_backend_with_all_timeouts_is_reported_from_three_on(
     admin_api: AdminHarness, ends: Mapping[str, tuple[int, int]], named: list[str]
 ) -> None:
     meters, recent = admin_api.instance.meters, RecentStats(admin_api.instance)
+    recent.take_sample(admin_api.instance.read_counters())
     for backend, (well, late) in ends.items():
         place = {"upstream": "elsewhere", "backend": backend}
         meters.view[meters.counter("lb_backend_requests_total", **place, code="2xx")] += well
         meters.view[meters.counter("lb_backend_errors_total", **place, kind="timeout")] += late
 
-    found = recent.problem_summary(admin_api.instance.read_counters())["problem_backends"]
+    found = recent.stats(admin_api.instance.read_counters()).problem_backends()
 
-    assert [each["backend"] for each in found] == named
+    assert [backend for _, backend in found] == named

@@ -8,6 +8,7 @@ import pkgutil
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -16,19 +17,22 @@ from click.testing import CliRunner
 
 from admin import dashboard_fixture
 from lb.admin import metrics
+from lb.admin.figures import CounterSample, Figures
 from lb.admin.overview import (
     CachedResponse,
     OverviewHandlers,
     cache_hits_per_second,
     describe_route_conditions,
 )
-from lb.admin.traffic_rates import COLUMNS, CounterSample, SampleInterval, TrafficHistory, traffic_rates
+from lb.admin.traffic_rates import COLUMNS, TrafficHistory, merge_histories, traffic_rates
 from lb.cli.root import lb
+from lb.cluster.transport.rpc import Replies
 from lb.config.schema import Route
 from lb.model import Health
 from lb.support import tasks
 from lb.telemetry.exposition import render_metrics, wants_openmetrics
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
+from waiting import until
 
 
 def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) -> None:
@@ -39,6 +43,7 @@ def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) ->
 
     app = next(each for each in overview["upstreams"] if each["name"] == "app")
     assert (app["usable"], app["total"]) == (1, 2)
+    assert app["down"] == "1 of 2 backends down: 127.0.0.1:9002 (refused)"
     assert app["backends"][1]["check"] == {"ok": False, "reason": "refused"}
     assert [each["name"] for each in overview["listeners"]] == ["web"]
     assert {each["name"]: each["to"] for each in overview["routes"]}["images"] == ["images"]
@@ -84,6 +89,21 @@ def test_a_backend_that_returns_500_has_errors(admin_api: AdminHarness) -> None:
     assert app["backends"][0]["responses"] == {"2xx": 1, "3xx": 0, "4xx": 0, "5xx": 2}
 
 
+def test_status_names_a_slow_backend(admin_api: AdminHarness) -> None:
+    meters = admin_api.instance.meters
+    admin_api.set_health("app", "127.0.0.1:9002", Health.HEALTHY)
+
+    def status_after_more_requests() -> str:
+        for key, seconds in {"one": 0.005, "127.0.0.1:9002": 0.4}.items():
+            slot = meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=key)
+            for _ in range(10):
+                meters.observe(slot, seconds)
+        return CliRunner().invoke(lb, ["status"], env={"LB_ADMIN": admin_api.address}).stdout
+
+    line = "127.0.0.1:9002  in use, but its median response time is "
+    until(lambda: line in status_after_more_requests(), "the backend is named")
+
+
 def test_route_row_follows_a_runtime_split(admin_api: AdminHarness) -> None:
     def row() -> tuple[object, object]:
         [found] = [each for each in admin_api.get("/v1/overview").plain["routes"] if each["name"] == "images"]
@@ -125,8 +145,8 @@ def test_callers_share_a_response_until_something_changes(
         return written(self, *args)  # type: ignore[arg-type]
 
     monkeypatch.setattr(OverviewHandlers, "_render_overview", counted)
-    for name in ("FRESH_S", "SLOW_BUILD_S"):
-        monkeypatch.setattr(f"lb.admin.overview.{name}", 60.0)
+    for name in ("cluster_figures.REFRESH_MIN_S", "cluster_figures.REFRESH_MAX_S", "overview.SLOW_BUILD_S"):
+        monkeypatch.setattr(f"lb.admin.{name}", 60.0)
 
     first = admin_api.get("/v1/overview").body
     assert [admin_api.get("/v1/overview").body for _ in range(5)] == [first] * 5
@@ -168,7 +188,7 @@ def test_responses_are_built_one_at_a_time_despite_changes(
 
 def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
     def made(took: float) -> CachedResponse:
-        response = CachedResponse()
+        response = CachedResponse(0.9)
         response.task = Future()  # type: ignore[assignment]
         assert response.is_fresh(1.0, "new"), "it will have that"
         response.mark_started(1.0, "old")
@@ -248,10 +268,11 @@ def test_history_starts_with_its_first_second(admin_api: AdminHarness) -> None:
     assert history.newest is not None
     soon = CounterSample(history.newest.at + 1.0, reading)
 
-    assert len(history.to_dict(soon)["points"]) == 1, "what has begun"
+    assert len(history.report_with_partial_point(soon).points) == 1, "what has begun"
     for _ in range(3):
         history.take_sample(reading)
-    assert len(history.to_dict(soon)["points"]) == 3
+    assert not history.is_starting
+    assert len(history.report(soon.at).points) == 3
 
 
 def test_rates_are_differences_between_two_readings() -> None:
@@ -269,7 +290,7 @@ def test_rates_are_differences_between_two_readings() -> None:
     meters.view[streams] += 30
     meters.observe(took, 0.02)
 
-    span = SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))
+    span = Figures.between(before, CounterSample(110.0, reading.new_snapshot()))
     traffic: dict[str, Any] = {**traffic_rates(span), **span.latency()}
     os.close(memory)
 
@@ -290,7 +311,7 @@ def test_cache_statistics_are_counted_by_route() -> None:
         slot = meters.counter("lb_cache_requests_total", route="shop", result=result)
         meters.view[slot] += count
 
-    assert cache_hits_per_second(SampleInterval(before, CounterSample(110.0, reading.new_snapshot()))) == {
+    assert cache_hits_per_second(Figures.between(before, CounterSample(110.0, reading.new_snapshot()))) == {
         "shop": 3.0
     }
     os.close(memory)
@@ -301,7 +322,7 @@ def test_history_holds_only_the_last_hour(admin_api: AdminHarness) -> None:
     for _ in range(400):
         history.take_sample(admin_api.instance.read_counters())
 
-    plain = history.to_dict(CounterSample(0.0, admin_api.instance.read_counters()))
+    plain = merge_histories(Replies({"a": history.report(monotonic())}, {}))
 
     assert len(plain["points"]) == 360
     assert len(plain["points"][0]) == len(COLUMNS)

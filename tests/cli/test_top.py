@@ -50,6 +50,27 @@ def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: TopViewStat
     assert line.style == "warn"
 
 
+def test_i_selects_each_instance_in_turn(screen: TopViewState) -> None:
+    selected = []
+    for _ in range(4):
+        screen.handle_key("i")
+        selected.append(screen.member)
+
+    assert selected == ["lb-1", "lb-2", "lb-3", "*"]
+
+
+def test_header_names_a_missing_member_and_a_slowdown(screen: TopViewState) -> None:
+    assert screen.overview
+    screen.overview["coverage"] |= {"instances": ["lb-1", "lb-2"], "unresponsive": {"lb-3": "not responding"}}
+    screen.overview["traffic"]["slowdowns"] = ["instance lb-2 is slow"]
+
+    assert [line.text for line in screen.header_lines(200)][2:5] == [
+        "traffic of the last 34 s on 2 of 3 instances (i: next instance)",
+        "the traffic of lb-3 is not included: not responding",
+        "instance lb-2 is slow",
+    ]
+
+
 def test_a_long_name_is_read_whole_where_it_fits(screen: TopViewState) -> None:
     """Other columns shrink first. If that is not enough, both ends of the name are kept."""
     key = "ip-10-77-0-1.eu-central-1.compute.internal:8080"
@@ -61,11 +82,12 @@ def test_a_long_name_is_read_whole_where_it_fits(screen: TopViewState) -> None:
         [line] = [each for each in lines if each.row == ("shop", key)]
         return titles.text, line.text
 
-    assert "P50" in shown(200)[0]
-    assert "P50" not in shown(100)[0]
-    for width in (100, 200):
+    assert "WEIGHT" in shown(200)[0]
+    assert "WEIGHT" not in shown(115)[0]
+    assert shown(80)[0].split()[-2:] == ["P50", "P99"], "latency stays on a standard terminal"
+    for width in (115, 200):
         assert shown(width)[1].startswith(f"  {key} ")
-    titles, line = shown(70)
+    titles, line = shown(92)
     assert "REQ/S" in titles
     assert line.startswith("  ip-10-77-0-1.~")
     assert "ernal:8080 " in line

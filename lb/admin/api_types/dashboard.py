@@ -10,6 +10,7 @@ from lb.admin.api_types.instance import Alarm, InstanceSummary, TrafficProblems
 from lb.admin.api_types.registry import (
     BackendSummary,
     CheckOutcome,
+    Coverage,
     Revision,
     UnixTime,
     UpstreamSummary,
@@ -116,7 +117,7 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
     A backend and its traffic.
 
     `anomalies` describes, by field, how it differs from the others. `responses` counts its responses
-    by status class.
+    by status class, and is empty for a TCP backend.
     """
 
     key: str
@@ -129,11 +130,16 @@ class BackendRow(BackendSummary, HealthRow, Percentiles):
 
 
 class UpstreamRow(UpstreamSummary, StatusRates):
-    """An upstream and its traffic. `usable`, `total` and `matching` (the filter) count backends."""
+    """
+    An upstream and its traffic. `usable`, `total` and `matching` (the filter) count backends.
+
+    `down` describes the active backends that are unusable, if there are any.
+    """
 
     protocol: str | None
     usable: int
     total: int
+    down: str
     matching: int
     queue: int
     active: int
@@ -144,9 +150,10 @@ class UpstreamRow(UpstreamSummary, StatusRates):
 
 
 class Overview(InstanceSummary, Revision):
-    """The state and the traffic of this instance."""
+    """The state of this instance, and the traffic of the instances in `coverage`."""
 
     cluster: ClusterDetails
+    coverage: Coverage
     traffic: OverviewTraffic
     alarms: list[Alarm]
     listeners: list[ListenerRow]
@@ -186,6 +193,7 @@ class Traffic(TypedDict):
     interval_s: float
     columns: Sequence[str]
     points: Sequence[Sequence[float | None]]
+    unresponsive: list[str]
 
 
 class Session(TypedDict):

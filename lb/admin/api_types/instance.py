@@ -5,7 +5,15 @@ from typing import Annotated, NotRequired, Required
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.cluster import ClusterSummary, Rollout
-from lb.admin.api_types.registry import Change, ChangeStamp, HostSummary, Latency, LockHolder, UnixTime
+from lb.admin.api_types.registry import (
+    Change,
+    ChangeStamp,
+    Coverage,
+    HostSummary,
+    Latency,
+    LockHolder,
+    UnixTime,
+)
 from lb.admin.json_schema import SchemaKeywords
 from lb.admin.problem_details import PROBLEM_KINDS
 from lb.config import diagnostics
@@ -120,6 +128,7 @@ class TrafficProblems(TypedDict):
     recent_requests: int
     recent_errors: int
     failures: str
+    slowdowns: Annotated[list[str], "Descriptions of slow instances, and of upstreams with queued requests."]
     problem_backends: list[BackendProblem]
 
 
@@ -167,6 +176,7 @@ class Status(InstanceSummary):
     """The status of an instance. `recent_changes` has the latest change of each kind."""
 
     cluster: ClusterSummary
+    coverage: Coverage
     traffic: TrafficTotals
     alarms: list[Alarm]
     recent_changes: list[Change]

@@ -42,6 +42,18 @@ class ChangeStamp(Revision):
     at: UnixTime
 
 
+class Coverage(TypedDict):
+    """
+    The instances whose traffic the figures include, and the window of their rates and latencies.
+
+    `unresponsive` has the reason for each selected member whose figures are missing.
+    """
+
+    instances: list[str]
+    unresponsive: dict[str, str]
+    window_s: float
+
+
 class Latency(TypedDict):
     """Recent latency percentiles, in milliseconds. They are null without recent requests."""
 
@@ -142,6 +154,7 @@ class Backend(BackendSummary):
     changed: ChangeStamp | None
     endpoints: list[Endpoint]
     members: NotRequired[dict[str, BackendView]]
+    coverage: NotRequired[Coverage]
 
 
 class Registered(BackendSettings):
@@ -197,12 +210,14 @@ class Upstream(UpstreamSummary):
 
     backends: list[Backend]
     members: NotRequired[dict[str, UpstreamView]]
+    coverage: NotRequired[Coverage]
 
 
 class Upstreams(Revision):
     """All upstreams."""
 
     upstreams: list[Upstream]
+    coverage: NotRequired[Coverage]
 
 
 class WriteResult(Revision, total=False):

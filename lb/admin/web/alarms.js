@@ -1,5 +1,4 @@
-// The alarm list shows one line for each current problem on this instance. Each line links to the
-// view with the details.
+// The alarm list shows one line for each current problem. Each line links to the view with the details.
 
 import { isHealthy } from "./cluster.js";
 import { byId, make } from "./page.js";
@@ -10,9 +9,13 @@ let drawn = "";
 
 function* alarms({ alarms: also, certificates, config, maintenance, member_problems: memberProblems, cluster, traffic, upstreams, workers }) {
   for (const each of upstreams) {
-    if (!each.configured || (each.usable && !each.panic)) continue;
-    yield [`upstreams/${encodeURIComponent(each.name)}`,
-      `${each.name}: ${each.usable} of ${each.total} backends usable${each.panic ? ", so health is ignored" : ""}`];
+    if (!each.configured) continue;
+    const view = `upstreams/${encodeURIComponent(each.name)}`;
+    if (!each.usable || each.panic) {
+      yield [view, `${each.name}: ${each.usable} of ${each.total} backends usable${each.panic ? ", so health is ignored" : ""}`];
+    } else if (each.down) {
+      yield [view, `${each.name}: ${each.down}`];
+    }
   }
   for (const { site, configured, changed: { by } } of maintenance) {
     const author = by.token || by.source;
@@ -22,6 +25,7 @@ function* alarms({ alarms: also, certificates, config, maintenance, member_probl
   for (const { upstream, backend, reason: why } of traffic.problem_backends) {
     yield [`upstreams/${encodeURIComponent(upstream)}`, `${upstream}: ${backend}: ${why}`];
   }
+  for (const text of traffic.slowdowns) yield ["upstreams", text];
   for (const { view, text } of also) yield [view, text];
   for (const text of memberProblems) yield ["cluster", text];
   const down = workers.filter((each) => !each.up).length;

@@ -8,6 +8,7 @@ import { followClients, placeClients } from "./clients.js";
 import { closeEvents, followEvents } from "./events.js";
 import { alarm, drawCluster, followInstances, isHealthy, placeCluster } from "./cluster.js";
 import { followHosts, placeHosts } from "./hosts.js";
+import { drawInstances, selectAllInstances, selectedInstance } from "./instances.js";
 import { Table, byId, facts, printable, setText, span, time, wordCell } from "./page.js";
 import { followRequests, placeRequests } from "./requests.js";
 import { NoTokenError, ask, askForToken, learnRole, listenForToken } from "./session.js";
@@ -44,6 +45,7 @@ async function look() {
     if (!document.body.dataset.role) await learnRole();
     const query = view === "upstreams" ? upstreamsQuery(only && decodeURIComponent(only))
       : new URLSearchParams({ limit: "0" });
+    query.set("instance", selectedInstance());
     const [overview] = await Promise.all([ask(`/v1/overview?${query}`), FOLLOWED[view]?.()]);
     if (mine !== round) return;
     if (!only) latest = overview;
@@ -61,6 +63,10 @@ async function look() {
       mark("warn", "signed out");
       showError("");
       askForToken(error.message);
+      return;
+    }
+    if (error.code === "not-found" && selectAllInstances()) { // The member may have been removed.
+      look();
       return;
     }
     if (error.code === "not-found" && only) {
@@ -98,6 +104,7 @@ function draw(overview, view) {
     version: overview.version,
   });
   showError(isHealthy(cluster) ? "" : `${alarm(cluster)}.`);
+  drawInstances(overview, view);
   if (view === "upstreams") drawUpstreams(overview.upstreams);
   drawTables(overview);
 }
@@ -181,6 +188,7 @@ placeClients();
 placeRequests();
 placeHosts(look);
 byId("workers").append(workers.element);
+byId("instance").addEventListener("change", look);
 listenForUpstreams(look);
 afterActions(look);
 listenForToken(look);

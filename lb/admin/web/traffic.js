@@ -2,6 +2,7 @@
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import { Chart, sparkline } from "./charts.js";
+import { selectedInstance } from "./instances.js";
 import {
   STATUS_CLASSES, Table, button, byId, count, facts, listCell, make, millis, nameCell, number, formatBytes, setText, span,
   sumOf, time, wordCell,
@@ -17,6 +18,7 @@ let usableBar = null;
 let charts = null;
 let points = [];
 let askedAt = -Infinity;
+let historyOf = ""; // The instance selection that `points` belong to.
 let upstreamNames = [];
 
 const FAILING = {
@@ -191,7 +193,8 @@ function drawTiles({ traffic, upstreams }) {
   const configured = upstreams.filter((each) => each.configured);
   const usable = configured.reduce((sum, each) => sum + each.usable, 0);
   const all = configured.reduce((sum, each) => sum + each.total, 0);
-  const share = total ? (100 * traffic["5xx"]) / total : 0;
+  // The summary of failures in the alarm list uses the same counts.
+  const share = traffic.recent_requests ? (100 * traffic.recent_errors) / traffic.recent_requests : 0;
   const tone = usable === all ? "good" : usable ? "warn" : "bad";
   tile("Requests per second", number(total), "", points.map(sumOf));
   tile("Errors", `${share.toFixed(share && share < 10 ? 1 : 0)} %`, share ? "bad" : "",
@@ -227,14 +230,17 @@ function tile(name, text, tone, values) {
   made.line?.draw(values);
 }
 
-// History of the last hour, which the instance stores
+// History of the last hour, which each instance stores
 
 export async function followHistory() {
-  if (points.length > 2 && performance.now() - askedAt < HISTORY_EVERY_MS) return;
+  const instance = selectedInstance();
+  if (instance === historyOf && points.length > 2 && performance.now() - askedAt < HISTORY_EVERY_MS) return;
   askedAt = performance.now();
   const hourAgo = Math.floor(Date.now() / 1000 - 3600);
   const [{ columns, points: table, interval_s: seconds }, { changes }] = await Promise.all(
-    [ask("/v1/traffic"), ask(`/v1/changes?since=${hourAgo}&limit=${MARKS}`)]);
+    [ask(`/v1/traffic?${new URLSearchParams({ instance })}`), ask(`/v1/changes?since=${hourAgo}&limit=${MARKS}`)]);
+  if (instance !== selectedInstance()) return;
+  historyOf = instance;
   points = table.map((row) => Object.fromEntries(columns.map((column, i) => [column, row[i]])));
   charts ??= [
     new Chart(byId("by-class"), "Requests per second", "requests/s", STATUS_CLASSES.map((name) =>

@@ -170,10 +170,13 @@ function columnsOf(upstream) {
 function responsesCell(cell) {
   const total = make("span");
   const counts = STATUS_CLASSES.map(() => make("b"));
-  cell.append(total, make("small", "classes faint",
-    ...STATUS_CLASSES.map((name, i) => make("span", "", `${name} `, counts[i]))));
+  const classes = make("small", "classes faint",
+    ...STATUS_CLASSES.map((name, i) => make("span", "", `${name} `, counts[i])));
+  cell.append(total, classes);
   return (backend) => {
     setText(total, count(backend.requests));
+    classes.hidden = !Object.keys(backend.responses).length; // A TCP backend has no status classes.
+    if (classes.hidden) return;
     STATUS_CLASSES.forEach((name, i) => {
       const responses = backend.responses[name];
       setText(counts[i], responses.toLocaleString("en", { notation: "compact" }));

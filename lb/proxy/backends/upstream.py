@@ -120,6 +120,7 @@ class LiveUpstream:
         self._draining: set[LiveEndpoint] = set()
         self._relays_end_at = NEVER  # when `drain.force` expires after the upstream's removal
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
+        self._queue_rejections = meters.counter("lb_queue_rejections_total", upstream=name)
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
         self.balancer: Balancer[LiveEndpoint] = make_balancer("round_robin", (), rng)
         self._tls: tuple[tuple[UpstreamTls, str], ssl.SSLContext] | None = None
@@ -381,7 +382,10 @@ class LiveUpstream:
         limits = self.policy.limits
         limit = min(-(-limits.queue // self._workers), QUEUE_MAX)
         is_waiting = limits.wait_for_backend and (bool(unreachable) or not self._usable)
-        if not (self._saturated or is_waiting) or len(self._queue) >= limit:
+        if not (self._saturated or is_waiting):
+            return None
+        if len(self._queue) >= limit:
+            self._meters.view[self._queue_rejections] += 1
             return None
         self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
         entry = QueuedRequest(exchange, key, deadline)
