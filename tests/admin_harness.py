@@ -34,7 +34,7 @@ from lb.health.overrides import BackendOverrides, Forced
 from lb.health.prober import CheckStatus, LastCheck
 from lb.ipc.backend_endpoints import NONE_DENIED, EndpointDenial, Resolved
 from lb.ipc.config_snapshot import ConfigSnapshot, SnapshotBuilder, SnapshotInputs
-from lb.ipc.worker_messages import ClientsQuery, RequestsQuery, WorkerQuery
+from lb.ipc.worker_messages import ClientsQuery, RequestListQuery, RequestsQuery, WorkerQuery
 from lb.model import Health
 from lb.registry import (
     Actor,
@@ -315,8 +315,10 @@ class FakeInstance:
     async def query_workers(self, query: WorkerQuery[Any]) -> list[Any]:
         if isinstance(query, ClientsQuery):
             return [dict(each) for each in self.clients]
+        if isinstance(query, RequestListQuery):
+            return [{"requests": list(self.remembered), "paths": [], "matched": {}, "refused": False}]
         assert isinstance(query, RequestsQuery)
-        return [dict(each) for each in self.remembered if query.request_id in ("", each["id"])]
+        return [dict(each) for each in self.remembered if query.request_id == each["id"]]
 
     def status(self) -> InstanceStatus:
         if self.broken:

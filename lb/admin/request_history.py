@@ -31,7 +31,6 @@ from lb.support.gc_control import gc_young_only
 from lb.support.json_types import JsonDict
 
 PEER_TIMEOUT_S: Final = 2.0
-ROWS_MAX: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +47,10 @@ class FindRequest(Call[RequestRecord], method="find_request"):
 
 
 class RecentRequestHandlers:
-    """Handlers for `/v1/requests`, and the peer call behind them."""
+    """The handler for `GET /v1/requests/{id}`, and the peer call behind it."""
 
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
-
-    @Operation("GET", "/v1/requests", Permission.READ)
-    async def list(self, request: web.Request) -> JsonResponse[api.Requests]:
-        """List this instance's recent failed requests, newest first."""
-        found = await self._instance.query_workers(RequestsQuery())
-        found.sort(key=lambda each: each["ts"], reverse=True)
-        return respond({"requests": cast("list[api.Request]", found[:ROWS_MAX])})
 
     @Operation("GET", "/v1/requests/{id}", Permission.READ)
     async def get(self, request: web.Request) -> JsonResponse[api.Request]:
@@ -72,7 +64,7 @@ class RecentRequestHandlers:
         unreachable = ", ".join(sorted(replies.errors))
         hint = (
             "each worker remembers its last 2,000 requests; if access_log.output is off, "
-            "it remembers only failed ones"
+            "it remembers only failed and slow ones"
         )
         if not set(id_).isdisjoint("./:"):
             hint = f"to explain a URL, include its scheme, as in https://example.com/; {hint}"

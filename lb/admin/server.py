@@ -48,6 +48,7 @@ from lb.admin.peer_calls import backend_statuses_by_member
 from lb.admin.read_endpoints import PluginHandlers, ReadHandlers
 from lb.admin.recent_stats import RecentStats
 from lb.admin.request_history import RecentRequestHandlers
+from lb.admin.request_lists import RequestListHandlers
 from lb.admin.rollouts import RolloutHandlers
 from lb.admin.splits import SplitHandlers
 from lb.admin.traffic_rates import TrafficHistory
@@ -95,6 +96,7 @@ class AdminServer(Server):
         self.figures = ClusterFigures(instance, self._recent, self._history)
         self.overview = OverviewHandlers(instance, self.figures, self.alarms)
         self.requests = RecentRequestHandlers(instance)
+        self.request_lists = RequestListHandlers(instance)
         self.clients = ClientHandlers(instance)
         self._samplers: RestartingTasks | None = None
         # The caller must subscribe this to applied log entries.
@@ -135,6 +137,7 @@ class AdminServer(Server):
         writes = WriteHandlers(instance, self._recent)
         handlers = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.requests),
+            self.request_lists,
             *(reads, writes, ActionHandlers(instance), PluginHandlers(instance), BlockHandlers(writes)),
             *(
                 CacheHandlers(instance, writes),

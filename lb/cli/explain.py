@@ -51,8 +51,9 @@ def explain(
     METHOD defaults to GET. No request is sent to a backend. For a TCP listener or a passthrough
     route, use tcp://HOST:PORT, where HOST is the TLS server name.
 
-    Given a request ID, shows what happened to that request. The ID is the value of the X-Request-Id
-    header, or the "id" field in the access log.
+    Given a request ID, shows what happened to that request on any instance, and divides its time into
+    waiting for the client, plugins, the queue, connecting, the backend and sending. The ID is the
+    value of the X-Request-Id header, or the "id" field in the access log.
 
     \b
     Examples:
@@ -117,7 +118,10 @@ def _print_request_record(data: api.Request) -> None:
     by = f"{data['listener']} over {data['proto']}"
     echo(f"received  {data['ts']}, from {data['client']}, on listener {by}")
     echo(f"instance  {data['node']}, worker {data['worker']}")
-    echo(f"response  {data['status']}, {_format_outcome(data)}, in {data['duration_ms']:.1f} ms")
+    duration = f"{data['duration_ms']:.1f}"
+    echo(f"response  {data['status']}, {_format_outcome(data)}, in {duration} ms")
+    for index, (phase, ms) in enumerate(timing_phases(data).items()):
+        echo(f"{'' if index else 'time':<9} {ms:>{len(duration)}.1f} ms  {phase}")
     if data.get("closed_by"):
         sizes = f"{data['bytes_in']} bytes from the client and {data['bytes_out']} from the backend"
         echo(f"closed    by the {data['closed_by']}, after {sizes}")
@@ -137,6 +141,22 @@ def _print_request_record(data: api.Request) -> None:
             "backends at the time of the request:"
         )
         _print_candidate_backends(data)
+
+
+def timing_phases(data: api.Request) -> dict[str, float]:
+    """Return a request's milliseconds by the name of each phase. A TCP connection has no phases."""
+    timing = data.get("timing")
+    if timing is None:
+        return {}
+    plugins = f"plugins ({timing['slowest_plugin']})" if timing["slowest_plugin"] else "plugins"
+    return {
+        "client": timing["client_ms"],
+        plugins: timing["plugins_ms"],
+        "queue": timing["queue_ms"],
+        "connecting": timing["connect_ms"],
+        "backend": timing["backend_ms"],
+        "sending": timing["sending_ms"],
+    }
 
 
 def _format_outcome(data: api.Request) -> str:

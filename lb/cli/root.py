@@ -109,6 +109,8 @@ class RootGroup(LazyGroup):
             "explain:explain",
             "Explain how a request would be routed, or how a recent request was handled.",
         ),
+        "slow": ("requests:slow", "Show the paths that take the most time, and recent slow requests."),
+        "tail": ("requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
         "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
         "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
         "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),

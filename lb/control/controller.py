@@ -29,6 +29,7 @@ from lb.admin.controller_api import InstanceStatus, WorkerStatus
 from lb.admin.overview import GetSummary
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.request_history import FindRequest
+from lb.admin.request_lists import ListRequests
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, SavedEjections
 from lb.cluster.calls import GetStatus, InstanceReport
@@ -260,6 +261,7 @@ class Controller:
             GetFigures.handled_by(admin.figures.own_figures),
             GetHistory.handled_by(admin.figures.own_history),
             FindRequest.handled_by(admin.requests.find_local_request_record),
+            ListRequests.handled_by(admin.request_lists.local_requests),
             GetBusiestClients.handled_by(admin.clients.local_busiest_clients),
         ]
         await self._cluster.serve(sock, handlers, own_report, serving=serving)

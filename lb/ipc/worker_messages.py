@@ -1,12 +1,13 @@
 """The messages between the controller and a worker, which travel on a `FrameStream`."""
 
 from dataclasses import field
-from typing import Generic, TypeVar
+from typing import Generic, Literal, TypeVar
 
 from lb.ipc.message import Message
-from lb.ipc.worker_reports import AccessRecord, ClientTraffic, RequestChanges, WorkerCacheState
+from lb.ipc.worker_reports import ClientTraffic, RequestChanges, RequestList, TimedRecord, WorkerCacheState
 
 Row = TypeVar("Row")
+Selection = Literal["failed", "slow", "tail"]
 
 # From a worker
 
@@ -85,10 +86,34 @@ class WorkerQuery(Message, Generic[Row]):
     id: int = field(default=0, kw_only=True)
 
 
-class RequestsQuery(WorkerQuery[AccessRecord]):
-    """Find the recent requests with this ID, or the failed ones if it is empty."""
+class RequestsQuery(WorkerQuery[TimedRecord]):
+    """Find the recent requests with this ID."""
 
-    request_id: str = ""
+    request_id: str
+
+
+class RequestFilter(Message):
+    """
+    Conditions on a finished request. An empty one matches all requests.
+
+    `status` is a list such as `404,5xx`, and `client` is an IP address or a network.
+    """
+
+    site: str = ""
+    route: str = ""
+    backend: str = ""
+    status: str = ""
+    client: str = ""
+    min_duration_s: float = 0.0
+
+
+class RequestListQuery(WorkerQuery[RequestList]):
+    """List the newest `limit` matching requests. `follower` identifies a tail between its polls."""
+
+    selection: Selection
+    wanted: RequestFilter
+    limit: int
+    follower: str = ""
 
 
 class ClientsQuery(WorkerQuery[ClientTraffic]):
@@ -115,5 +140,5 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 
 EjectionReport = OutlierDetected | EndpointRecovered
 FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | QueryResult
-Query = RequestsQuery | ClientsQuery | CacheQuery
+Query = RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery
 FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | Query

@@ -1,8 +1,15 @@
 """The data that workers and plugin dry runs report. Most of it is passed on by the admin API."""
 
-from typing import NotRequired
+from typing import Final, NotRequired
 
 from typing_extensions import TypedDict  # Before Python 3.12, pydantic cannot validate the standard one.
+
+SLOW_S: Final = 0.1  # A request that takes at least this long is slow.
+SLOW_WINDOW_S: Final = 300.0  # The lists of slow requests and paths cover this time.
+PATHS_MAX: Final = 50  # The length of a list of paths.
+TAILS_MAX: Final = 8  # Concurrent tails on a worker.
+TAIL_REQUESTS_MAX: Final = 200  # Buffered for a tail between two polls, and returned by one poll.
+TAIL_LEASE_S: Final = 5.0  # A worker ends a tail that has not been polled for this long.
 
 
 class Attempt(TypedDict):
@@ -43,7 +50,54 @@ class AccessRecord(TypedDict):
     outcome: str
     plugin: NotRequired[str]
     cache: NotRequired[str]
+    site: NotRequired[str]
     closed_by: NotRequired[str]
+
+
+class Timing(TypedDict):
+    """
+    The phases of a request, which add up to its duration.
+
+    `client_ms` is the wait for the request's headers and body, and `sending_ms` lasts from the
+    response headers to the end. `slowest_plugin` accounts for the largest part of `plugins_ms`.
+    """
+
+    client_ms: float
+    plugins_ms: float
+    queue_ms: float
+    connect_ms: float
+    backend_ms: float
+    sending_ms: float
+    slowest_plugin: str | None
+
+
+class TimedRecord(AccessRecord):
+    """A request's access log record and its timing. A TCP connection has no timing."""
+
+    timing: NotRequired[Timing]
+
+
+class PathTime(TypedDict):
+    """The estimated total duration and number of the requests for a path. `*` replaces identifiers."""
+
+    route: str
+    path: str
+    total_s: float
+    requests: float
+
+
+class RequestList(TypedDict):
+    """
+    Finished requests, newest first.
+
+    `paths` accompanies the slow requests. For a tail, `matched` counts all matching requests in each
+    buffer since its start, and `refused` is true if there are too many other tails.
+    """
+
+    requests: list[TimedRecord]
+    paths: list[PathTime]
+    matched: dict[str, int]
+    refused: bool
 
 
 class ClientTraffic(TypedDict):

@@ -97,9 +97,13 @@ class AccessLogWriter:
             self.recent.add_batch(lines if isinstance(self._format, JsonFormat) else records)
 
     def recent_requests_json(self, request_id: str) -> bytes:
-        """Return a JSON list of the recent requests with this ID, or of failures if it is ""."""
+        """Return a JSON list of the recent requests with this ID."""
         self.flush()
-        return self.recent.by_id_or_failed_json(request_id.encode(), self._json_format)
+        return self.recent.by_id_json(request_id.encode(), self._json_format)
+
+    def json_lines(self, records: list[Record]) -> list[bytes]:
+        """Format records for the admin API, with the redaction that the log uses."""
+        return self._json_format.lines(records)
 
     def top_clients_json(self, now: float, connected: Iterable[str]) -> bytes:
         """Return the top clients as JSON. See `RecentRequests.top_clients_json`."""

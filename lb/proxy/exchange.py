@@ -80,6 +80,7 @@ from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.static.accel_redirect import AccelFilter
 from lb.proxy.worker_state import WorkerState
+from lb.telemetry.request_record import delays_of, note_body_wait
 
 if TYPE_CHECKING:
     import asyncio
@@ -223,7 +224,7 @@ class Exchange(FilterExchange):
         self.bytes_out = self.body_out = 0
         self.response_headers = b""
         self.backend_key = self.endpoint_name = ""
-        self.connect_s = self.first_byte_s = None
+        self.connect_s = self.first_byte_s = self.delays = None
         self._response_head: ResponseHead | None = None
         self.cache = ""
 
@@ -351,6 +352,8 @@ class Exchange(FilterExchange):
             if self._counted_active and body.is_done_buffering(self.started):
                 self._send_collected_body(body)
         elif self._backend is not None:
+            if end_stream:
+                note_body_wait(self, self.started, monotonic())
             body.forward(payload, self._backend)
         elif body.exceeds_replay_limit:
             self._client.pause_reading()  # Pause reading until a backend is connected.
@@ -371,6 +374,8 @@ class Exchange(FilterExchange):
         assert backend is not None, "internal error: the request has no backend connection"
         self.bytes_in += size
         body.count_spliced(size, end_stream=end_stream)
+        if end_stream:
+            note_body_wait(self, self.started, monotonic())
         backend.send_body(unsent, body)
 
     def on_request_body_idle(self) -> None:
@@ -387,7 +392,9 @@ class Exchange(FilterExchange):
         body.collecting = False
         length = body.size if body.complete else self._outgoing_head.fields.length
         self._outgoing_head = with_body_length(self._outgoing_head, length)
-        self._start_first_attempt(monotonic())
+        now = monotonic()
+        note_body_wait(self, self.started, now)
+        self._start_first_attempt(now)
 
     def _send_continue(self) -> None:
         """Send 100 Continue, at most once and only before the final response."""
@@ -425,8 +432,13 @@ class Exchange(FilterExchange):
     def pause_request(self) -> None:
         if not self.request_complete or self.is_tunnel:
             self._client.pause_reading()
+            if self._backend is not None:
+                delays = delays_of(self)
+                delays.blocked_at = delays.blocked_at or monotonic()
 
     def resume_request(self) -> None:
+        if self.delays is not None:
+            self.delays.unblock(monotonic())
         body, backend = self._body, self._backend
         if body is None or backend is None or body.flush_to(backend):
             self._client.resume_reading()
@@ -469,6 +481,8 @@ class Exchange(FilterExchange):
         self._queue_entry = upstream.enqueue(self, self._key, self._wait_ends_at)
         if self._queue_entry is None:
             self.respond(NO_BACKEND)
+        else:
+            delays_of(self).queued_at = monotonic()
 
     def on_dequeued(self, endpoint: LiveEndpoint, now: float) -> None:
         self._leave_queue()
@@ -484,6 +498,8 @@ class Exchange(FilterExchange):
         entry, self._queue_entry = self._queue_entry, None
         if entry is not None:
             self._upstream.leave_queue(entry)
+            delays = delays_of(self)
+            delays.queue_s += monotonic() - delays.queued_at
 
     def _start_attempt(self, endpoint: LiveEndpoint, now: float, *, fresh: bool = False) -> None:
         """Start an attempt on `endpoint`. If `fresh` is set, do not reuse an idle connection."""
@@ -1128,7 +1144,7 @@ class Exchange(FilterExchange):
             if self._retrying:
                 self._upstream.budget.retrying -= 1
             del self._upstream
-        self._drop_body()
+        self._drop_body(outcome)
         if self.filters:
             self._close_filters()
         self._count_and_log(outcome, now)
@@ -1152,14 +1168,18 @@ class Exchange(FilterExchange):
         self.filters = ()
         self.request_filter = None
 
-    def _drop_body(self) -> None:
+    def _drop_body(self, outcome: str = "") -> None:
         body, self._body = self._body, None
         if body is not None:
+            if not body.complete and outcome.startswith("client_"):
+                note_body_wait(self, self.started, monotonic())
             body.close()
 
     def _count_and_log(self, outcome: str, now: float) -> None:
         """Update the metrics and append the request to the access log."""
         worker, route = self.worker, self._route
+        if self.delays is not None:
+            now = monotonic()  # The caller may have read the clock before a plugin's hook ran.
         seconds = self.seconds = now - self.started
         if seconds > STREAM_MIN_S and self.first_byte_s is not None:
             response = self._response_head
@@ -1172,12 +1192,19 @@ class Exchange(FilterExchange):
         route.bytes_out += self.bytes_out
         log = worker.log if route.access_log else None
         failed = outcome != "ok" or self.status >= FAILED_STATUS
-        if log is None and not failed:
+        monitor = worker.monitor
+        monitor.unsampled_s += self.seconds
+        monitored = monitor.unsampled_s >= monitor.due_s or self.delays is not None
+        if log is None and not failed and not monitored:
             return
         self.ended = worker.wall_offset + now
         self.end = outcome
-        self.raw_headers = self.head.raw if worker.log_wants_head else b""
+        self.raw_headers = self.head.raw if worker.log_wants_head and log is not None else b""
         self.plugin = "" if self.hooks is None else self.hooks.plugin
+        if monitored:
+            # A stream that ends right after its headers, such as a unary gRPC call, can be slow.
+            long_lived = self.seconds - seconds > STREAM_MIN_S
+            monitor.add(self, self._attempt_started - self.started, long_lived=long_lived)
         if failed:
             worker.failed.append(self)
             if self.status >= FAILED_STATUS or (outcome.startswith("backend_") and not self.is_tunnel):

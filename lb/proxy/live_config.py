@@ -19,6 +19,7 @@ from lb.http.routing import MatchKind, Router
 from lb.http.runtime_hosts import RuntimeHosts
 from lb.http2.grpc import HEALTH_WATCH
 from lb.ipc.config_snapshot import SnapshotDelta
+from lb.ipc.worker_messages import RequestListQuery
 from lb.model import TCP, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.net.cidr import Networks
 from lb.plugin import Table
@@ -32,6 +33,7 @@ from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.host import PluginHost
 from lb.proxy.prepared_config import PreparedConfig
+from lb.proxy.request_reports import find_requests, list_requests
 from lb.proxy.route_context import RouteContext
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls_contexts import ServerTls
@@ -468,8 +470,14 @@ class LiveConfig:
         return self._worker.wall_offset + self._worker.loop.time()
 
     def recent_requests_json(self, id_: str) -> bytes:
-        """Return recent requests with this ID as JSON. See `AccessLogWriter.recent_requests_json`."""
-        return b"[]" if self._log is None else self._log.recent_requests_json(id_)
+        """Return recent requests with this ID as JSON. See `find_requests`."""
+        return b"[]" if self._log is None else find_requests(self._log, self._worker.monitor, id_)
+
+    def request_list_json(self, query: RequestListQuery) -> bytes:
+        """Return failed, slow or new requests as JSON. See `list_requests`."""
+        return (
+            b"[]" if self._log is None else list_requests(self._log, self._worker, query, self._wall_time())
+        )
 
     def top_clients_json(self) -> bytes:
         """Return the top clients as JSON. See `RecentRequests.top_clients_json`."""

@@ -48,10 +48,8 @@ class RecentRequests:
         while self._count - len(self._batches[0]) >= RECENT_MAX:
             self._count -= len(self._batches.popleft())
 
-    def by_id_or_failed_json(self, request_id: bytes, formatter: JsonFormat) -> bytes:
-        """Return a JSON list of the requests with this ID, or of failed requests if it is b""."""
-        if not request_id:
-            return _to_json_array(self.failed, formatter)
+    def by_id_json(self, request_id: bytes, formatter: JsonFormat) -> bytes:
+        """Return a JSON list of the requests with this ID."""
         needle = b'"id":"%b"' % request_id
         found = [
             each

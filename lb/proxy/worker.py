@@ -369,6 +369,8 @@ class Worker:
         match query:
             case link.RequestsQuery(request_id):
                 return server.config.recent_requests_json(request_id)
+            case link.RequestListQuery():
+                return server.config.request_list_json(query)
             case link.ClientsQuery():
                 return server.config.top_clients_json()
             case link.CacheQuery(request):

@@ -14,6 +14,7 @@ from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.own_sockets import OwnSockets
 from lb.proxy.recent_requests import RecentRequests
+from lb.proxy.request_monitor import RequestMonitor
 from lb.proxy.sockets.deadlines import DeadlineTimer
 from lb.proxy.sockets.host_contexts import HostCertificateSource
 from lb.telemetry.local_counters import CounterSlotsByLabel
@@ -54,6 +55,7 @@ class WorkerState:
         self.via = b"lb"
         self.log: AccessLogWriter | None = None
         self.failed = RecentRequests().failed  # Replaced by the access log's list later.
+        self.monitor = RequestMonitor()
         self.log_wants_head = False
         self.log_wants_response_head = False
         self.host_certificates = HostCertificateSource()
@@ -89,6 +91,7 @@ class WorkerState:
         self.date = format_date_time(wall).encode()
         self.budget.enforce_limits(now)
         self.own_sockets.on_tick()
+        self.monitor.on_tick(wall)
         self.meters.flush()
         self._failures.clear()  # The slot of a removed series may be reassigned.
         if self.log is not None:

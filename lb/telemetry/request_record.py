@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from lb.telemetry.request_timing import DELAY_MIN_S, Delays
+
 RECORD_FIELDS: Final = (
     "backend_key", "body_out", "bytes_in", "bytes_out", "cache", "client_address", "connect_s",
     "end", "ended", "first_byte_s", "host", "listener_name", "method", "minor", "raw_headers", "plugin",
     "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
-    "status", "target", "tries", "upstream_name",
+    "status", "target", "tries", "upstream_name", "delays",
 )  # fmt: skip
 TCP_VERSION: Final = 3  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
@@ -133,6 +135,7 @@ class Record:
     reused: bool  # whether an existing backend connection was used
     connect_s: float | None
     first_byte_s: float | None
+    delays: Delays | None
     # The response.
     status: int
     response_headers: bytes  # the header lines, each after a line break, if the log needs them
@@ -151,6 +154,23 @@ class Record:
         return record
 
 
+def delays_of(record: Record) -> Delays:
+    """Return the delays of a request, and create them at its first delay."""
+    if record.delays is None:
+        record.delays = Delays()
+    return record.delays
+
+
+def note_body_wait(record: Record, started: float, now: float) -> None:
+    """Record that Accord has waited for the request body until `now`. Both times are monotonic."""
+    failed_s = sum(each[1] for each in record.tries if each[2].startswith("backend_"))
+    seconds = now - started - failed_s - (record.connect_s or 0.0)
+    if seconds >= DELAY_MIN_S and record.first_byte_s is None:
+        delays = delays_of(record)
+        delays.unblock(now)
+        delays.add_body_wait(seconds)
+
+
 class TcpRecord(Record):
     """One relayed TCP connection. `host` is its server name (SNI), and it has no target."""
 
@@ -165,6 +185,7 @@ class TcpRecord(Record):
         self.status = self.bytes_in = self.bytes_out = self.body_out = 0
         self.ended = self.seconds = 0.0
         self.connect_s = self.first_byte_s = None
+        self.delays = None
         self.tries = []
         self.reused = False
         self.closed_by = ""  # The side that closed first: `client`, `backend` or `proxy`.

@@ -375,7 +375,11 @@ def exchanges() -> JsonDict:
             exchange(4, "/v1/carts/8812", 502, "backend_reset", method="POST", proto="HTTP/2"),
             exchange(71, "/v1/report", 504, "backend_timeout", ms=30_001.2, **slow),
             exchange(190, "/v1/carts/77", 502, "backend_refused"),
-        ]
+        ],
+        "paths": [],
+        "matched": {},
+        "refused": [],
+        "unreachable": [],
     }
 
 

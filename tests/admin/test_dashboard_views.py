@@ -221,7 +221,7 @@ def test_charts_have_labelled_axes(view: View, fake: SampleAdmin) -> None:
 def test_error_response_of_a_backend_is_not_called_ok(view: View, fake: SampleAdmin) -> None:
     failed = dashboard_fixture.exchange(1, "/broken", 500, "ok")
     tried = {"backend": "b", "address": "b:80", "reason": "healthy", "eligible": True, "outcome": "ok"}
-    fake.says("GET /v1/requests", {"requests": [failed]})
+    fake.says("GET /v1/requests", {"requests": [failed], "unreachable": []})
     fake.says(f"GET /v1/requests/{failed['id']}", failed | {"candidates": [tried]})
     view.open("requests")
     view.expect_text("#failed", "error from the backend")
@@ -230,6 +230,28 @@ def test_error_response_of_a_backend_is_not_called_ok(view: View, fake: SampleAd
 
     view.expect_text("dialog", "500, error from the backend")
     assert not re.search(r"\bok\b", view.tab.inner_text("body"))
+
+
+def test_request_list_is_filtered_by_the_api(view: View, fake: SampleAdmin) -> None:
+    view.open("requests")
+    view.expect_text("#failed", "/v1/report")
+    phases = dict.fromkeys(("client_ms", "queue_ms", "connect_ms", "backend_ms", "sending_ms"), 0.0)
+    timing = phases | {"plugins_ms": 700.0, "slowest_plugin": "geoip"}
+    slow = dashboard_fixture.exchange(1, "/search", 200, "ok") | {"timing": timing}
+    fake.says("GET /v1/requests", {"requests": [slow], "unreachable": ["lb-3"]})
+    fake.says(f"GET /v1/requests/{slow['id']}", slow | {"candidates": []})
+    typed = {"site": "shop", "route": "api", "backend": "b:80", "status": "2xx,404", "client": "::1/64"}
+    typed["min_duration"] = "500ms"
+
+    for name, value in typed.items():
+        view.tab.fill(f"#request-filters [name={name}]", value)
+    with view.tab.expect_response(re.compile("select=slow")):
+        view.tab.select_option("#request-filters select", "slow")
+
+    assert typed | {"select": "slow", "instance": "*"} in [each.query for each in fake.asked]
+    view.expect_text("#failed-trouble", "do not respond: lb-3")
+    view.click("GET api.shop.example/search")
+    view.expect_text("dialog", re.compile("plugins 700.* ms.*the slowest plugin was geoip"))
 
 
 def test_charts_start_at_their_first_data_point(view: View, fake: SampleAdmin) -> None:

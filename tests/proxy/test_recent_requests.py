@@ -18,9 +18,8 @@ def named(number: int, **changes: object) -> Record:
     return record(request_id=b"%d" % number, **changes)
 
 
-def ids(recent: RecentRequests, wanted: int | None = None) -> list[str]:
-    text = b"" if wanted is None else b"%d" % wanted
-    return [each["id"] for each in json.loads(recent.by_id_or_failed_json(text, FORM))]
+def ids(recent: RecentRequests, wanted: int) -> list[str]:
+    return [each["id"] for each in json.loads(recent.by_id_json(b"%d" % wanted, FORM))]
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
@@ -43,8 +42,8 @@ def test_failed_requests_are_retained_longer() -> None:
     for _ in range(20):
         recent.add_batch([named(4_000)] * 250)
 
-    assert ids(recent) == [str(number) for number in range(1, FAILED_MAX + 1)]
-    assert ids(recent, 7) == ["7"]
+    assert ids(recent, 0) == []
+    assert ids(recent, 1) == ["1"]
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])

@@ -37,6 +37,7 @@ def record(**changes: Any) -> Record:
         "reused": True,
         "connect_s": None,
         "first_byte_s": 0.01,
+        "delays": None,
         "status": 200,
         "response_headers": b"",
         "plugin": "",

@@ -5,7 +5,7 @@ from typing import NotRequired
 from typing_extensions import TypedDict
 
 from lb.admin.api_types.registry import BackendHealth, BackendState
-from lb.ipc.worker_reports import AccessRecord, WorkerCacheState
+from lb.ipc.worker_reports import PathTime, TimedRecord, WorkerCacheState
 from lb.support.json_types import JsonDict
 
 
@@ -81,11 +81,21 @@ class Explanation(Routing):
     cache: NotRequired[list[WorkerCacheState]]
 
 
-class Request(Routing, AccessRecord):
+class Request(Routing, TimedRecord):
     """A request's access log record. Only a lookup by ID adds the routing fields."""
 
 
 class Requests(TypedDict):
-    """Recent failed requests, newest first."""
+    """
+    Recent requests, newest first.
+
+    `paths` accompanies the slow requests. For a tail, `matched` counts the matching requests in each
+    worker's buffer since its start, so any increase beyond the returned requests was dropped.
+    `refused` names the members that already serve too many tails.
+    """
 
     requests: list[Request]
+    paths: list[PathTime]
+    matched: dict[str, int]
+    refused: list[str]
+    unreachable: list[str]

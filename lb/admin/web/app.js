@@ -10,14 +10,14 @@ import { alarm, drawCluster, followInstances, isHealthy, placeCluster } from "./
 import { followHosts, placeHosts } from "./hosts.js";
 import { drawInstances, selectAllInstances, selectedInstance } from "./instances.js";
 import { Table, byId, facts, printable, setText, span, time, wordCell } from "./page.js";
-import { followRequests, placeRequests } from "./requests.js";
+import { followFailures, followRequests, placeRequests } from "./requests.js";
 import { NoTokenError, ask, askForToken, learnRole, listenForToken } from "./session.js";
 import { drawTraffic, followHistory, placeTraffic } from "./traffic.js";
 import { drawUpstreams, listenForUpstreams, upstreamsQuery } from "./upstreams.js";
 
 const EVERY_MS = 1000;
 const FOLLOWED = {
-  overview: () => Promise.all([followHistory(), followRequests()]),
+  overview: () => Promise.all([followHistory(), followFailures()]),
   hosts: followHosts,
   requests: followRequests,
   clients: followClients,

@@ -1,13 +1,19 @@
-// The requests view: failed requests, lookup of a recent request, and routing tests.
+// The requests view: failed and slow requests, lookup of a recent request, and routing tests.
 
 import { inWords, showDialog } from "./actions.js";
+import { selectedInstance } from "./instances.js";
 import { Table, ago, button, byId, facts, make, millis, setText, time, wordCell } from "./page.js";
 import { ask } from "./session.js";
 
 const EVERY_MS = 3000;
 const BRIEF = 5;
+const ALL_INSTANCES = "instance=*";
+const PHASES = {
+  client_ms: "client", plugins_ms: "plugins", queue_ms: "queue", connect_ms: "connecting", backend_ms: "backend", sending_ms: "sending",
+};
 
-let askedAt = -Infinity;
+const askedAt = new Map(); // By table.
+let filters = ALL_INSTANCES;
 
 // The outcome "ok" means only that the response was sent in full, which would mislead next to an
 // error status. In that case, name the source of the error instead.
@@ -16,6 +22,16 @@ function outcomeOf({ status, outcome, backend, plugin, cache }) {
   if (plugin) return `error from plugin ${plugin}`;
   if (cache === "hit" || cache === "collapsed") return "error from the cache";
   return backend ? "error from the backend" : "error from the route";
+}
+
+function statusClass({ status, outcome }) {
+  if (status >= 500) return "bad";
+  return status < 400 && outcome === "ok" ? "good" : "warn";
+}
+
+function phasesOf(timing) {
+  const plugin = timing.slowest_plugin ? `; the slowest plugin was ${timing.slowest_plugin}` : "";
+  return Object.entries(PHASES).map(([key, name]) => `${name} ${millis(timing[key])}`).join(", ") + plugin;
 }
 
 const attemptOutcome = (outcome) => (outcome === "ok" ? "responded" : outcome.replaceAll("_", " "));
@@ -31,27 +47,35 @@ const columns = [
       cell.append(open, from);
       return (each) => {
         setText(open, `${each.method || "?"} ${each.host}${each.path}`);
-        setText(from, `${each.proto} from ${each.client}`);
+        setText(from, `${each.proto} from ${each.client} on ${each.node}`);
       };
     },
   },
   {
     title: "Status",
-    fill: wordCell((each) => [String(each.status), each.status >= 500 ? "bad" : "warn", ""]),
+    fill: wordCell((each) => [String(each.status), statusClass(each), ""]),
   },
   { title: "Outcome", show: outcomeOf },
   { title: "Upstream", show: (each) => each.upstream || "–" },
   { title: "Attempts", className: "reason", show: (each) => each.tries.map((tried) => tried.endpoint ?? tried.backend).join(", ") || "none" },
   { title: "Duration", number: true, show: (each) => millis(each.duration_ms) },
 ];
-const tableOf = (caption) => new Table(caption, columns, (each) => each.id + each.ts,
-  "No failed requests since the workers started.");
-const failed = tableOf("Failed requests");
-const brief = tableOf("Recent failed requests");
+const tableOf = (caption, none) => new Table(caption, columns, (each) => each.id + each.ts, none);
+const listed = tableOf("Recent requests", "No recent request matches.");
+const brief = tableOf("Recent failed requests", "No failed requests since the workers started.");
 
 export function placeRequests() {
-  byId("failed").append(failed.element);
+  byId("failed").append(listed.element);
   byId("failed-brief").append(brief.element);
+  const form = byId("request-filters");
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    const given = [...new FormData(form)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
+    filters = `${ALL_INSTANCES}&${new URLSearchParams(given)}`;
+    askedAt.delete(listed);
+    await followRequests().catch((error) => setText(byId("failed-trouble"), inWords(error)));
+  });
+  form.elements.select.addEventListener("change", () => form.requestSubmit());
   byId("by-id").addEventListener("submit", async (event) => {
     event.preventDefault();
     const text = byId("asked").value.trim();
@@ -62,12 +86,34 @@ export function placeRequests() {
   });
 }
 
+function isDue(table) {
+  if (performance.now() - (askedAt.get(table) ?? -Infinity) < EVERY_MS) return false;
+  askedAt.set(table, performance.now());
+  return true;
+}
+
+export async function followFailures() {
+  if (!isDue(brief)) return;
+  const { requests } = await ask(`/v1/requests?${new URLSearchParams({ instance: selectedInstance() })}`);
+  brief.update(requests.slice(0, BRIEF));
+}
+
 export async function followRequests() {
-  if (performance.now() - askedAt < EVERY_MS) return;
-  askedAt = performance.now();
-  const { requests: exchanges } = await ask("/v1/requests");
-  failed.update(exchanges);
-  brief.update(exchanges.slice(0, BRIEF));
+  if (!isDue(listed)) return;
+  const asked = filters;
+  let requests = [];
+  let trouble = "";
+  try {
+    const found = await ask(`/v1/requests?${asked}`);
+    requests = found.requests;
+    if (found.unreachable.length) trouble = `The requests of these instances are missing, because they do not respond: ${found.unreachable.join(", ")}.`;
+  } catch (error) {
+    if (error.code !== "bad-request") throw error;
+    trouble = inWords(error);
+  }
+  if (asked !== filters) return; // The filters have changed during the request.
+  setText(byId("failed-trouble"), trouble);
+  listed.update(requests);
 }
 
 function showExchange(exchange) {
@@ -91,6 +137,7 @@ function show(title, explanation) {
     client: explanation.proto ? `${explanation.client} (${explanation.proto})` : explanation.client,
     instance: explanation.node && `${explanation.node}, worker ${explanation.worker}, listener ${explanation.listener}`,
     response: explanation.id ? `${explanation.status}, ${outcomeOf(explanation)}, in ${millis(explanation.duration_ms)}` : explanation.status,
+    phases: explanation.timing && phasesOf(explanation.timing),
     "closed by": explanation.closed_by,
     route: explanation.route || "none",
     reason: explanation.reason || null,

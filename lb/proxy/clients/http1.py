@@ -76,6 +76,7 @@ from lb.proxy.sockets.send_progress import (
 )
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
+from lb.telemetry.request_record import delays_of
 
 JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writelines()
 REQUESTS_MAX: Final = 1000  # Maximum requests per connection.
@@ -618,7 +619,8 @@ class ClientConnection(Client):
             raw_head, rest = buffer[:size], memoryview(buffer)[size:] if large else buffer[size:]
         self._buffer = b""
         self._scanned = 0
-        started = self._head_started if self._phase is _HEAD else monotonic()
+        now = monotonic()
+        started = self._head_started if self._phase is _HEAD else now
         try:
             if head is None:
                 head = parse_request(raw_head, self._head, self._line_max, self._fields_max)
@@ -628,6 +630,9 @@ class ClientConnection(Client):
         except ClientError as error:
             if error.status != 505 or not self._try_http2_preface(raw_head + rest):
                 self._reject_request(self.error_reply(error), raw_head)
+        if started != now and self.exchange is not None and self.exchange.started == started:
+            delays = delays_of(self.exchange)
+            delays.client_s = max(delays.client_s, now - started)
 
     def _fast_parse_head(self, buffer: bytes) -> RequestHead | None:
         """

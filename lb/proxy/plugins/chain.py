@@ -24,6 +24,7 @@ from lb.plugin.loader import PLUGIN_FAILURES, format_error, innermost_line_numbe
 from lb.plugin.message_state import RequestState
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter
+from lb.telemetry.request_record import Record, delays_of
 
 SLOW_S: Final = 0.005  # A hook call that blocks the event loop for longer than this is slow.
 SLOW_WINDOW_S: Final = 10.0
@@ -154,6 +155,9 @@ class LoadedPlugin:
             view[base + SUM] += int(seconds * 1e6)
         if seconds > SLOW_S:
             self._log_slow(hook, seconds, req.request_id)
+            origin = req._origin
+            if hook != "on_finish" and isinstance(origin, Record):
+                delays_of(origin).add_hook(self.name, hook, seconds)
 
     def _log_slow(self, hook: str, seconds: float, request_id: str) -> None:
         """Warn that a hook is repeatedly blocking the event loop."""

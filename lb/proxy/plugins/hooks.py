@@ -34,6 +34,8 @@ from lb.plugin.message_state import RequestState, ResponseState, request_headers
 from lb.proxy.bodies.filters import ResponseFilter
 from lb.proxy.exchange import Exchange
 from lb.proxy.plugins.chain import HookResult, LoadedPlugin, PluginChain
+from lb.telemetry.request_record import delays_of
+from lb.telemetry.request_timing import DELAY_MIN_S
 
 if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
@@ -171,6 +173,7 @@ class PluginHooks(ResponseFilter):
     _response_hooked = False  # The `on_response` hooks have run or are running.
     _pending: asyncio.Future[Reply | None] | None = None
     _hook_timer: asyncio.TimerHandle | None = None
+    _pending_call: tuple[str, str, float] | None = None  # Its plugin, its hook and its start time.
 
     def __init__(self, exchange: Exchange, chain: PluginChain, req: Request) -> None:
         self._exchange = exchange
@@ -500,6 +503,7 @@ class PluginHooks(ResponseFilter):
             # Avoid a "never awaited" warning if the task is cancelled before it starts.
             future.add_done_callback(lambda _: work.close())
         self._pending = future
+        self._pending_call = loaded.name, hook, monotonic()
         self._hook_timer = loop.call_later(HOOK_TIMEOUT_S, future.cancel)
         future.add_done_callback(lambda done: self._on_hook_done(done, hook, loaded, on_done))
 
@@ -511,6 +515,7 @@ class PluginHooks(ResponseFilter):
                 done.exception()  # The result is obsolete. Mark any exception as retrieved.
             return
         self._pending = None
+        self._record_hook_time()
         if self._hook_timer is not None:
             self._hook_timer.cancel()
             self._hook_timer = None
@@ -535,6 +540,12 @@ class PluginHooks(ResponseFilter):
         if deferred is not None and not self._exchange.is_finished:
             self._resume_response()
 
+    def _record_hook_time(self) -> None:
+        """Add the duration of the async hook that has just ended to the request's delays."""
+        call, self._pending_call = self._pending_call, None
+        if call is not None and (seconds := monotonic() - call[2]) >= DELAY_MIN_S:
+            delays_of(self._exchange).add_hook(call[0], call[1], seconds)
+
     def _resume_response(self) -> None:
         """Resume the response unless another hook is pending, so that `_deferred` stays bounded."""
         if self._deferred is None:
@@ -556,6 +567,7 @@ class PluginHooks(ResponseFilter):
         )
 
     def _cancel_hook(self) -> None:
+        self._record_hook_time()
         pending, self._pending = self._pending, None
         if pending is not None:
             pending.cancel()

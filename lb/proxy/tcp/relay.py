@@ -546,6 +546,8 @@ class Relay(SocketOwner):
             worker.failed.append(record)
         if record.status >= FAILED_STATUS:
             worker.count_failure(record)
+        if worker.monitor.tails:
+            worker.monitor.offer_to_tails(record)
         log = worker.log
         if log is not None and self._logged:
             log.append(record)

@@ -1,0 +1,61 @@
+"""Builds a worker's responses to the queries for finished requests, including their timing."""
+
+from __future__ import annotations
+
+from heapq import nlargest
+from typing import Any, Final
+
+import orjson
+
+from lb.ipc.worker_messages import RequestListQuery
+from lb.proxy.access_log import AccessLogWriter
+from lb.proxy.request_monitor import RequestMatcher, RequestMonitor
+from lb.proxy.worker_state import WorkerState
+from lb.telemetry.request_record import Record
+from lb.telemetry.request_timing import Delays, divide_duration
+
+FIELD_CHARS_MAX: Final = 512  # In a list, which must fit into one message between members.
+
+
+def find_requests(log: AccessLogWriter, monitor: RequestMonitor, request_id: str) -> bytes:
+    """Return the retained requests with this ID, as a JSON list of `TimedRecord`."""
+    wanted = request_id.encode()
+    found = _entries(log, [each for each in monitor.retained() if each.request_id == wanted][-1:])
+    # The first of two entries for the same request wins, and only the monitor's has the delays.
+    for entry in orjson.loads(log.recent_requests_json(request_id)):
+        found.append(_add_timing(entry, None))
+    return orjson.dumps(found)
+
+
+def list_requests(log: AccessLogWriter, worker: WorkerState, query: RequestListQuery, now: float) -> bytes:
+    """Return a JSON list with one `RequestList`. `now` is a Unix time."""
+    monitor, matcher = worker.monitor, RequestMatcher(query.wanted)
+    report: dict[str, Any] = {"paths": [], "matched": {}}
+    if query.selection == "tail":
+        tail = monitor.poll_tail(query, now)
+        if tail is None:
+            return orjson.dumps([report | {"requests": [], "refused": True}])
+        records = list(tail.records)
+        tail.records.clear()
+        report["matched"] = {f"{worker.worker}/{tail.started:.3f}": tail.matched}
+    elif query.selection == "slow":
+        records = [each for each in monitor.slow_requests(now) if matcher.matches(each)]
+        report["paths"] = monitor.slow_paths(matcher.matches)
+    else:
+        records = [each for each in worker.failed if matcher.matches(each)]
+    entries = _entries(log, nlargest(query.limit, records, key=lambda each: each.ended))
+    for entry in entries:
+        for name in ("id", "method", "host", "path", "query"):
+            entry[name] = entry[name][:FIELD_CHARS_MAX]
+    return orjson.dumps([report | {"requests": entries, "refused": False}])
+
+
+def _entries(log: AccessLogWriter, records: list[Record]) -> list[dict[str, Any]]:
+    lines = log.json_lines(records)
+    return [_add_timing(orjson.loads(line), each.delays) for line, each in zip(lines, records, strict=True)]
+
+
+def _add_timing(entry: dict[str, Any], delays: Delays | None) -> dict[str, Any]:
+    if "closed_by" not in entry:  # A TCP connection has no phases.
+        entry["timing"] = divide_duration(entry, delays or Delays())
+    return entry

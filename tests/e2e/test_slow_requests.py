@@ -1,0 +1,181 @@
+"""`lb slow`, `lb tail` and the phases in `lb explain`, with real instances."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import socket
+import socketserver
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from e2e.conftest import MakeGroup, Shared, config_of
+from e2e.fork_server import fork_server
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
+from e2e.programs import lb
+from lb.ipc.worker_reports import TAIL_REQUESTS_MAX
+
+DELAY_S = 0.4
+EVENT_STREAM = b"Content-Type: text/event-stream\r\n"
+
+
+def take_time(seconds: float) -> None:
+    """Pace a slow client or backend. The delay is the test's input, and no wait for a result."""
+    deadline = time.monotonic() + seconds
+    while (left := deadline - time.monotonic()) > 0:
+        time.sleep(left)
+
+
+class SlowBackend(Backend):
+    """A backend that delays its response to `/report`, and the body of `/download` and `/events`."""
+
+    delay_s = 0.0  # Delays every response.
+
+    def answer(self, handler: socketserver.StreamRequestHandler) -> bool:
+        head = b""
+        while (line := handler.rfile.readline()) not in (b"\r\n", b""):
+            head += line
+        if not head:
+            return False
+        method, path = head.split()[:2]
+        handler.rfile.read(method == b"POST")
+        take_time(DELAY_S if path.startswith(b"/report") else self.delay_s)
+        fields = EVENT_STREAM if path == b"/events" else b""
+        response = b"HTTP/1.1 200 OK\r\n%bContent-Length: 2\r\n\r\nok" % fields
+        if path in (b"/download", b"/events"):
+            handler.wfile.write(response[:-1])
+            take_time(DELAY_S)
+            response = response[-1:]
+        handler.wfile.write(response)
+        return True
+
+
+@pytest.fixture
+def backend() -> Iterator[SlowBackend]:
+    with contextlib.closing(SlowBackend("slow")) as made:
+        yield made
+
+
+@contextlib.contextmanager
+def following(daemon: Daemon, output: Path, *options: str) -> Iterator[Callable[[str], str]]:
+    """Run `lb tail`. The result waits until a text has been printed, and returns all output."""
+
+    def printed(text: str) -> str:
+        until(lambda: text in output.read_text(), lambda: f"{text} in {output.read_text()}")
+        return output.read_text()
+
+    with output.open("a") as file:
+        environ = {"LB_CONFIG": str(daemon.path)}
+        command = fork_server().start(["tail", *options], daemon.directory, environ, *[file.fileno()] * 2)
+        try:
+            printed("following requests")
+            yield printed
+        finally:
+            command.send_signal(signal.SIGINT)
+            assert command.wait(WAIT_TIMEOUT_S) == 0
+
+
+def slow_request(daemon: Daemon, path: str) -> Any:
+    requests = daemon.admin("/v1/requests?select=slow&instance=*").json()["requests"]
+    return next((each for each in requests if each["path"] == path), None)
+
+
+@pytest.mark.parametrize(
+    ("first", "rest", "phase"),
+    [
+        (b"GET /report HTTP/1.1\r\nHost: a\r\n\r\n", b"", "backend"),
+        (b"GET /download HTTP/1.1\r\nHost: a\r\n\r\n", b"", "sending"),
+        (b"GET /headers HTTP/1.1\r\n", b"Host: a\r\n\r\n", "client"),
+        (b"POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n", b"x", "client"),
+    ],
+    ids=["backend", "download", "headers", "upload"],
+)
+def test_delay_is_attributed_to_its_phase(
+    shared: Shared, backend: SlowBackend, first: bytes, rest: bytes, phase: str
+) -> None:
+    one = shared('[access_log]\noutput = "off"\n' + config_of([backend]))
+    with socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as client:
+        client.sendall(first)
+        if rest:
+            take_time(DELAY_S)
+            client.sendall(rest)
+        request = until(lambda: slow_request(one, first.split()[1].decode()), "the slow request")
+
+    timing = one.admin(f"/v1/requests/{request['id']}").json()["timing"]
+
+    assert timing.pop("slowest_plugin") is None
+    assert max(timing, key=timing.get) == f"{phase}_ms", timing
+    assert sum(timing.values()) == pytest.approx(request["duration_ms"], abs=0.01)
+
+
+def test_event_stream_is_not_slow(shared: Shared, backend: SlowBackend) -> None:
+    one = shared(config_of([backend]))
+
+    assert one.ask("/events").text == one.ask("/report/after-events").text == "ok"
+
+    until(lambda: slow_request(one, "/report/after-events"), "the slow request")
+    assert "/events" not in lb(one, "slow").out
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "status=5x",
+        "client=host",
+        "min_duration=soon",
+        "select=all",
+        "select=tail",
+        "follower=x",
+        "instance=z",
+    ],
+)
+def test_invalid_filter_is_rejected(shared: Shared, backend: SlowBackend, query: str) -> None:
+    response = shared(config_of([backend])).admin(f"/v1/requests?{query}")
+
+    assert response.status == (404 if query == "instance=z" else 400)
+
+
+def test_tail_reports_every_line_that_it_drops(shared: Shared, backend: SlowBackend, tmp_path: Path) -> None:
+    one = shared(config_of([backend]) + '[route.ping]\npath = "/ping"\nrespond = { status = 204 }\n')
+    count = 4 * TAIL_REQUESTS_MAX
+    with (
+        following(one, tmp_path / "tail", "--json", "--route", "ping") as printed,
+        socket.create_connection(("127.0.0.1", one.port), WAIT_TIMEOUT_S) as client,
+    ):
+        client.sendall(b"GET /ping HTTP/1.1\r\nHost: a\r\n\r\n" * (count - 1))
+        client.sendall(b"GET /ping/last HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        while client.recv(65_536):
+            pass
+
+        def accounted_for() -> bool:
+            lines = printed("/ping").splitlines()[1:]
+            dropped = sum(int(line.split()[1]) for line in lines if line.startswith("dropped"))
+            return dropped + len([json.loads(line) for line in lines if line.startswith("{")]) == count
+
+        until(accounted_for, "each request is printed or counted")
+
+
+@pytest.mark.long
+def test_tail_follows_all_members_and_names_a_missing_one(
+    group: MakeGroup, backend: SlowBackend, tmp_path: Path
+) -> None:
+    cluster = group(config_of([backend])).start()
+    with following(cluster["a"], tmp_path / "tail", "--status", "2xx,400") as printed:
+        assert cluster["b"].ask("/from-b").status == 200
+        with socket.create_connection(("127.0.0.1", cluster["c"].port), WAIT_TIMEOUT_S) as client:
+            client.sendall("GET /\u009b2J\u202e HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+            printed("  c  127.0.0.1  ")
+        printed("/from-b")
+        cluster["c"].stop()
+        output = printed("the requests of instance c are missing")
+
+    assert all(line.isprintable() for line in output.split("\n"))
+    assert "dropped" not in output
+    assert cluster["b"].ask("/report").status == 200
+    assert "/report" in lb(cluster["a"], "slow", "--instance", "b").out
+    assert "/report" not in lb(cluster["a"], "slow", "--instance", "a").out
