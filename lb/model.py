@@ -31,6 +31,7 @@ NO_ROUTE: Final = "no_route"  # The `refusal` of a site's route that has no dest
 NO_RESPONSE: Final = 444  # As in nginx, a local reply with this status is logged but not sent.
 MAINTENANCE: Final = "maintenance"  # The name of maintenance mode, in `skip` and as an outcome.
 AGENT_LABEL: Final = "agent"  # The backend label that names the agent which registered it.
+HOST_LABEL: Final = "host"  # The backend label that requests a runtime host name for the backend.
 # Starts the placeholder for a site's runtime names. No request has such a host, because of the colon.
 RUNTIME_PREFIX: Final = "runtime:"
 SNI_FROM_HOST = "host"  # As a TLS server name: use each request's Host.
@@ -74,6 +75,7 @@ class Endpoint:
         address: `ip:port`, `[ip6]:port` or `unix:/path`, prefixed with `https://` for TLS.
         weight: This endpoint's share of the backend's weight.
         host: The name that resolved to this address, or "" for a literal address.
+        serves: The only runtime host name whose requests it gets, or "". See `BackendEntry.host`.
     """
 
     key: str
@@ -82,16 +84,18 @@ class Endpoint:
     state: State = State.ACTIVE
     backup: bool = False
     host: str = ""
+    serves: str = ""
 
     @property
     def id(self) -> str:
         """The key for health statuses and ejections."""
-        return endpoint_id(self.address, self.host)
+        return endpoint_id(self.address, self.host, self.serves)
 
 
-def endpoint_id(address: str, host: str) -> str:
-    """Return an endpoint's ID. It includes the host: sites on one address can differ in health."""
-    return f"{address} ({host})" if host else address
+def endpoint_id(address: str, host: str, serves: str = "") -> str:
+    """Return an endpoint's ID. It includes both names: sites on one address can differ in health."""
+    endpoint = f"{address} ({host})" if host else address
+    return f"{serves}/{endpoint}" if serves else endpoint
 
 
 def endpoint_authority(address: str, host: str) -> str:
@@ -553,6 +557,7 @@ class RuntimeSite:
         tls: `acme` if certificates are ordered per name, `listed` if the site lists them, or `off`.
         certified: The names of the config file's certificates that the site can use.
         listeners: The site's TLS listeners.
+        upstream: With `own_backends`, the upstream that is divided among its names. Otherwise "".
     """
 
     name: str
@@ -561,6 +566,7 @@ class RuntimeSite:
     tls: str = "off"
     certified: tuple[str, ...] = ()
     listeners: tuple[str, ...] = ()
+    upstream: str = ""
 
 
 @dataclass(frozen=True, slots=True)

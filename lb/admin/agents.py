@@ -78,6 +78,7 @@ class AgentHandlers:
             "upstreams": {
                 name: {
                     "has_health_check": name in configured and has_health_check(configured[name].health),
+                    "own_backends": name in self._instance.snapshot.host_rules.divided,
                     "backends": [registration_dict(backend) for backend in backends],
                 }
                 for name, backends in self._backends(request).items()

@@ -73,6 +73,7 @@ class StatusReader:
         self._is_configured = configured is not None
         self._is_checked = configured is not None and has_health_check(configured.health)
         self._discovered_tls = configured is not None and configured.tls.discovered
+        self._is_divided = upstream in instance.snapshot.host_rules.divided
         self._resolved = instance.resolved()
         self._ejections = instance.ejected().get(upstream, {})
         self._forced = instance.forced().get(upstream, {})
@@ -85,7 +86,7 @@ class StatusReader:
         `TrafficStats.problem_backends`.
         """
         instance, address, ejections = self._instance, backend.address, self._ejections
-        endpoints = self._check_statuses(address)
+        endpoints = self._check_statuses(backend)
         health, last, passed, failed, since, down_s, _ = self._backend_check_status(endpoints.values())
         ejected = bool(ejections and endpoints) and all(each in ejections for each in endpoints)
         forced = self._forced.get(backend.key)
@@ -114,10 +115,10 @@ class StatusReader:
             not unusable, unusable or problem, str(health), ejected, last, passed, failed, since, down_s
         )
 
-    def endpoint_dicts(self, address: str) -> list[api.Endpoint]:
+    def endpoint_dicts(self, backend: BackendEntry) -> list[api.Endpoint]:
         """Return the health and ejection status of each endpoint of a backend."""
-        endpoints = self._check_statuses(address)
-        addresses = endpoints_of(address, self._resolved, self._discovered_tls)
+        endpoints = self._check_statuses(backend)
+        addresses = endpoints_of(backend.address, self._resolved, self._discovered_tls)
         return [
             {
                 "address": address,
@@ -129,9 +130,9 @@ class StatusReader:
             for address, (endpoint, check) in zip(addresses, endpoints.items(), strict=True)
         ]
 
-    def _check_statuses(self, address: str) -> dict[str, CheckStatus]:
+    def _check_statuses(self, backend: BackendEntry) -> dict[str, CheckStatus]:
         """Return the health check state of each of a backend's endpoints, by endpoint ID."""
-        found = endpoint_ids_of(address, self._resolved, self._discovered_tls)
+        found = endpoint_ids_of(backend.address, self._resolved, self._discovered_tls, backend.host)
         if not self._is_checked:
             return dict.fromkeys(found, _NOT_CHECKED)
         return {each: self._instance.check_status(self._upstream, each) or _NOT_CHECKED_YET for each in found}
@@ -150,6 +151,10 @@ class StatusReader:
             return f"{backend.state.value}: {note}" if note else backend.state.value
         if not self._is_configured:  # The registry retains it for the other members.
             return "its upstream is not in this instance's config"
+        if self._is_divided and not backend.host:
+            return "it serves no host name; set its label host"
+        if backend.host and not self._is_divided:
+            return f"it serves only {backend.host}, but no site has own_backends in its upstream"
         return "" if backend.weight else "its weight is 0"
 
 

@@ -298,7 +298,9 @@ def _with_upstream(
         if upstream is None:
             parts = " and ".join(f"{share * 100:g}% to {name}" for name, share in route.split)
             result["reason"] += f", split by {route.split_by}: {parts}"
-    return result | (explain_upstream(upstream, decoded) if upstream is not None else {})
+    return result | (
+        explain_upstream(upstream, decoded, result.get("host", "")) if upstream is not None else {}
+    )
 
 
 def _explain_readiness(*, stopping: bool, isolated: bool) -> dict[str, Any]:
@@ -358,12 +360,13 @@ def _stripped_upgrade_note(route: Route | None, upgrades: Sequence[str]) -> str:
     )
 
 
-def explain_upstream(name: str, decoded: DecodedSnapshot) -> dict[str, Any]:
-    """Describe an upstream's backends: which are eligible, and why the others are not."""
+def explain_upstream(name: str, decoded: DecodedSnapshot, host: str) -> dict[str, Any]:
+    """Describe an upstream's backends for `host`: which are eligible, and why the others are not."""
     plan = next(each for each in decoded.config.upstreams if each.name == name)
     statuses = decoded.health.get(name, {})
     default = Health.CHECKING if plan.checked else Health.UNCHECKED
-    endpoints = decoded.upstreams.get(name, ())
+    serves = host.removesuffix(".") if name in decoded.hosts.rules.divided else ""
+    endpoints = [each for each in decoded.upstreams.get(name, ()) if each.serves == serves]
     with_health = [(endpoint, statuses.get(endpoint.id, default)) for endpoint in endpoints]
     ejections = decoded.ejections.get(name, {})
     out = [endpoint for endpoint in endpoints if endpoint.id in ejections]
@@ -377,6 +380,7 @@ def explain_upstream(name: str, decoded: DecodedSnapshot) -> dict[str, Any]:
     primaries = any(not endpoint.backup for endpoint in chosen)
     return {
         "upstream": name,
+        "own_backends": bool(serves),
         "balance": plan.balance,
         "protocol": plan.protocol,
         "hash_key": plan.hash_key if plan.balance == "hash" else None,

@@ -17,20 +17,18 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.access import CALLER
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.host_status import UNCOVERED, host_dict, host_state
+from lb.admin.host_access import check_site_accepts, check_site_scope, check_valid_names, may_use_site
+from lb.admin.host_status import host_dict, host_state
 from lb.admin.middleware import JsonResponse, query_flag, read_json_body, reject_unknown_fields, respond
 from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.problem_details import ApiProblem
-from lb.admin.read_endpoints import linearize_read
+from lb.admin.read_endpoints import linearize_read, upstream_entry
 from lb.admin.register_token import insufficient_role_error
 from lb.admin.tokens import Caller
 from lb.admin.write_endpoints import WriteHandlers
-from lb.config.acme import Acme, needs_self_signed_cert
-from lb.config.value_types import did_you_mean
 from lb.http.runtime_hosts import HostRules
 from lb.registry import Host, HostTable, PutHosts, RemoveHosts, RetryHosts
-from lb.registry.commands import RefusalError
-from lb.registry.host_commands import SiteHostCommand, canonical_host_name, check_site_and_names
+from lb.registry.host_commands import SiteHostCommand, canonical_host_name
 from lb.registry.hosts import REPORTED_HOST_STATES, site_of_row
 from lb.support.wall_clock import wall_time
 
@@ -91,7 +89,7 @@ class HostHandlers:
                 "hosts": [host_dict(name, hosts[name], rules, now) for name in first[:limit]],
                 "total": len(names),
                 "next": first[limit - 1] if len(first) > limit else None,
-                "sites": [each for each in rules.sites if _may_use(wanted.caller, each)],
+                "sites": [each for each in rules.sites if may_use_site(wanted.caller, each)],
             }
 
         return respond(await run_in_thread(page))
@@ -105,7 +103,8 @@ class HostHandlers:
             raise ApiProblem(
                 "not-found", f"there is no runtime host {name[:80]}", "run `lb host list` to list the names"
             )
-        return respond(host_dict(name, host, self._instance.snapshot.host_rules, wall_time()))
+        found = host_dict(name, host, self._instance.snapshot.host_rules, wall_time())
+        return respond(self._with_own_backends(found))
 
     @Operation("PUT", HOST, Permission.REGISTER, params="force_host note wait key", statuses="200 201")
     async def put(self, request: web.Request) -> JsonResponse[api.WriteResult]:
@@ -142,6 +141,20 @@ class HostHandlers:
             )
         return await self._write(request, PutHosts if "add" in body else RemoveHosts, names)
 
+    def _with_own_backends(self, host: api.Host) -> api.Host:
+        """Add the name's backends if its site has `own_backends`."""
+        registry, site = (
+            self._instance.store.registry,
+            self._instance.snapshot.host_rules.sites.get(host["site"]),
+        )
+        if site is not None and site.upstream:
+            backends = upstream_entry(self._instance, site.upstream).backends
+            host["upstream"] = site.upstream
+            host["backends"] = [key for key, each in backends.items() if each.host == host["name"]]
+        if expiry := registry.temporary_hosts.get(host["name"]):
+            host["removed_at"] = expiry
+        return host
+
     async def _read(self, request: web.Request) -> HostTable:
         if query_flag(request, "consistent"):
             await linearize_read(self._instance)
@@ -157,49 +170,17 @@ class HostHandlers:
         self, request: web.Request, kind: type[SiteHostCommand], written: Sequence[str]
     ) -> JsonResponse[api.WriteResult]:
         caller, site = request[CALLER], request.match_info["name"]
-        if not _may_use(caller, site):
-            raise insufficient_role_error(
-                f'the token "{caller.token}" is not allowed to use the site "{site[:80]}"',
-                f"allowed sites: {', '.join(caller.sites) or 'none'}",
-            )
+        check_site_scope(caller, site)
         own_only, common = caller.role == "register", self._writes.common_command_fields(request)
         if own_only and common["force"]:
             raise insufficient_role_error(
                 'a token with the role "register" must not use ?force', "remove ?force from the request"
             )
         names = tuple(dict.fromkeys(map(canonical_host_name, written)))
-        try:
-            check_site_and_names(site, names)  # Invalid input need not reach the log.
-        except RefusalError as error:
-            raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
+        check_valid_names(site, names)
         if kind is PutHosts:
             check_site_accepts(self._instance, site, names)
         return await self._writes.write(request, kind(site=site, names=names, own_only=own_only, **common))
-
-
-def check_site_accepts(instance: ControllerApi, site: str, names: Sequence[str]) -> None:
-    """Raise ApiProblem unless the config lets `site` serve each of these valid names."""
-    rules = instance.snapshot.host_rules
-    if site not in rules.sites:
-        hint = f'add runtime_hosts.allow = "*" to [site.{site}], and run `lb reload`'
-        raise ApiProblem(
-            "not-found",
-            f"the config has no site {site} with runtime_hosts",
-            did_you_mean(site, list(rules.sites)) or hint,
-        )
-    custom_ca = instance.config.acme.directory != Acme.model_fields["directory"].default
-    for name in names:
-        problem = rules.exclusion(name, site)
-        if not problem and rules.sites[site].tls == "listed" and not rules.has_file_certificate(name, site):
-            problem = UNCOVERED
-        if rules.needs_certificate(name, site) and needs_self_signed_cert(name, custom_ca=custom_ca):
-            problem = "it is not a public name, so the CA would not issue a certificate for it"
-        if problem:
-            raise ApiProblem("host-refused", f"{name} cannot be added to site {site}: {problem}")
-
-
-def _may_use(caller: Caller, site: str) -> bool:
-    return caller.role != "register" or site in caller.sites
 
 
 def _may_see(caller: Caller, host: Host) -> bool:

@@ -298,6 +298,7 @@ class _UpstreamRowBuilder:
             else None
             if configured is None
             else configured.protocol,
+            "own_backends": name in self._instance.snapshot.host_rules.divided,
             "panic": self._stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
             "usable": sum(each.usable for each in state.values()),
             "total": len(state),

@@ -430,6 +430,7 @@ def upstream_dict(
         "revision": entry.revision,
         "configured": configured is not None,
         "balance": None if configured is None else configured.balance,
+        "own_backends": name in instance.snapshot.host_rules.divided,
         "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
         "backends": [backend_dict(instance, stats, name, backend) for backend in entry.backends.values()],
         "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
@@ -472,7 +473,7 @@ def backend_dict(
         "latency_ms": stats.figures.backend_latency(upstream, backend.key),
         # At revision 0, the backend comes from the config file and is not in the registry yet.
         "changed": to_full_dict(backend.changed) if backend.revision else None,
-        "endpoints": statuses.endpoint_dicts(backend.address),
+        "endpoints": statuses.endpoint_dicts(backend),
     }
 
 

@@ -14,10 +14,10 @@ from lb.admin.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.backend_status import StatusReader
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
 from lb.admin.figures import BACKEND, CounterSample, Figures
-from lb.admin.slowdowns import full_queues, slow_backends, slow_instances
+from lb.admin.slowdowns import NO_UPSTREAMS, full_queues, slow_backends, slow_instances
 from lb.cluster.transport.rpc import Replies
 from lb.health.ejections import CAUSES
-from lb.registry import BackendEntry, Registry
+from lb.registry import BackendEntry, Registry, UpstreamEntry
 from lb.support.aligned_timers import sleep_aligned
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
@@ -80,7 +80,13 @@ class RecentStats:
         now = CounterSample(monotonic(), reading)
         # The counters outlive the controller, so counts from before the first sample are not recent.
         figures = Figures.between(self._samples[0] if self._samples else now, now)
-        return TrafficStats(figures, reading, Replies({self._instance.name: figures}, {}), {})
+        return TrafficStats(
+            figures,
+            reading,
+            Replies({self._instance.name: figures}, {}),
+            {},
+            self._instance.store.registry.upstreams,
+        )
 
 
 class TrafficStats:
@@ -95,6 +101,7 @@ class TrafficStats:
         members: The figures of each selected instance, or the reason that they are missing.
         member_problems: The `worst_backends` of each member. A sum can hide a backend that fails or
             is slow for only one member.
+        upstreams: The registry's upstreams, which say what backends are comparable.
     """
 
     def __init__(
@@ -103,9 +110,11 @@ class TrafficStats:
         own_reading: MetricsSnapshot,
         members: Replies[Figures],
         member_problems: Mapping[str, Sequence[tuple[str, str, str]]],
+        upstreams: Mapping[str, UpstreamEntry] = NO_UPSTREAMS,
     ) -> None:
         self.figures, self.own_reading, self.members = figures, own_reading, members
         self._member_problems = member_problems
+        self._upstreams = upstreams
         self._attempts: Attempts | None = None
         self._problems: Mapping[BackendKey, str] | None = None
         self._anomalies: Anomalies | None = None
@@ -122,7 +131,8 @@ class TrafficStats:
     def problem_backends(self) -> Mapping[BackendKey, str]:
         """Return the failing or slow backends, each with a description."""
         if self._problems is None:
-            found = dict(slow_backends(self.figures)) | dict(_failing_backends(self._backend_attempts()))
+            found = dict(slow_backends(self.figures, self._upstreams))
+            found |= dict(_failing_backends(self._backend_attempts()))
             for name, problems in self._member_problems.items():
                 for upstream, key, reason in problems:
                     found.setdefault((upstream, key), f"on instance {name}, {reason}")
@@ -201,7 +211,7 @@ class TrafficStats:
 
 def _find_anomalies(instance: ControllerApi, figures: Figures, attempts: Attempts) -> Anomalies:
     busy = {name for name, _ in attempts}  # Without traffic, no backend can differ.
-    upstreams: defaultdict[str, dict[str, BackendSample]] = defaultdict(dict)
+    groups: defaultdict[tuple[str, str], dict[str, BackendSample]] = defaultdict(dict)
     for name, entry in instance.store.registry.upstreams.items():
         if name not in busy:
             continue
@@ -210,8 +220,12 @@ def _find_anomalies(instance: ControllerApi, figures: Figures, attempts: Attempt
             p50 = figures.recent.histogram(BACKEND, upstream=name, backend=key).quantile(0.5)
             total, failed = attempts.get((name, key), (0, NO_FAILURES))
             weight = _weight_if_stable_in_window(instance, name, backend, statuses)
-            upstreams[name][key] = BackendSample(total, failed.total(), p50, weight)
-    return {name: found for name, each in upstreams.items() if (found := find_anomalies(each))}
+            groups[name, backend.host][key] = BackendSample(total, failed.total(), p50, weight)
+    anomalies: dict[str, dict[str, dict[str, str]]] = {}
+    for (name, _), samples in groups.items():  # Backends of different host names are not comparable.
+        if found := find_anomalies(samples):
+            anomalies.setdefault(name, {}).update(found)
+    return anomalies
 
 
 def _weight_if_stable_in_window(

@@ -24,6 +24,7 @@ from lb.admin.peer_calls import query_members
 from lb.admin.problem_details import ApiProblem
 from lb.cluster.transport.rpc import Call
 from lb.errors import AccordError
+from lb.http.routing import normalise_host
 from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.ipc.worker_messages import RequestsQuery
 from lb.ipc.worker_reports import AccessRecord
@@ -112,7 +113,9 @@ def _add_explanation(record: AccessRecord, snapshot: ConfigSnapshot) -> JsonDict
         result["reason"] = "the route depended on request headers, which are not recorded"
     name = record["upstream"]
     if any(plan.name == name for plan in decoded.config.upstreams):
-        result |= explain_upstream(name, decoded)
+        result |= explain_upstream(
+            name, decoded, normalise_host((record["host"] or "").encode(errors="replace"))
+        )
         outcomes = {each["backend"]: each["outcome"] for each in record["tries"]}
         for each in result["candidates"]:
             each["outcome"] = outcomes.get(each["backend"])

@@ -8,6 +8,7 @@ from statistics import median_low
 from typing import Final
 
 from lb.admin.figures import BACKEND, REQUEST, Figures
+from lb.registry import UpstreamEntry
 from lb.telemetry.metrics import Histogram
 
 RESPONSES_MIN: Final = 5  # Minimum number of responses for comparing latency.
@@ -19,14 +20,22 @@ SLOWER_S: Final = 0.05  # Smaller differences are ignored.
 # If most peers are slow too, a median of this many seconds is compared with the fastest peer's.
 VERY_SLOW_S: Final = 1.0
 VERY_SLOW_FACTOR: Final = 5
+NO_UPSTREAMS: Final[Mapping[str, UpstreamEntry]] = {}
 
 
-def slow_backends(figures: Figures) -> Iterator[tuple[tuple[str, str], str]]:
-    """Yield backends that are slow relative to their upstream, whose work may just be slow."""
-    upstreams: defaultdict[str, dict[str, Histogram]] = defaultdict(dict)
+def slow_backends(
+    figures: Figures, entries: Mapping[str, UpstreamEntry] = NO_UPSTREAMS
+) -> Iterator[tuple[tuple[str, str], str]]:
+    """
+    Yield backends that are slow relative to their upstream, whose work may just be slow.
+
+    A backend that serves one host name according to `entries` is compared only with those of that name.
+    """
+    groups: defaultdict[tuple[str, str], dict[str, Histogram]] = defaultdict(dict)
     for (upstream, key), durations in figures.recent.histograms_by(BACKEND, "upstream", "backend").items():
-        upstreams[upstream][key] = durations
-    for upstream, backends in upstreams.items():
+        backend = entries[upstream].backends.get(key) if upstream in entries else None
+        groups[upstream, backend.host if backend else ""][key] = durations
+    for (upstream, _), backends in groups.items():
         for key, p50, usual in _much_slower(backends):
             text = f"its median response time is {_format(p50)}, compared with {_format(usual)} for others"
             yield (upstream, key), text

@@ -16,6 +16,7 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.access import CALLER, caller_name, is_anonymous
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.host_access import authorize_host_labels
 from lb.admin.middleware import (
     JsonResponse,
     idempotency_key,
@@ -68,6 +69,7 @@ from lb.registry import (
     Restore,
     restorable_parts,
 )
+from lb.registry.commands import BackendCommand
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.support.wall_clock import wall_time
 
@@ -195,6 +197,8 @@ class WriteHandlers:
         await self._wait_for_upstream_in_registry(command.upstream)
         if is_anonymous(request):
             check_anonymous_write(instance.store.registry, command)
+        if isinstance(command, BackendCommand):
+            command = authorize_host_labels(instance, request[CALLER], command)
         reply = await propose_command(instance, await self._force_if_deregistration(command))
         raise_if_refused(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_TIMEOUT_S)

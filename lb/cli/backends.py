@@ -36,6 +36,7 @@ from lb.cli.output import echo, echo_err, format_ms, print_json, print_result, p
 from lb.cli.param_types import DURATION, DURATION_OR_ALL, LABEL, to_api_duration
 from lb.cli.root import SuggestingCommandGroup
 from lb.errors import OperatorError, UsageError
+from lb.model import HOST_LABEL
 
 HEADERS = (
     "BACKEND",
@@ -230,12 +231,18 @@ def _print_upstreams(data: api.Upstreams, view: str | None) -> None:
 
 def _print_upstream(data: api.Upstream, view: str | None) -> None:
     if data["panic"]:
-        echo_err("panic mode: too few backends are healthy, so health status is ignored")
+        scope = " for at least one host" if data["own_backends"] else ""
+        echo_err(f"panic mode{scope}: too few backends are healthy, so health status is ignored")
     if view:
         _print_backend_health_by_member(data)
     else:
         width = len(HEADERS) - (not any(each["reason"] for each in data["backends"]))
-        print_table(HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]])
+        headers, rows = HEADERS[:width], [_backend_row(each)[:width] for each in data["backends"]]
+        hosts = [each["labels"].get(HOST_LABEL, "-") for each in data["backends"]]
+        if data["own_backends"]:
+            headers = ("HOST", *headers)
+            rows = sorted((host, *row) for host, row in zip(hosts, rows, strict=True))
+        print_table(headers, rows)
     for each in data["backends"]:
         if each["changed"] and (each["state"] != "active" or each["until"]):
             state = format_admin_state(each["state"], each["changed"], each["until"])

@@ -36,7 +36,7 @@ from lb.discovery.docker import (
     default_agent_name,
 )
 from lb.errors import AccordError, OperatorError, UsageError, error_reason
-from lb.model import AGENT_LABEL
+from lb.model import AGENT_LABEL, HOST_LABEL
 from lb.support.json_types import JsonDict
 
 TTL_S = 15
@@ -113,7 +113,8 @@ def docker(
     Runs until it is stopped. A container with the label lb.upstream is added to that upstream when
     it is running and healthy, and is removed as soon as it is told to stop. The optional labels are
     lb.port, lb.network, lb.weight and lb.backup. For a further port, use labels such as
-    lb.ssh.upstream and lb.ssh.port.
+    lb.ssh.upstream and lb.ssh.port. If the upstream's site has runtime_hosts.own_backends, the label
+    lb.host publishes the container under a host name.
 
     Run one copy on each container host, with a token that has the role "register". Stopping the
     command removes nothing, so it can be restarted without affecting traffic.
@@ -175,7 +176,9 @@ async def _check(watcher: DockerWatcher, registrar: Registrar) -> RegistrationPl
 
 def _print_plan(plan: RegistrationPlan) -> None:
     backends = [{"name": name, **asdict(backend)} for (_, name), backend in plan.wanted.items()]
-    columns = ("container", "upstream", "name", "address", "weight", "backup")
+    columns = ["container", "upstream", "name", "address", "weight", "backup"]
+    if any(each["host"] for each in backends):
+        columns.append("host")
     rows = [
         [json.dumps(each[key]) if key == "backup" else str(each[key]) for key in columns] for each in backends
     ]
@@ -360,6 +363,7 @@ class Registrar:
         self._clients = list(clients)  # The first one is in use.
         self._watcher = watcher
         self._upstreams: dict[str, bool] = {}
+        self._divided: set[str] = set()  # The upstreams with `own_backends`.
         self._registered: dict[BackendKey, str] = {}  # The address, or "" if the outcome is unknown.
         self._refusals: dict[BackendKey, str] = {}
         self._renewed_at: float | None = None
@@ -411,7 +415,9 @@ class Registrar:
                     await self._watcher.changed.wait()
 
     def _plan(self) -> RegistrationPlan:
-        return self._watcher.containers.plan(self._watcher.agent, self._upstreams, self._registered)
+        return self._watcher.containers.plan(
+            self._watcher.agent, self._upstreams, self._registered, self._divided
+        )
 
     async def _renew(self) -> None:
         agent, started_at, known = self._watcher.agent, time.monotonic(), set(self._registered)
@@ -426,6 +432,7 @@ class Registrar:
 
     def _apply_listing(self, listing: api.Agent) -> None:
         self._upstreams, self._registered = {}, {}
+        self._divided = {name for name, entry in listing["upstreams"].items() if entry["own_backends"]}
         for upstream, entry in listing["upstreams"].items():
             self._upstreams[upstream] = entry["has_health_check"]
             for backend in entry["backends"]:
@@ -438,12 +445,15 @@ class Registrar:
                     )
 
     async def _add(self, key: BackendKey, backend: ContainerBackend) -> None:
+        labels: dict[str, str | None] = {AGENT_LABEL: self._watcher.agent, "container": backend.container}
+        if backend.host:
+            labels[HOST_LABEL] = backend.host
         body: api.BackendSpec = {
             "address": backend.address,
             "weight": backend.weight,
             "backup": backend.backup,
             "ttl": f"{TTL_S}s",
-            "labels": {AGENT_LABEL: self._watcher.agent, "container": backend.container},
+            "labels": labels,
         }
         has_old_address = key in self._registered
         self._registered[key] = ""  # If no response arrives, the backend may still have to be removed.
@@ -457,7 +467,10 @@ class Registrar:
                 await self._remove(key)
         else:
             self._refusals.pop(key, None)
-            echo_err(f"added {key[1]} to {key[0]}: container {backend.container} at {backend.address}")
+            serves = f", for {backend.host}" if backend.host else ""
+            echo_err(
+                f"added {key[1]} to {key[0]}: container {backend.container} at {backend.address}{serves}"
+            )
         self._registered[key] = backend.address  # After a refusal, the next renewal causes a retry.
 
     async def _remove(self, key: BackendKey) -> None:

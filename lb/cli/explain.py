@@ -182,6 +182,8 @@ def _format_algorithm_and_protocol(data: api.Routing) -> str:
 
 
 def _print_candidate_backends(data: api.Routing) -> None:
+    if data.get("own_backends"):
+        echo("backends  only those whose label host is this request's host")
     if wait_s := data.get("wait_s"):
         echo(f"queue     no backend is usable, so requests wait for one for up to {wait_s:g} s")
     if data["panic"]:
@@ -200,4 +202,4 @@ def _print_candidate_backends(data: api.Routing) -> None:
     if rows:
         print_table(("BACKEND", "ADDRESS", "WEIGHT", "STATE", "HEALTH", "ELIGIBLE"), rows)
     else:
-        echo_err("the upstream has no backends")
+        echo_err(f"the {'host' if data.get('own_backends') else 'upstream'} has no backends")

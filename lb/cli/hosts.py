@@ -145,6 +145,11 @@ def show(name: str) -> None:
             "expires": data["expires"] and format_utc(data["expires"]),
             "added": format_utc(data["added"]) + (f" by {data['owner']}" if data["owner"] else ""),
         }
+        if "upstream" in data:
+            fields["upstream"] = data["upstream"]
+            fields["backends"] = ", ".join(data["backends"]) or "none, so requests get a 503 response"
+        if "removed_at" in data:
+            fields["removal"] = f"{format_utc(data['removed_at'])}, unless it gets a backend"
         for label, value in fields.items():
             if value:
                 echo(f"{label:<14}{value}")

@@ -250,7 +250,8 @@ def _warn_unusable_upstreams(instance: AdminClient, undo_hint: str) -> None:
     with suppress(OperatorError):  # The reload succeeded, but may have revoked our access.
         poll_until(all_checked, FIRST_CHECK_WAIT_S)
     for each in upstreams:
-        if not any(b["usable"] for b in each["backends"]):
+        awaits_names = each["own_backends"] and not each["backends"]
+        if not (awaits_names or any(b["usable"] for b in each["backends"])):
             echo_err(f"warning: {each['name']} has no usable backend now (see `lb status`){undo_hint}")
 
 
@@ -442,7 +443,8 @@ def _print_upstream(upstream: api.Upstream) -> None:
         return
     usable = sum(backend["usable"] for backend in backends)
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
-    echo(line + (", panic mode: health status is ignored" if upstream["panic"] else ""))
+    scope = " for at least one host" if upstream["own_backends"] else ""
+    echo(line + (f", panic mode{scope}: health status is ignored" if upstream["panic"] else ""))
     suspects = [backend["name"] or backend["address"] for backend in backends if backend["suspect"]]
     if suspects:
         echo(

@@ -32,6 +32,7 @@ from lb.registry import (
     encode_member_context,
     find_member,
 )
+from lb.registry.host_backends import ExpireHosts, expired_hosts
 from lb.registry.timed_changes import Override, OverrideTimers, iter_overrides
 from lb.support.aligned_timers import aligned_delay
 from lb.support.tasks import RestartingTasks
@@ -186,6 +187,8 @@ class LeaderTasks:
                     await self._revert_expired_overrides()
                 with self._suppress_proposal_errors():
                     await self._vote_no_for_unresponsive()
+                with self._suppress_proposal_errors():
+                    await self._remove_expired_hosts()
 
     async def _membership_loop(self) -> None:
         while True:
@@ -254,6 +257,13 @@ class LeaderTasks:
         if due and (term := self._timers.term):
             by = Actor(member=self._own_name, source="override")
             await self._replica.propose(EndOverrides(by=by, at=self._wall(), due=due), term)
+
+    async def _remove_expired_hosts(self) -> None:
+        """Propose removing the temporary host names that have had no backend for too long."""
+        now = self._wall()
+        if (names := expired_hosts(self._replica.registry, now)) and (term := self._timers.term):
+            by = Actor(member=self._own_name, source="cluster")
+            await self._replica.propose(ExpireHosts(by=by, at=now, names=names), term)
 
     # --- Rollouts -----------------------------------------------------------------------------
 

@@ -70,7 +70,7 @@ def cross_check(config: Config, tree: Mapping[str, Any], *, error_free: bool) ->
     findings += _check_route_conflicts(config, {} if error_free else _get_table(tree, "route"))
     if error_free and not findings:
         findings += [*_check_listener_upstreams(config), *_check_not_empty(config)]
-        findings += _check_acme_wildcards(config)
+        findings += [*_check_acme_wildcards(config), *_check_divided_upstreams(config)]
         ineffective = list(find_tcp_errors(config)) or find_ineffective_settings(config)
         findings += (ConfigErrorAtKey(*each, at_key=True) for each in ineffective)
         findings += _check_route_listeners(config)
@@ -282,6 +282,28 @@ def _check_listener_upstreams(config: Config) -> Iterator[ConfigErrorAtKey]:
                 ("listener", name),
                 f"listener {quote_value(name)} has no upstream or route, and several upstreams are defined",
                 f"add upstream = {quote_value(next(iter(config.upstream)))}, or a [route.NAME]",
+                at_key=True,
+            )
+
+
+def _check_divided_upstreams(config: Config) -> Iterator[ConfigErrorAtKey]:
+    """Require that an upstream with `own_backends` is used only for the runtime names of its site."""
+    sites = {each.divided_upstream: each.site for each in config.route.values() if each.divided_upstream}
+    if not sites:
+        return
+    uses = [("listener", name, "", each.upstream) for name, each in config.listener.items()]
+    for name, route in config.route.items():
+        uses += [("route", name, route.site, each) for each in route.upstream_names()]
+    for kind, name, site, upstream in uses:
+        if upstream is not None and sites.get(upstream, site) != site:
+            message = f"site {sites[upstream]} divides upstream {upstream} among its names with own_backends"
+            yield ConfigErrorAtKey((kind, name, "upstream"), message, "use another upstream")
+    for upstream, site in sites.items():
+        if config.upstream[upstream].backends:
+            yield ConfigErrorAtKey(
+                ("upstream", upstream, "backends"),
+                f"these backends would receive no requests, because site {site} has own_backends",
+                "register each backend with the label host instead",
                 at_key=True,
             )
 

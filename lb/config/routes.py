@@ -392,6 +392,12 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         """Whether the route stays available while its site is in maintenance mode."""
         return MAINTENANCE in self.skipped
 
+    @property
+    def divided_upstream(self) -> str:
+        """The upstream in which each runtime name of the site has its own backends, or ""."""
+        is_divided = self.runtime_hosts is not None and self.runtime_hosts.own_backends
+        return self.upstream if is_divided and isinstance(self.upstream, str) else ""
+
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
         """Add the site's keys that may change nothing else about the route to a dump for diffing."""
         if marked and self.skipped:

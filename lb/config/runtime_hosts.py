@@ -11,7 +11,7 @@ from pydantic import model_validator
 
 from lb.config.addresses import is_host_name
 from lb.config.http_types import HostPattern
-from lb.config.section import OneOrMany, Section, setting
+from lb.config.section import Bool, OneOrMany, Section, setting
 from lb.config.value_types import quote_value, value_error
 from lb.http.runtime_hosts import ANY_NAME
 
@@ -74,6 +74,12 @@ class RuntimeHosts(Section):
         "Host names or IP addresses that a name must point to before its certificate is ordered. This"
         " avoids failed orders, which count towards the CA's rate limits. By default, DNS is not checked.",
         "edge.example.com",
+    )
+    own_backends: Bool = setting(
+        False,
+        "Give each name its own backends: those that have the name in their label host. Adding such a"
+        " backend also adds the name. The backends are in the site's upstream, which by default is created"
+        " with the site's name.",
     )
 
     @model_validator(mode="after")

@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from lb.errors import OperatorError
+from lb.registry.commands import RefusalError
+from lb.registry.host_commands import canonical_host_name, check_host_name
 from lb.registry.validate import WEIGHT_MAX
 from lb.support.host_port import join_host_port
 from lb.support.json_types import JsonDict
 
-KEYS = ("upstream", "port", "network", "weight", "backup")
+KEYS = ("upstream", "port", "network", "weight", "backup", "host")
 INHERITED_KEYS = ("network", "weight", "backup")  # A named set takes these from the default set.
 LABEL_SETS_MAX = 32
+HOSTS_MAX = 16  # In one label.
 PORT_MAX = 65_535
 
 _LABEL = re.compile(rf"(lb\.(?:[\w-]+\.)?)(?:{'|'.join(KEYS)})")
@@ -52,6 +55,7 @@ class LabelledBackend:
         prefix: The start of the set's labels, such as `lb.` or `lb.ssh.`.
         addresses: The addresses at which it may be reachable, best first. If there are several,
             nothing says which network Accord can reach.
+        host: The runtime host name that it serves, or "".
     """
 
     prefix: str
@@ -59,13 +63,14 @@ class LabelledBackend:
     addresses: tuple[str, ...]
     weight: int
     backup: bool
+    host: str = ""
 
 
 def parse_backends(
     details: JsonDict, owner: JsonDict | None, policy: AddressPolicy
 ) -> list[LabelledBackend | LabelError]:
     """
-    Return the backend of each label set of a container, or why the set describes none.
+    Return the backend of each label set and host name of a container, or why the set describes none.
 
     Args:
         details: The container's details.
@@ -78,16 +83,18 @@ def parse_backends(
         prefixes = _label_prefixes(labels)
     except LabelError as error:
         return [error.with_traceback(None)]  # The traceback would retain the container's environment.
-    upstreams: dict[str, str] = {}
+    seen: dict[tuple[str, str], str] = {}  # The first set with each upstream and host name.
     for prefix in prefixes:
         try:
             backend = _parse_label_set(prefix, labels, details, owner, policy)
-            if (first := upstreams.setdefault(backend.upstream, prefix)) != prefix:
-                raise LabelError(
-                    f"the labels {first}upstream and {prefix}upstream have the same value",
-                    "use a different upstream for each port",
-                )
-            results.append(backend)
+            for host in _host_names(labels, prefix + "host"):
+                if (first := seen.setdefault((backend.upstream, host), prefix)) != prefix:
+                    key = "host" if host else "upstream"
+                    raise LabelError(
+                        f"the labels {first}{key} and {prefix}{key} have the same value",
+                        f"use a different {key} for each port",
+                    )
+                results.append(replace(backend, host=host))
         except LabelError as error:
             results.append(error.with_traceback(None))
     return results
@@ -117,7 +124,7 @@ def _label_prefixes(labels: Mapping[str, str]) -> list[str]:
 def _parse_label_set(
     prefix: str, labels: Mapping[str, str], details: JsonDict, owner: JsonDict | None, policy: AddressPolicy
 ) -> LabelledBackend:
-    upstream, port_label, network, weight_label, backup_label = (
+    upstream, port_label, network, weight_label, backup_label, _ = (
         f"lb.{key}" if key in INHERITED_KEYS and prefix + key not in labels else prefix + key for key in KEYS
     )
     if not labels.get(upstream):
@@ -135,6 +142,22 @@ def _parse_label_set(
     )
     addresses = _addresses(_network_details(details, owner), port, network, labels.get(network), policy)
     return LabelledBackend(prefix, labels[upstream], addresses, weight, backup == "true")
+
+
+def _host_names(labels: Mapping[str, str], label: str) -> list[str]:
+    """Return the comma-separated names in a label, or `[""]` if it is not set."""
+    if label not in labels:
+        return [""]
+    names = list(dict.fromkeys(canonical_host_name(each.strip()) for each in labels[label].split(",")))
+    if len(names) > HOSTS_MAX:
+        raise LabelError(f"the label {label} has {len(names)} names", f"use at most {HOSTS_MAX}")
+    try:
+        for name in names:
+            check_host_name(name)
+    except RefusalError as error:
+        hint = error.refusal.hint or "use a name such as blog.example.com"
+        raise LabelError(f"in the label {label}, {error.refusal.detail}", hint) from None
+    return names
 
 
 def _integer_label(labels: Mapping[str, str], name: str, lowest: int, highest: int) -> int:

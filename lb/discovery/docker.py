@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from hashlib import sha256
 from math import inf
 
 from lb.discovery.container_labels import (
@@ -26,6 +27,7 @@ from lb.support.json_types import JsonDict
 
 SHORT_ID_LENGTH = 12  # As in `docker ps`.
 AGENT_NAME_LENGTH_MAX = NAME_LENGTH_MAX - SHORT_ID_LENGTH - 1  # A backend's name is AGENT-ID.
+HOST_DIGEST_LENGTH = 8
 # Events after which a container's details may differ.
 STATE_ACTIONS = frozenset({"start", "restart", "kill", "die", "stop", "pause", "unpause", "health_status"})
 DEFAULT_STOP_TIMEOUT_S = 10  # Docker's default for the time between the stop signal and SIGKILL.
@@ -37,13 +39,14 @@ BackendKey = tuple[str, str]  # The upstream and the backend's name.
 
 @dataclass(frozen=True, slots=True)
 class ContainerBackend:
-    """A backend to register. `container` is the container's name."""
+    """A backend to register. `container` is the container's name, and `host` its `lb.host` or ""."""
 
     container: str
     upstream: str
     address: str
     weight: int
     backup: bool
+    host: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +196,11 @@ class ContainerTracker:
             self._signalled_at.pop(container_id, None)
 
     def plan(
-        self, agent: str, upstreams: Mapping[str, bool], registered: Mapping[BackendKey, str]
+        self,
+        agent: str,
+        upstreams: Mapping[str, bool],
+        registered: Mapping[BackendKey, str],
+        divided: Collection[str] = (),
     ) -> RegistrationPlan:
         """
         Compare the containers with the registry.
@@ -202,20 +209,27 @@ class ContainerTracker:
             agent: The name of this host, with which its backends' names start.
             upstreams: The upstreams that the token may use, and whether each has a health check.
             registered: The address of each backend that is registered for this host.
+            divided: The upstreams in which each host name has its own backends.
         """
         plan, unknown = RegistrationPlan(), set()
         for container_id, container in self._containers.items():
             name = f"{agent}-{container_id[:SHORT_ID_LENGTH]}"
             if container is None:
                 if container_id not in self._unlisted and not self.has_exited(container_id):
-                    unknown.add(name)  # A slow response from Docker must not remove a backend.
+                    unknown.add(
+                        container_id[:SHORT_ID_LENGTH]
+                    )  # A slow response from Docker must not remove a backend.
             elif state := self._unavailable_state(container_id, container):
                 plan.waiting.append((container.name, state))
             else:
                 for backend in container.backends:
-                    _plan_backend(plan, container, name, backend, upstreams, registered)
+                    _plan_backend(
+                        plan, container, name, _check_host(backend, upstreams, divided), upstreams, registered
+                    )
         plan.add = [key for key, backend in plan.wanted.items() if registered.get(key) != backend.address]
-        plan.remove = [key for key in registered if key not in plan.wanted and key[1] not in unknown]
+        plan.remove = [
+            key for key in registered if key not in plan.wanted and unknown.isdisjoint(key[1].split("-"))
+        ]
         return plan
 
     def _unavailable_state(self, container_id: str, container: Container) -> str:
@@ -233,6 +247,36 @@ class ContainerTracker:
         if container_id in self._unlisted:
             return "stopping"
         return "" if container.health == "healthy" else container.health
+
+
+def _check_host(
+    backend: LabelledBackend | LabelError, upstreams: Collection[str], divided: Collection[str]
+) -> LabelledBackend | LabelError:
+    """Return the backend, or an error if it lacks a host name that its upstream needs, or the reverse."""
+    if isinstance(backend, LabelError) or backend.upstream not in upstreams:
+        return backend
+    label, upstream = f"{backend.prefix}host", backend.upstream
+    if upstream in divided and not backend.host:
+        return LabelError(
+            f"the label {label} is missing, but each host name has its own backends in upstream {upstream}",
+            "set it to the name that the container serves",
+        )
+    if backend.host and upstream not in divided:
+        return LabelError(
+            f"it has the label {label}, but upstream {upstream} does not belong to a site with own_backends",
+            "remove the label, or set runtime_hosts.own_backends in Accord's config",
+        )
+    return backend
+
+
+def _backend_name(container: Container, name: str, backend: LabelledBackend) -> str:
+    """Return `name`, with a digest of the host name if the container has several in this upstream."""
+    siblings = [each for each in container.backends if isinstance(each, LabelledBackend)]
+    if not backend.host or sum(each.upstream == backend.upstream for each in siblings) == 1:
+        return name
+    agent, _, short_id = name.rpartition("-")
+    suffix = "-" + sha256(backend.host.encode()).hexdigest()[:HOST_DIGEST_LENGTH]
+    return f"{agent[: AGENT_NAME_LENGTH_MAX - len(suffix)]}-{short_id}{suffix}"
 
 
 def _plan_backend(
@@ -256,11 +300,12 @@ def _plan_backend(
             " and to the token's `upstreams`"
         )
         return
+    name = _backend_name(container, name, backend)
     # A further network must not move a backend whose address still exists.
     current = registered.get((upstream, name), "")
     address = current if current in backend.addresses else backend.addresses[0]
     plan.wanted[upstream, name] = ContainerBackend(
-        container.name, upstream, address, backend.weight, backend.backup
+        container.name, upstream, address, backend.weight, backend.backup, backend.host
     )
     if len(backend.addresses) > 1:
         plan.warnings.append(

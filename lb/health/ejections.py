@@ -63,8 +63,8 @@ class OutlierEjector:
         self._rng = rng
         self._upstreams: dict[str, Ejections] = {}
         self._last_health: dict[tuple[str, str], Health] = {}  # Last health status of ejected endpoints.
-        # Cache for `_cached_endpoint_passing_map`.
-        self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}
+        # Cache for `_cached_pools`.
+        self._pools: dict[str, tuple[tuple[object, ...], dict[str, dict[str, bool]]]] = {}
         self._log_throttle = LogThrottle(WARN_INTERVAL_S)
         self.ejections: Ejected = {}
 
@@ -82,7 +82,7 @@ class OutlierEjector:
             cause,
             slot,
             rule=outlier_settings(configured),
-            pool=self._cached_endpoint_passing_map(upstream, sources),
+            pool=self._cached_pools(upstream, sources).get(address, {}),
             now=now,
             rng=self._rng,
         )
@@ -125,7 +125,7 @@ class OutlierEjector:
         for name in tuple(self._upstreams):
             configured = sources.config.upstream.get(name)
             rule = configured and outlier_settings(configured)
-            present = set(ejection_pool(name, sources)) if rule and rule.errors and rule.ejected_max else ()
+            present = set(ejection_pools(name, sources)) if rule and rule.errors and rule.ejected_max else ()
             changed |= self._upstreams[name].forget_endpoints_except(
                 present and present | self._unexpired_dns_backend_ejections(name, sources)
             )
@@ -162,15 +162,15 @@ class OutlierEjector:
             if now < ejection.until and each.endswith(tuple(by_name))
         }
 
-    def _cached_endpoint_passing_map(self, upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
+    def _cached_pools(self, upstream: str, sources: SnapshotInputs) -> dict[str, dict[str, bool]]:
         """
-        Return `ejection_pool`, cached: in a total outage, thousands of reports arrive per second.
+        Return `ejection_pools`, cached: in a total outage, thousands of reports arrive per second.
         """
         entry, statuses = sources.registry.upstreams.get(upstream), sources.health.get(upstream)
         cache_key = sources.config.upstream[upstream], entry, sources.resolved, statuses
         known = self._pools.get(upstream)
         if known is None or any(map(is_not, known[0], cache_key)):
-            known = self._pools[upstream] = cache_key, ejection_pool(upstream, sources)
+            known = self._pools[upstream] = cache_key, ejection_pools(upstream, sources)
         return known[1]
 
     def _uneject(self, upstream: str, address: str, reason: str) -> None:
@@ -195,13 +195,21 @@ class OutlierEjector:
             log.warning("%s", message, extra={"upstream": key[0], "backend": key[1]})
 
 
-def ejection_pool(upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
-    """Map the endpoints of active, weighted backends to whether they are not failing checks."""
-    return {
-        address: endpoint_health(upstream, address, sources) not in FAILING
-        for row in _active_backends(upstream, sources)
-        for address in endpoint_ids_of(row.address, sources.resolved, row.discovered_tls)
-    }
+def ejection_pools(upstream: str, sources: SnapshotInputs) -> dict[str, dict[str, bool]]:
+    """
+    Return the pool of each endpoint of an active, weighted backend.
+
+    A pool maps the endpoints that share the same requests to whether they are not failing checks.
+    An upstream has one pool, or one for each host name that has its own backends.
+    """
+    by_host: dict[str, dict[str, bool]] = {}
+    pools = {}
+    for row in _active_backends(upstream, sources):
+        pool = by_host.setdefault(row.serves, {})
+        for address in endpoint_ids_of(row.address, sources.resolved, row.discovered_tls, row.serves):
+            pool[address] = endpoint_health(upstream, address, sources) not in FAILING
+            pools[address] = pool
+    return pools
 
 
 def _active_backends(upstream: str, sources: SnapshotInputs) -> Iterator[BackendSettingsRow]:

@@ -66,7 +66,7 @@ class BackendOverrides:
                 endpoint
                 for row in backend_rows(name, upstream, sources.registry.upstreams.get(name))
                 if keys.get(row.key) == UP
-                for endpoint in endpoint_ids_of(row.address, sources.resolved, row.discovered_tls)
+                for endpoint in endpoint_ids_of(row.address, sources.resolved, row.discovered_tls, row.serves)
             }
             if name in statuses:
                 statuses[name] = {**statuses[name], **dict.fromkeys(up, Health.HEALTHY)}

@@ -81,11 +81,12 @@ class ProbeTarget:
     hostname: str = ""
     http2: bool = False
     in_service: bool = field(default=True, compare=False)  # Active, with a weight above zero.
+    serves: str = ""  # See `Endpoint`.
 
     @property
     def endpoint(self) -> str:
         """The `Endpoint.id` under which the health status is stored."""
-        return endpoint_id(self.address, self.hostname)
+        return endpoint_id(self.address, self.hostname, self.serves)
 
     @property
     def fingerprint(self) -> list[object]:

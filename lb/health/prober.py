@@ -195,7 +195,9 @@ def _upstream_targets(
             tls = context(config, name) if uses_tls else None
         for address in addresses:
             host_header = upstream.host_header  # The same Host header as for proxied requests.
-            if host_header in ("preserve", "backend"):
+            if host_header == "preserve" and row.serves:
+                host_header = row.serves
+            elif host_header in ("preserve", "backend"):
                 host_header = endpoint_authority(address, host)
             expected = ""
             if tls is not None:
@@ -204,7 +206,18 @@ def _upstream_targets(
                     expected = sni_from_host((check.host or host_header).encode())
                 expected = expected or endpoint_server_name(address, host)
             target = ProbeTarget(
-                name, address, host_header, check, tls, expected, proxy_header, code, host, http2, in_service
+                name,
+                address,
+                host_header,
+                check,
+                tls,
+                expected,
+                proxy_header,
+                code,
+                host,
+                http2,
+                in_service,
+                row.serves,
             )
             if in_service or target.endpoint not in found:
                 found[target.endpoint] = target

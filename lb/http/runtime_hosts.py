@@ -50,11 +50,13 @@ class HostRules:
 
     Attributes:
         sites: The sites that have `runtime_hosts`, by name.
+        divided: The name of the site, for each upstream in which every name has its own backends.
     """
 
     def __init__(self, config: RuntimeHostConfig) -> None:
         self.config = config
         self.sites: dict[str, RuntimeSite] = {each.name: each for each in config.sites}
+        self.divided: dict[str, str] = {each.upstream: each.name for each in config.sites if each.upstream}
         self._routed = frozenset(config.routed)
         self._reserved = frozenset(config.reserved)
         self._certified = {each.name: frozenset(each.certified) for each in config.sites}

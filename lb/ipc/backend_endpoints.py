@@ -44,6 +44,7 @@ class BackendSettingsRow(NamedTuple):
     from_file: bool = True  # A config file specifies this address.
     networks: tuple[str, ...] | None = None  # Allowed networks of endpoints; None allows all.
     discovered_tls: bool = False  # The upstream's `tls.discovered`.
+    serves: str = ""  # See `Endpoint`.
 
 
 def is_service_address(address: str) -> bool:
@@ -139,12 +140,12 @@ def backend_hostname(address: str) -> str:
     return split_host_port(address.removeprefix(HTTPS))[0].rstrip(".")
 
 
-def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool) -> list[str]:
+def endpoint_ids_of(address: str, resolved: Resolved, discovered_tls: bool, serves: str = "") -> list[str]:
     """Return the IDs of a backend's endpoints, which key health statuses and ejections."""
     if not needs_resolving(address):
-        return [address]
+        return [endpoint_id(address, "", serves)]
     host = backend_hostname(address)
-    return [endpoint_id(each, host) for each in endpoints_of(address, resolved, discovered_tls)]
+    return [endpoint_id(each, host, serves) for each in endpoints_of(address, resolved, discovered_tls)]
 
 
 def _is_from_file(backend: BackendEntry, declared: FileBackend | None) -> bool:
@@ -155,7 +156,7 @@ def make_backend_row(
     key: str, backend: BackendEntry, declared: FileBackend | None, discovered_tls: bool = False
 ) -> BackendSettingsRow:
     """Build the row of a registry backend. `declared` is its last-applied config, if any."""
-    policy = _is_from_file(backend, declared), backend.networks, discovered_tls
+    policy = _is_from_file(backend, declared), backend.networks, discovered_tls, backend.host
     return BackendSettingsRow(key, backend.address, backend.weight, backend.state, backend.backup, *policy)
 
 

@@ -394,16 +394,19 @@ def _encode_upstream(
             continue
         endpoints: list[tuple[Any, ...]] = []
         for row, each in zip(rows[start:end], addresses[start:end], strict=True):
-            if each == (row.address,) and scale == 1:  # The common case: a literal address.
+            if (
+                each == (row.address,) and scale == 1 and not row.serves
+            ):  # The common case: a literal address.
                 endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
                 continue
-            host = (backend_hostname(row.address),) if needs_resolving(row.address) else ()
+            host = backend_hostname(row.address)
+            names = (host, row.serves) if row.serves else (host,) if host else ()
             listed = weights.get(row.address, {})
             shares = {address: listed.get(address.removeprefix(HTTPS), 1.0) for address in each}
             total = sum(shares.values())
             for address in each or ("",):
                 weight = endpoint_weight(row.weight, total / shares.get(address, 1.0), scale)
-                endpoints.append((row.key, address, weight, row.state, row.backup, *host))
+                endpoints.append((row.key, address, weight, row.state, row.backup, *names))
         parts[part] = dumps_to_keep(_UpstreamPartJson(upstream=name, index=index, endpoints=endpoints))
     return parts
 
@@ -502,8 +505,8 @@ def decode_upstream(body: bytes) -> UpstreamPart:
     """Read one `upstream/<name>/<k>` part."""
     data: _UpstreamPartJson = orjson.loads(body)
     endpoints = tuple(
-        Endpoint(key, address, weight, _STATES[state], backup, *host)
-        for key, address, weight, state, backup, *host in data["endpoints"]
+        Endpoint(key, address, weight, _STATES[state], backup, *names)
+        for key, address, weight, state, backup, *names in data["endpoints"]
     )
     return UpstreamPart(data["upstream"], data["index"], endpoints)
 

@@ -40,7 +40,8 @@ def build_runtime_host_config(
         else:
             tls, usable = "acme", set.intersection(*(wildcards[name] for name in secure))
         allow, points_to = tuple(settings.allow), tuple(settings.points_to)
-        sites.append(RuntimeSite(route.site, allow, points_to, tls, tuple(sorted(usable)), tuple(secure)))
+        names, upstream = tuple(sorted(usable)), route.divided_upstream
+        sites.append(RuntimeSite(route.site, allow, points_to, tls, names, tuple(secure), upstream))
         reserved += points_to
     routed = (host for route in config.route.values() for host in route.host if not is_runtime_pattern(host))
     return RuntimeHostConfig(

@@ -190,6 +190,7 @@ class Exchange(FilterExchange):
         self.route_name = route.name
         self.upstream_name = route.upstream
         self.upstream = upstream
+        self.upstream_id = "" if upstream is None else upstream.id
         self.response_timeout = route.response_timeout
         wants_upgrade = fields.upgrade and fields.upgrade in route.upgrade and head.minor
         self.upgrade = fields.upgrade if wants_upgrade else b""
@@ -220,8 +221,7 @@ class Exchange(FilterExchange):
         self.reused = False
         self.started = self._attempt_started = started
         self.status = 0
-        self.bytes_in = 0
-        self.bytes_out = self.body_out = 0
+        self.bytes_in = self.bytes_out = self.body_out = 0
         self.response_headers = b""
         self.backend_key = self.endpoint_name = ""
         self.connect_s = self.first_byte_s = self.delays = None

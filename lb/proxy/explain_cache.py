@@ -6,6 +6,7 @@ from time import monotonic
 
 from lb.errors import ClientError
 from lb.http.client_info import direct_client, forwarded_client
+from lb.http.routing import normalise_host
 from lb.http1.parser import parse_request_head
 from lb.ipc.worker_messages import CacheQuery
 from lb.ipc.worker_reports import CacheLookup
@@ -28,8 +29,8 @@ def explain_cache(worker: WorkerState, config: LiveConfig, query: CacheQuery) ->
 
 def _simulate_cache_lookup(worker: WorkerState, config: LiveConfig, query: CacheQuery) -> CacheLookup:
     request, name = query.request, query.request.upstream
-    found, upstream = config.find_route(request.listener, request.route), config.upstreams.get(name)
-    if found is None or upstream is None:
+    found = config.find_route(request.listener, request.route)
+    if found is None or name not in config.upstreams:
         return _unknown_result("the worker has a different config")
     listener, route = found
     context = config.route_context(listener.name, route, name)
@@ -41,6 +42,7 @@ def _simulate_cache_lookup(worker: WorkerState, config: LiveConfig, query: Cache
         raise ValueError("a header contains a line break")
     raw = "\r\n".join([f"{first} HTTP/1.1", *lines, "", ""]).encode("latin-1")
     head = parse_request_head(raw, None, listener.limits.request_line, listener.limits.headers)
+    upstream = config.upstream_for(name, normalise_host(head.fields.host))
     info = direct_client(request.client, b"http" if listener.tls is None else b"https")
     trust = config.trusted_proxies_of(listener.name)
     if trust is not None and info.address in trust:

@@ -95,7 +95,8 @@ class LiveConfig:
         self.tls: dict[str, ServerTls] = {}
         self.direct_routes: dict[str, ResolvedRoute] = {}
         self.route_cache: dict[RouteKey, ResolvedRoute] = {}
-        self.upstreams: dict[str, LiveUpstream] = {}
+        self.upstreams: dict[str, LiveUpstream] = {}  # By `LiveUpstream.id`, including children.
+        self._child_inputs: dict[str, tuple[object, ...]] = {}  # What each child was last installed with.
         self._tick_shard = 0
         self.acme_hosts: frozenset[str] = frozenset()
         self.acme_thumbprint = ""
@@ -148,6 +149,15 @@ class LiveConfig:
         """Whether `address` has been removed from the config."""
         return address not in self._configured
 
+    def upstream_for(self, name: str, host: str) -> LiveUpstream | None:
+        """Return an upstream or, if its site has `own_backends`, its child for a normalised host."""
+        upstream = self.upstreams.get(name)
+        if upstream is None or not host or name not in self.runtime_hosts.rules.divided:
+            return upstream
+        host = host.removesuffix(".")
+        # Even a name without backends needs a child, in which its requests can wait for one.
+        return upstream.children.get(host) or self._install_child(upstream, host, [])
+
     def route_context(self, listener: str, route: Route | None, upstream: str) -> RouteContext:
         """Return the metrics and limits for this listener, route and upstream."""
         key = (listener, route.name if route is not None else "", upstream)
@@ -171,7 +181,7 @@ class LiveConfig:
         """Return a route's view of the cache, or None if its responses are not cached."""
         if route is None or not upstream:
             return None
-        return self.cache.view_for_route(route, upstream, chain, self.plugins.routing_cookies)
+        return self.cache.view_for_route(route, chain, self.plugins.routing_cookies)
 
     def find_route(self, listener: str, route: str) -> tuple[Listener, Route] | None:
         """Return the listener and the route with these names, or None if one does not exist."""
@@ -207,6 +217,8 @@ class LiveConfig:
             name = policy.name
             # The balancers of plugins are not loaded until `install`.
             if name not in self.upstreams and policy.balance in POLICIES:
+                if any(each.serves for each in endpoints.get(name, ())):
+                    continue  # Only `install` creates children.
                 upstream = self._next_upstreams[name] = self._create_upstream(name)
                 ejections = None if change.ejections is None else change.ejections.get(name, {})
                 upstream.install(policy, endpoints.get(name, ()), health.get(name, {}), pem_data, ejections)
@@ -280,17 +292,49 @@ class LiveConfig:
             return
         for policy in self._config.upstreams:
             if policy.name in changed and policy.name not in prepared:
-                upstream = self.upstreams[policy.name]
-                upstream.balancers = self.plugins.balancers
-                upstream.install(
-                    policy,
-                    self._endpoints.get(policy.name, ()),
-                    self._health.get(policy.name, {}),
-                    self._pem_data,
-                    None if ejections is None else ejections.get(policy.name, {}),
-                )
+                self._install_upstream(policy, new_ejections=ejections is not None)
         if config is not None:
             self._reset_route_cache()
+
+    def _install_upstream(self, policy: Upstream, *, new_ejections: bool) -> None:
+        name = policy.name
+        upstream = self.upstreams[name]
+        upstream.balancers = self.plugins.balancers
+        by_host: dict[str, list[Endpoint]] = {host: [] for host in upstream.children}
+        for endpoint in self._endpoints.get(name, ()):
+            by_host.setdefault(endpoint.serves, []).append(endpoint)
+        ejections = self._ejected.get(name, {}) if new_ejections else None
+        upstream.install(policy, by_host.pop("", []), self._health.get(name, {}), self._pem_data, ejections)
+        for host, endpoints in by_host.items():
+            self._install_child(upstream, host, endpoints, new_ejections=new_ejections)
+
+    def _install_child(
+        self, parent: LiveUpstream, host: str, endpoints: list[Endpoint], *, new_ejections: bool = False
+    ) -> LiveUpstream:
+        """Create or update the child for one host name. Most changes leave thousands of others alone."""
+        child = parent.children.get(host)
+        if child is None:
+            child, new_ejections = parent.add_child(host), True
+            self.upstreams[child.id] = child
+        ids = [each.id for each in endpoints]
+        health, ejected = self._health.get(parent.name, {}), self._ejected.get(parent.name, {})
+        # Without a controller, a child has ejections of its own, which last until the snapshot has new ones.
+        ejections = (
+            {each: ejected[each] for each in ids if each in ejected} if new_ejections else child.ejections
+        )
+        inputs = parent.policy, parent.balancers, endpoints, [health.get(each) for each in ids]
+        if self._child_inputs.get(child.id) != inputs or ejections != child.ejections:
+            self._child_inputs[child.id], child.balancers = inputs, parent.balancers
+            child.install(parent.policy, endpoints, health, self._pem_data, ejections)
+        return child
+
+    def _remove_unused_children(self) -> None:
+        for name in self.upstreams.keys() - self._child_inputs.keys():
+            children = self.upstreams[name].children
+            for host in [host for host, child in children.items() if child.is_unused]:
+                child_id = children.pop(host).id
+                del self.upstreams[child_id], self._child_inputs[child_id]
+                self.route_cache.clear()
 
     def _install_config(self, tables: PreparedConfig, sources: dict[str, bytes]) -> None:
         previous = self._config
@@ -309,8 +353,10 @@ class LiveConfig:
         self.router, self.runtime_hosts.rules = tables.router, tables.host_rules
         self._worker.host_certificates.directory = config.runtime_hosts.acme_directory
         self.tcp_routes.install(config, self._listeners.values(), names)
-        for name in self.upstreams.keys() - names:
-            removed = self.upstreams.pop(name)
+        for removed in [each for each in self.upstreams.values() if each.name not in names]:
+            del self.upstreams[removed.id]
+            self._child_inputs.pop(removed.id, None)
+            removed.children.clear()
             removed.start_drain()
             self.removed_upstreams.append(removed)
         worker = self._worker
@@ -486,8 +532,8 @@ class LiveConfig:
 
     def schedule_backend_abort(self, upstream: str, key: str) -> None:
         """Abort the in-flight requests of a removed backend, at the next tick."""
-        for each in (self.upstreams.get(upstream), *self.removed_upstreams):
-            if each is not None and each.name == upstream:
+        for each in (*self.upstreams.values(), *self.removed_upstreams):
+            if each.name == upstream:
                 each.schedule_backend_abort(key)
 
     def reopen_logs(self) -> None:
@@ -534,6 +580,8 @@ class LiveConfig:
             self._end_draining_requests(force_drained, soft_drained, unavailable)
         if not 0 < now - self._series_marked_at < SERIES_GC_INTERVAL_S:
             self._series_marked_at = now
+            if self._child_inputs:
+                self._remove_unused_children()
             self._worker.meters.set_existing_config_objects(self._metric_labels_in_use(), now)
             self._sweeping = True
         if self._sweeping:

@@ -348,7 +348,8 @@ class ProxyServer(AdmissionServer):
         route, name = match.route, match.upstream
         if route is not None and route.split:
             name = self._pick_split_upstream(route, info, path, fields)
-        upstream = self.config.upstreams.get(name) if name else None
+        # A default upstream must not bypass the site that owns a name's backends.
+        upstream = self.config.upstream_for(name, host if route is not None else "") if name else None
         context = self.config.route_context(listener.name, route, name or "")
         key, reply, chain = b"", None, context.chain
         if listener.ready_path and path.decode() == listener.ready_path:

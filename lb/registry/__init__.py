@@ -10,7 +10,7 @@ Suggested reading order:
 - `upstream_edit`, `state_machine`: apply one command.
 - `timed_changes`: temporary backend overrides.
 - `table`: replicated tables, such as `splits`, `client_blocks` and `purges`.
-- `hosts`, `host_commands`: runtime host names.
+- `hosts`, `host_commands`, `host_backends`: runtime host names.
 - `members`, `locks`, `rollouts`: cluster membership, distributed locks and config rollouts.
 - `restore`, `revision_bump`: recovery from an older state.
 - `expiry_timers`: the leader's expiry timers.

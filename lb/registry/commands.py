@@ -116,6 +116,11 @@ class Command:
         """Where its result is recorded. Each token has its own keys, so none can read another's."""
         return f"{self.by.token}/{self.idempotency_key}"
 
+    @property
+    def token_name(self) -> str:
+        """The token's name, without the subject of a client certificate, which varies among its users."""
+        return self.by.token.partition(" (")[0]
+
     def describe(self, reply: Reply, registry: RegistryView) -> str:
         """Describe the revision that this command created. `registry` is the state after it."""
         raise NotImplementedError
@@ -144,7 +149,25 @@ class UpstreamCommand(Command):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PutBackend(UpstreamCommand):
+class BackendCommand(UpstreamCommand):
+    """
+    Base class of the commands with which a client writes backends.
+
+    Attributes:
+        site: The site that has `own_backends` in this upstream, according to the proposer's config.
+        own_only: Backends of a host name can be changed only by the token that added the name.
+    """
+
+    site: str = ""
+    own_only: bool = False
+
+    def backend_edits(self) -> tuple[tuple[str, BackendFields | None], ...]:
+        """Return the key of each backend with the fields to write, or with None if it is removed."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutBackend(BackendCommand):
     """
     Add or replace a backend. Unspecified fields get their defaults, but `state` is preserved.
 
@@ -158,9 +181,12 @@ class PutBackend(UpstreamCommand):
     if_none_match: bool = False
     networks: tuple[str, ...] | None = None
 
+    def backend_edits(self) -> tuple[tuple[str, BackendFields | None], ...]:
+        return ((self.key, self.fields),)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PatchBackend(UpstreamCommand):
+class PatchBackend(BackendCommand):
     """Change the specified fields of one backend, for `duration_s` seconds if that is set."""
 
     kind: ClassVar[str] = "patch-backend"
@@ -169,23 +195,32 @@ class PatchBackend(UpstreamCommand):
     fields: BackendFields
     duration_s: float | None = None
 
+    def backend_edits(self) -> tuple[tuple[str, BackendFields | None], ...]:
+        return ((self.key, self.fields),)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveBackend(UpstreamCommand):
+class RemoveBackend(BackendCommand):
     """Remove a backend."""
 
     kind: ClassVar[str] = "remove-backend"
 
     key: str
 
+    def backend_edits(self) -> tuple[tuple[str, BackendFields | None], ...]:
+        return ((self.key, None),)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PatchUpstream(UpstreamCommand):
+class PatchUpstream(BackendCommand):
     """Change several backends in one revision. An edit whose fields are None removes one."""
 
     kind: ClassVar[str] = "patch-upstream"
 
     edits: tuple[tuple[str, BackendFields | None], ...]
+
+    def backend_edits(self) -> tuple[tuple[str, BackendFields | None], ...]:
+        return self.edits
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -101,11 +101,6 @@ class SiteHostCommand(HostCommand):
     names: tuple[str, ...]
     own_only: bool = False
 
-    @property
-    def owner(self) -> str:
-        """The token's name, without the subject of a client certificate, which varies among its users."""
-        return self.by.token.partition(" (")[0]
-
     def existing_hosts(self, hosts: HostTable) -> dict[str, Host]:
         """Return the listed names that the site has. Refuse if it has none, or if one is foreign."""
         check_site_and_names(self.site, self.names)
@@ -117,7 +112,7 @@ class SiteHostCommand(HostCommand):
                 f"run `lb host list {self.site}` to list its names",
             )
         for name, host in found.items():
-            if self.own_only and host.owner != self.owner:
+            if self.own_only and host.owner != self.token_name:
                 raise _owned_by_another_token(name)
         return found
 
@@ -141,8 +136,8 @@ class PutHosts(SiteHostCommand):
         for name in self.names:
             host = hosts.get(name)
             if host is None:
-                edits[name] = Host(self.site, self.owner, int(self.at))
-            elif self.own_only and host.owner != self.owner:
+                edits[name] = Host(self.site, self.token_name, int(self.at))
+            elif self.own_only and host.owner != self.token_name:
                 raise _owned_by_another_token(name)
             elif host.site != self.site:
                 # The token may no longer be allowed to change the other site.

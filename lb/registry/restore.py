@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Any
 
 from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, Restore
+from lb.registry.host_backends import check_saved_host_backends
 from lb.registry.host_commands import check_saved_hosts, restored_hosts
 from lb.registry.hosts import HOSTS_MAX
 from lb.registry.revision_bump import revision_above_any_issued
@@ -68,6 +69,7 @@ def plan_restore(
         registry,
         **tables,
         hosts=restored_hosts(registry.hosts, content.hosts),
+        temporary_hosts=content.temporary_hosts,
         rollouts=registry.rollouts or _restorable_rollouts(content),
         lease_generation=max(registry.lease_generation, content.lease_generation),
     )
@@ -132,6 +134,7 @@ def _parse_backup(data: Any, level: int) -> Registry:
                 table.check_row(key, row)
         subject = "hosts: "
         check_saved_hosts(content.hosts)
+        check_saved_host_backends(content)
     except RefusalError as error:
         raise _invalid_backup(subject + error.refusal.detail) from None
     except (KeyError, TypeError, ValueError, AttributeError) as error:

@@ -46,6 +46,8 @@ class Registry:
         feature_level: The feature level that every member must support.
         lease_generation: The number of leases ever granted, used as the lease generation counter.
         rollouts: Recent rollouts in proposal order. At most one is voting and at most one is active.
+        temporary_hosts: The Unix time at which each name that a backend's label added expires, or 0
+            while it has backends. See `host_backends`.
     """
 
     id: str
@@ -61,6 +63,7 @@ class Registry:
     election: ElectionAlgorithm = "raft"  # Initially set when the cluster is bootstrapped.
     migrated_to: str = ""  # The store that the registry has moved to; see `migration`.
     hosts: HostTable = field(default_factory=HostTable)
+    temporary_hosts: Mapping[str, int] = field(default_factory=dict)
     # The rows of each table in `TABLES`.
     splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
     blocks: Mapping[str, Block] = field(default_factory=dict)  # By client; may include expired ones.

@@ -17,6 +17,7 @@ from lb.registry import file_merge, timed_changes
 from lb.registry.commands import (
     ApplyFile,
     BackendChange,
+    BackendCommand,
     BackendFields,
     Command,
     EndOverrides,
@@ -41,7 +42,14 @@ from lb.registry.commands import (
     UpstreamCommand,
     command_digest,
 )
-from lb.registry.host_commands import HostCommand, apply_host_command
+from lb.registry.host_backends import (
+    ExpireHosts,
+    apply_expire_hosts,
+    apply_host_command_with_backends,
+    claim_hosts,
+    update_expiries,
+)
+from lb.registry.host_commands import HostCommand
 from lb.registry.idempotency import BACKEND_LENGTH_MAX, RecordedResult
 from lb.registry.lease_expiry import decide_expiry
 from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock, apply_lock_command, reply_to_acquire_retry
@@ -100,6 +108,9 @@ def _apply_command(registry: Registry, command: Command, term: int) -> tuple[Reg
                 edits = _expire_leases(registry, command, term)
             case EndOverrides():
                 edits = list(_end_overrides(registry, command))
+            case BackendCommand():
+                edits = [_build_upstream_edit(registry, command)]
+                return _commit_edits(claim_hosts(registry, command, edits[0]), command, edits)
             case _:
                 edits = [_build_upstream_edit(registry, command)]
         return _commit_edits(registry, command, edits)
@@ -113,7 +124,7 @@ def _apply_with_handler(registry: Registry, command: Command, term: int) -> tupl
         case TableCommand():
             return _write_table(registry, command)
         case HostCommand():
-            return apply_host_command(registry, command)
+            return apply_host_command_with_backends(registry, command)
         case AcquireLock() | ReleaseLock() | EndLocks():
             return apply_lock_command(registry, command, term)
         case ProposeRollout() | VoteOnRollout() | EndRollout() | ExpireRollout():
@@ -350,9 +361,9 @@ def _commit_edits(
     """Validate the drafts and commit them in one revision. `removed` lists removed upstreams."""
     check_size_limits(registry, edits, removed)
     if not isinstance(command, ExpireLeases | EndOverrides):  # These have their own guards.
-        for edit in edits:
-            if not command.force:
-                check_active_min(edit, command.active_min)
+        for edit in () if command.force else edits:
+            for part in edit.by_host() if isinstance(command, BackendCommand) else [edit]:
+                check_active_min(part, command.active_min)
     changes = {edit.name: edit.changes() for edit in edits}
     is_new = any(edit.is_new or changes[edit.name] for edit in edits) or bool(removed)
     revision = registry.revision + is_new
@@ -371,6 +382,8 @@ def _commit_edits(
         registry = replace(
             registry, revision=revision, upstreams=upstreams, lease_generation=lease_generation
         )
+    if is_new:
+        registry = update_expiries(registry, command.at)
     all_changes = tuple(
         change if command.upstream else replace(change, upstream=name)
         for name, each in changes.items()
@@ -469,7 +482,7 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
     revision = registry.revision + 1
     changes = tuple(BackendChange(key, "removed") for key in upstream.backends)
     return (
-        replace(registry, revision=revision, upstreams=upstreams),
+        update_expiries(replace(registry, revision=revision, upstreams=upstreams), command.at),
         Reply(Outcome.CHANGED, revision, changes=changes),
     )
 
@@ -525,6 +538,7 @@ def _make_recorded_result(command: Command, reply: Reply) -> RecordedResult:
 
 
 HANDLERS: Final[Mapping[type[Command], Callable[[Registry, Any], tuple[Registry, Reply]]]] = {
+    ExpireHosts: apply_expire_hosts,
     MoveMember: _change_member_address,
     MigrateRegistry: mark_registry_moved,
     RaiseFeatureLevel: _raise_feature_level,

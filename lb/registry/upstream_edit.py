@@ -29,7 +29,7 @@ SHARE_UNITS = 10_000  # Compare fractions as integers, so that 20% of 5 is exact
 
 WRITTEN_FIELDS = (
     "address", "weight", "state", "backup", "source", "labels", "ttl", "suspect", "until",
-    "networks",
+    "networks", "host",
 )  # fmt: skip
 
 
@@ -116,6 +116,26 @@ class UpstreamEdit:
         for touched in self._touched.values():
             if touched is not None and touched.is_active:
                 yield touched
+
+    def by_host(self) -> list[UpstreamEdit]:
+        """Return a draft for each host name whose backends are changed, limited to those backends."""
+        before = self.before.backends
+        hosts = {before[key].host: None for key in self._touched if key in before}
+        if not any(hosts):
+            return [self]
+        backends: dict[str, dict[str, BackendEntry]] = {host: {} for host in hosts}
+        for key, old in before.items():
+            if old.host in backends:
+                backends[old.host][key] = old
+        drafts = {
+            host: UpstreamEdit(host or self.name, UpstreamEntry(0, each), 0)
+            for host, each in backends.items()
+        }
+        for key, entry in self._touched.items():
+            known = before.get(key, entry)
+            if known is not None and known.host in drafts:
+                drafts[known.host].put(key, entry)
+        return list(drafts.values())
 
     def changes(self) -> tuple[BackendChange, ...]:
         """Return the visible changes, removals first. A lease renewal is not a visible change."""

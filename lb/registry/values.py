@@ -73,6 +73,7 @@ class BackendEntry:
         revert_to: The field values to restore at `until`.
         networks: The networks that its endpoints must be in, if it was added with a register token.
             See `ipc.dial_policy`.
+        host: The only runtime host name that it serves, or "". See `lb.registry.host_backends`.
     """
 
     address: str
@@ -89,6 +90,7 @@ class BackendEntry:
     until: float | None = None
     revert_to: Mapping[str, Any] = field(default_factory=dict)
     networks: tuple[str, ...] | None = None
+    host: str = ""
 
     @property
     def key(self) -> str:

@@ -11,6 +11,7 @@ from lb.admin.recent_stats import TrafficStats
 from lb.admin.slowdowns import full_queues, slow_backends, slow_instances
 from lb.admin.traffic_rates import SUMMED_COLUMNS, HistoryReport, merge_histories
 from lb.cluster.transport.rpc import Replies
+from lb.registry import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.telemetry.metric_names import FAMILIES
 from lb.telemetry.metrics import SUM, MetricsSnapshot, MetricsWriter, create_metrics_memory
 
@@ -69,6 +70,14 @@ def test_each_member_contributes_a_rate_over_its_own_window() -> None:
 )
 def test_slow_backends(backends: Mapping[str, Sequence[float]], named: list[str]) -> None:
     assert sorted(key for (_, key), _ in slow_backends(figures_of(backends))) == named
+
+
+def test_backends_of_different_host_names_are_not_compared() -> None:
+    figures, stamp = figures_of({"x": FAST, "z": SLOW}), ChangeStamp(Actor(), 1, 0.0)
+    backends = {key: BackendEntry("10.0.0.1:80", stamp, key, host=f"{key}.example.org") for key in "xz"}
+
+    assert list(slow_backends(figures))
+    assert not list(slow_backends(figures, {"app": UpstreamEntry(1, backends)}))
 
 
 def test_backend_that_is_slow_for_one_member_is_not_hidden_by_the_sum() -> None:

@@ -57,6 +57,7 @@ from lb.registry import (
 )
 from lb.registry.codec import encode_command
 from lb.registry.commands import COMMANDS
+from lb.registry.host_backends import VACANT_S, ExpireHosts
 from lb.registry.maintenance import SetMaintenance
 from lb.telemetry.daemon_log import FIELDS, MultiLineMessage
 from registry.harness import intents_due
@@ -127,6 +128,10 @@ def _without_backends(log: Log) -> dict[str, str]:
     lines["record-host-orders"] = log.write(RecordHostOrders(orders=(failed,), by=OPS, at=AT))
     lines["retry-hosts"] = log.write(RetryHosts(site="s", names=names, by=OPS, at=AT))
     lines["remove-hosts"] = log.write(RemoveHosts(site="s", names=names, by=OPS, at=AT))
+    labelled = BackendFields(address="10.0.0.9:80", labels={"host": names[0]})
+    log.write(PutBackend(upstream="app", key="shop", fields=labelled, site="s", by=OPS, at=AT))
+    log.write(RemoveBackend(upstream="app", key="shop", force=True, by=OPS, at=AT))
+    lines["expire-hosts"] = log.write(ExpireHosts(names=names, by=OPS, at=AT + VACANT_S))
     lines["block-client"] = log.write(BlockClient(client="192.0.2.1", duration_s=60, by=OPS, at=AT))
     lines["set-maintenance"] = log.write(
         SetMaintenance(site="shop", enabled=True, allow=("::1",), by=OPS, at=AT)

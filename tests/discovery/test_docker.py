@@ -449,6 +449,45 @@ def test_a_bad_label_set_does_not_affect_the_others(labels: dict[str, str], prob
     assert problem in message
 
 
+def plan_with_own_backends(labels: dict[str, str]) -> RegistrationPlan:
+    details = web(labels)
+    tracker = ContainerTracker(AddressPolicy())
+    tracker.apply_details(details["Id"], details)
+    return tracker.plan("h" * 50, UPSTREAMS, {}, divided=UPSTREAMS)
+
+
+def test_each_host_name_of_a_container_gets_a_backend() -> None:
+    console = {"lb.ui.upstream": "app", "lb.ui.port": "81", "lb.ui.host": "ui.example.org"}
+    plan = plan_with_own_backends({"lb.host": "Example.org., www.example.org"} | console)
+
+    assert {each.host: each.address for each in plan.wanted.values()} == {
+        "example.org": "172.17.0.2:80",
+        "www.example.org": "172.17.0.2:80",
+        "ui.example.org": "172.17.0.2:81",
+    }
+    assert all(is_valid_name(name) for _, name in plan.wanted)
+
+
+@pytest.mark.parametrize(
+    ("labels", "problem"),
+    [
+        ({}, "lb.host is missing"),
+        ({"lb.host": "*.example.org"}, "wildcard"),
+        ({"lb.host": ""}, "not a valid"),
+    ],
+)
+def test_own_backends_require_a_valid_host_label(labels: dict[str, str], problem: str) -> None:
+    [message] = plan_with_own_backends(labels).skipped
+
+    assert problem in message
+
+
+def test_a_host_label_without_own_backends_is_reported() -> None:
+    [message] = plan_for(web({"lb.host": "example.org"})).skipped
+
+    assert "own_backends" in message
+
+
 # --- Shared network namespaces ---
 
 

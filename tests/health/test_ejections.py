@@ -11,7 +11,7 @@ import pytest
 from lb.balance.outlier import SavedEjections
 from lb.config.schema import Config
 from lb.health import ejections
-from lb.health.ejections import OutlierEjector, ejection_pool
+from lb.health.ejections import OutlierEjector, ejection_pools
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.model import Health
 from lb.registry import Registry
@@ -112,11 +112,11 @@ def test_all_unhealthy_backends_are_listed_only_once(
     """Regression: each of thousands of reports per second rebuilt a list of thousands."""
     looks = []
 
-    def look(upstream: str, sources: SnapshotInputs) -> dict[str, bool]:
+    def look(upstream: str, sources: SnapshotInputs) -> dict[str, dict[str, bool]]:
         looks.append(upstream)
-        return ejection_pool(upstream, sources)
+        return ejection_pools(upstream, sources)
 
-    monkeypatch.setattr(ejections, "ejection_pool", look)
+    monkeypatch.setattr(ejections, "ejection_pools", look)
     for _ in range(9):
         for address in (ONE, TWO, THREE):
             instance.outliers.on_outlier(1, "app", address, "status")

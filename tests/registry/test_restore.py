@@ -196,6 +196,7 @@ def full() -> Registry:
         SetMaintenance(site="shop", enabled=True, allow=("10.0.0.0/8",), by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
         PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),
+        put("10.0.9.9:80", BackendFields(labels={"host": "blog.example.org"}), site="s"),
         AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
         MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
     )

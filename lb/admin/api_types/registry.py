@@ -171,6 +171,7 @@ class AgentUpstream(TypedDict):
     """An upstream in which the caller may register backends, and the agent's backends in it."""
 
     has_health_check: bool
+    own_backends: Annotated[bool, "Whether each backend must have the label `host`."]
     backends: list[Registered]
 
 
@@ -201,6 +202,7 @@ class UpstreamSummary(Revision):
     name: str
     configured: bool
     balance: str | None
+    own_backends: Annotated[bool, "Whether each backend serves only the name in its label `host`."]
     panic: bool
     leaving: list[LeavingBackend]
 
@@ -249,6 +251,9 @@ class Host(TypedDict):
     added: UnixTime
     expires: Annotated[float | None, "When the name's own certificate expires, as Unix time."]
     next_attempt: Annotated[float | None, "When a failed order or DNS check is repeated, as Unix time."]
+    upstream: NotRequired[Annotated[str, "With `own_backends`, the upstream. Lists of names omit it."]]
+    backends: NotRequired[Annotated[list[str], "The name's own backends in `upstream`."]]
+    removed_at: NotRequired[Annotated[float, "When the name expires for lack of backends, as Unix time."]]
 
 
 class Hosts(TypedDict):

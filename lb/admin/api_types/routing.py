@@ -45,10 +45,12 @@ class Routing(TypedDict, total=False):
     The reasons for a routing decision, and the state of the selected upstream.
 
     If no backend is usable and requests wait for one, `wait_s` is the longest wait. Otherwise it is 0.
+    If `own_backends` is true, `candidates` and `panic` concern only the backends of the request's host.
     """
 
     reason: str
     routes: list[RouteMatch]
+    own_backends: bool
     candidates: list[Candidate]
     balance: str
     protocol: str

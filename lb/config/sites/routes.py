@@ -10,7 +10,7 @@ from lb.config.sites.listeners import https_redirect
 from lb.config.sites.output import Expansion, PlacedSite, Table, Written, internal_keys
 from lb.config.sites.plugins import inherited_plugins, site_plugins
 from lb.config.sites.protection import check_nested_route
-from lb.config.sites.schema import SiteRoute
+from lb.config.sites.schema import SiteHandling, SiteRoute
 from lb.config.toml_positions import Path
 from lb.model import DENIED, MAINTENANCE, NO_ROUTE
 
@@ -65,7 +65,7 @@ class SiteRoutes:
         """Add all routes, except the redirect to HTTPS, which all sites share."""
         site, written = self._site, self._written
         destination = {key: written.value[key] for key in DESTINATION_KEYS if key in written.value}
-        destination |= self._add_upstream(site.name, written)
+        destination |= self._add_upstream(site.name, site.settings, written)
         self._add_handler(site.name, destination | self._runtime_host_keys(), written.path)
         for name, route in site.settings.route.items():
             self._add_nested(name, route, destination)
@@ -87,12 +87,13 @@ class SiteRoutes:
         listed = [name for each in settings.tls or () for name in each.managed_names or [each.cert]]
         return internal_keys(runtime_hosts=settings.runtime_hosts.model_dump(), site_certificates=listed)
 
-    def _add_upstream(self, name: str, written: Written) -> Table:
-        """Create the upstream for `backends`, if there are any, and return the key that refers to it."""
-        if "backends" not in written.value:
+    def _add_upstream(self, name: str, settings: SiteHandling, written: Written) -> Table:
+        """Create the upstream for `backends` or `own_backends`, if any. Return the key that refers to it."""
+        if not settings.creates_upstream:
             return {}
         table = {key: written.value[key] for key in _UPSTREAM_KEYS if key in written.value}
-        if not self._expansion.add("upstream", name, table, written.get("backends").path):
+        origin = written.get("backends" if "backends" in table else "runtime_hosts").path
+        if not self._expansion.add("upstream", name, table, origin):
             return NOT_FOUND
         self._expansion.origins.add(("upstream", name), written.path)
         return {"upstream": name}
@@ -101,7 +102,7 @@ class SiteRoutes:
         name, written = f"{self._site.name}.{short_name}", self._written.get("route").get(short_name)
         skipped = check_nested_route(self._expansion, self._site, short_name)
         table = {key: value for key, value in written.value.items() if key not in _NOT_COPIED}
-        table |= self._add_upstream(name, written) | internal_keys(skipped=route.skip)
+        table |= self._add_upstream(name, route, written) | internal_keys(skipped=route.skip)
         own = written.get("plugins").items()
         if route.internal:  # It never handles a client's request, so it inherits nothing.
             self._add(name, table, written.path, own)

@@ -57,13 +57,18 @@ class SiteHandling(RouteHandling):
                 raise value_error(
                     f"{self.noun} must not have both backends and {key}", "remove one of them", at=(key,)
                 )
-        if self.health is not None and self.backends is None:
+        if self.health is not None and not self.creates_upstream:
             raise value_error(
                 "health has no effect without backends",
                 "move it to the table that lists the backends",
                 at=("health",),
             )
         return self
+
+    @property
+    def creates_upstream(self) -> bool:
+        """Whether this table creates an upstream with its own name."""
+        return self.backends is not None
 
 
 class SiteRoute(SiteHandling, RouteMatch):
@@ -209,6 +214,32 @@ class Site(SiteHandling, _SiteScope):
                 at=("runtime_hosts", "points_to"),
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_own_backends(self) -> Site:
+        if not self.has_own_backends:
+            return self
+        for key, is_set, hint in (
+            ("host", bool(self.host), "give the fixed names a site of their own"),
+            ("backends", self.backends is not None, "register each backend with the label host instead"),
+            ("respond", self.respond is not None, "remove one of them"),
+            ("upstream", isinstance(self.upstream, dict), "name one upstream"),
+        ):
+            if is_set:
+                what = "a traffic split" if key == "upstream" else key
+                raise value_error(
+                    f"runtime_hosts.own_backends cannot be combined with {what}", hint, at=(key,)
+                )
+        return self
+
+    @property
+    def has_own_backends(self) -> bool:
+        """Whether each of the site's runtime names has its own backends."""
+        return self.runtime_hosts is not None and self.runtime_hosts.own_backends
+
+    @property
+    def creates_upstream(self) -> bool:
+        return self.backends is not None or (self.has_own_backends and self.upstream is None)
 
     @property
     def takes_any_host(self) -> bool:

@@ -93,9 +93,9 @@ class EjectionReporter:
             self._apply_local_decision(upstream, ejections, report)
 
     def _local_ejections(self, upstream: LiveUpstream) -> Ejections:
-        ejections = self._local.get(upstream.name)
+        ejections = self._local.get(upstream.id)
         if ejections is None:
-            ejections = self._local[upstream.name] = Ejections()
+            ejections = self._local[upstream.id] = Ejections()
             ejections.active.update(upstream.ejections)
         return ejections
 

@@ -29,7 +29,7 @@ class PinnedConnections:
 
     def pinned_endpoint(self, upstream: LiveUpstream) -> LiveEndpoint | None:
         """Return the endpoint that the client is pinned to, if it can still take requests."""
-        entry = self._pinned.get(upstream.name)
+        entry = self._pinned.get(upstream.id)
         return entry[0] if entry is not None and upstream.can_serve_pinned(entry[0]) else None
 
     def pin(
@@ -37,17 +37,17 @@ class PinnedConnections:
     ) -> None:
         """Reserve a connection for the client's next request to `upstream`."""
         assert isinstance(connection, BackendConnection), "internal error: connection-level login on HTTP/2"
-        self._close_pinned(upstream.name)
+        self._close_pinned(upstream.id)
         if len(self._pinned) >= PINNED_MAX:
             self._close_pinned(next(iter(self._pinned)))
         if connection.pool.park_pinned_connection(connection, now):
-            self._pinned[upstream.name] = endpoint, connection
+            self._pinned[upstream.id] = endpoint, connection
 
     def acquire(
         self, upstream: LiveUpstream, endpoint: LiveEndpoint, pool_key: PoolKey, now: float
     ) -> BackendConnection | None:
         """Return the pinned connection if it is usable for `endpoint`, or else close it."""
-        entry = self._pinned.pop(upstream.name, None)
+        entry = self._pinned.pop(upstream.id, None)
         if entry is None:
             return None
         if (

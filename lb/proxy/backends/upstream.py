@@ -71,7 +71,16 @@ class QueuedRequest:
 
 
 class LiveUpstream:
-    """Selects endpoints by load balancing policy, health and state. `install` updates it."""
+    """
+    Selects endpoints by load balancing policy, health and state. `install` updates it.
+
+    Each runtime host name with its own backends has a child upstream, which shares only the settings
+    and the metric labels of its parent.
+
+    Attributes:
+        id: Identifies the upstream or the child. Nothing that is stored under it may serve another.
+        children: The child of each host name.
+    """
 
     def __init__(
         self,
@@ -83,7 +92,9 @@ class LiveUpstream:
         workers: int = 1,
         reporter: EjectionReporter | None = None,
     ) -> None:
-        self.name = name
+        self.id = self.name = name
+        self.children: dict[str, LiveUpstream] = {}
+        self._parent: LiveUpstream | None = None
         self.balancers: Mapping[str, type[Balancer[LiveEndpoint]]] = {}  # provided by plugins
         self.ejections: Mapping[str, Ejection] = {}
         self.trials: list[LiveEndpoint] = []  # ejected endpoints that are due a trial request
@@ -124,6 +135,20 @@ class LiveUpstream:
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
         self.balancer: Balancer[LiveEndpoint] = make_balancer("round_robin", (), rng)
         self._tls: tuple[tuple[UpstreamTls, str], ssl.SSLContext] | None = None
+
+    def add_child(self, host: str) -> LiveUpstream:
+        """Create the child for a host name. It is unusable until its `install` is called."""
+        child = LiveUpstream(
+            self.name, self._loop, self._deadlines, self._meters, self._rng, self._workers, self._reporter
+        )
+        child.id, child._parent = f"{self.name}/{host}", self
+        self.children[host] = child
+        return child
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the upstream has neither endpoints nor requests."""
+        return not (self._endpoints or self._draining or self.active or self.in_plugins)
 
     def install(
         self,
@@ -464,7 +489,7 @@ class LiveUpstream:
 
     def on_tick(self, now: float) -> tuple[list[LiveEndpoint], list[LiveEndpoint]]:
         """Update gauges and timers. Return the endpoints past `drain.force` and `drain.soft`."""
-        self._meters.view[self._queue_length] = len(self._queue)
+        self._publish_gauges()
         self._init_metrics_batch()
         if self._penalised:
             self._expire_penalties(now)
@@ -515,6 +540,16 @@ class LiveUpstream:
             self._preferred_index = index
         return index
 
+    def _publish_gauges(self) -> None:
+        if self._parent is not None:
+            return  # The parent's next tick includes this child.
+        queued, panicking = len(self._queue), self.panicking
+        for child in self.children.values():
+            queued += len(child._queue)
+            panicking = panicking or child.panicking
+        self._meters.view[self._queue_length] = queued
+        self._meters.view[self._panic] = panicking
+
     def _init_metrics_batch(self) -> None:
         """Allocate metrics for one batch of endpoints. Others wait for a tick or a request."""
         for _ in range(min(METRICS_INIT_BATCH, len(self._awaiting_metrics))):
@@ -535,7 +570,7 @@ class LiveUpstream:
             previous,
             can_wait=self.policy.limits.wait_for_backend,
         )
-        self._meters.view[self._panic] = self.panicking
+        self._publish_gauges()
         self._warm_at = NEVER
         if self.policy.slow_start and self.policy.balance != "hash":
             self._apply_slow_start(usable, now)
@@ -604,6 +639,8 @@ class LiveUpstream:
 
     def _tls_context(self, policy: UpstreamTls, pem_data: Mapping[str, bytes]) -> ssl.SSLContext:
         """Return the TLS client context. It is replaced only if the settings have changed."""
+        if self._parent is not None:  # Loading the trusted CAs for each child would be slow.
+            return self._parent._tls_context(policy, pem_data)
         key = policy, self.policy.protocol
         if self._tls is None or self._tls[0] != key:
             ca = pem_data.get(policy.ca, b"") if policy.ca else None

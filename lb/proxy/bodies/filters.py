@@ -89,8 +89,9 @@ class ResponseFilter:
 class FilterExchange(QueuedExchange):
     """An in-flight request, as seen by response filters, the cache and static files."""
 
-    __slots__ = ("coalesced_waits", "filters", "first_miss_at")
+    __slots__ = ("coalesced_waits", "filters", "first_miss_at", "upstream_id")
 
+    upstream_id: str  # `LiveUpstream.id`, or "" if there is no upstream
     filters: tuple[ResponseFilter, ...]  # the response filter chain, in order
     # Set on a cache miss only: when it first missed, and how many other fetches it has waited for.
     first_miss_at: float

@@ -160,12 +160,12 @@ class WorkerCache:
         self.store.drop_idle_copies(keep=1)
 
     def view_for_route(
-        self, route: Route, upstream: str, chain: PluginChain | None, routing_cookies: Collection[str]
+        self, route: Route, chain: PluginChain | None, routing_cookies: Collection[str]
     ) -> RouteCacheView | None:
         """Return a route's view of the cache, or None. See `Plugin.routing_cookies` for the cookies."""
         if route.cache is None:
             return None
-        view = RouteCacheView(self, self._meters, route.name, upstream, route.cache, routing_cookies)
+        view = RouteCacheView(self, self._meters, route.name, route.cache, routing_cookies)
         plugins = chain.plugins if chain is not None else ()
         view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
         view.uncacheable = UncacheableMemo(view.session_headers)
@@ -243,14 +243,13 @@ class WorkerCache:
 
 
 class RouteCacheView:
-    """The cache as used by one route for one upstream, with that route's settings."""
+    """The cache as used by one route with that route's settings."""
 
     def __init__(
         self,
         cache: WorkerCache,
         meters: MetricsWriter,
         route: str,
-        upstream: str,
         settings: Settings,
         routing_cookies: Collection[str],
     ) -> None:
@@ -271,7 +270,6 @@ class RouteCacheView:
         self.uncacheable = UncacheableMemo(())
         self.too_large_reason = f"the response body exceeds route.{route}.cache.body_max"
         self._route = route
-        self._upstream = upstream
 
     def try_serve(self, exchange: FilterExchange, now: float) -> bool:
         """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
@@ -362,8 +360,9 @@ class RouteCacheView:
         info = exchange.client_info
         host, sent_host = info.host or head.fields.host or b"", exchange.forwarded_host()
         unchanged = sent_host == host and head.target == target
+        # `host` can come from a header or a plugin, so only the ID tells child upstreams apart.
         key = (
-            self._route, self._upstream, info.proto, host, target,
+            self._route, exchange.upstream_id, info.proto, host, target,
             None if unchanged else (sent_host, head.target),
             request.key_headers, request.has_origin,
         )  # fmt: skip

@@ -1,0 +1,139 @@
+"""Backends that claim a host name with their label `host`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from lb.model import State
+from lb.registry import (
+    Actor,
+    ApplyFile,
+    BackendFields,
+    Command,
+    PatchBackend,
+    PatchUpstream,
+    PutBackend,
+    PutHosts,
+    Registry,
+    RemoveBackend,
+    RemoveHosts,
+    RemoveUpstream,
+    Restore,
+    apply,
+    host_backends,
+    to_dict,
+)
+from lb.registry.host_backends import VACANT_S, ExpireHosts, expired_hosts
+
+BLOG, SHOP = "blog.example.org", "shop.example.org"
+ONE: dict[str, Any] = {"by": Actor(token="one"), "at": 100.0, "own_only": True, "site": "apps"}
+TWO: dict[str, Any] = ONE | {"by": Actor(token="two")}
+OPS: dict[str, Any] = ONE | {"by": Actor(token="ops"), "own_only": False}
+
+
+def put(key: str, host: str, caller: dict[str, Any]) -> PutBackend:
+    fields = BackendFields(address="10.0.0.1:80", labels={"host": host} if host else None)
+    return PutBackend(upstream="apps", key=key, fields=fields, **caller)
+
+
+def remove(key: str, caller: dict[str, Any]) -> RemoveBackend:
+    return RemoveBackend(upstream="apps", key=key, force=True, **caller)
+
+
+def accepted(registry: Registry, *commands: Command) -> Registry:
+    for command in commands:
+        registry, reply = apply(registry, command)
+        assert reply.refusal is None
+    return registry
+
+
+@pytest.fixture
+def registry() -> Registry:
+    create = ApplyFile(upstream="apps", by=Actor(), at=1.0, previous=None, declared=None)
+    return accepted(Registry("id"), create, put("blog", "BLOG.example.org.", ONE), put("shop", SHOP, TWO))
+
+
+def test_backend_adds_its_name_in_the_same_revision(registry: Registry) -> None:
+    assert registry.revision == 3
+    assert (registry.hosts[BLOG].site, registry.hosts[BLOG].owner) == ("apps", "one")
+    assert registry.upstreams["apps"].backends["blog"].host == BLOG
+
+
+RELABEL = BackendFields(labels={"host": BLOG})
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (put("new", BLOG, TWO), "host-taken"),
+        (put("new", BLOG, OPS), "host-taken"),
+        (put("new", BLOG, ONE | {"site": "other"}), "host-taken"),
+        (put("blog", SHOP, TWO), "host-taken"),
+        (put("blog", "", TWO | {"site": ""}), "host-taken"),
+        (remove("blog", TWO), "host-taken"),
+        (PatchBackend(upstream="apps", key="blog", fields=BackendFields(ttl=5), **TWO), "host-taken"),
+        (PatchUpstream(upstream="apps", edits=(("shop", RELABEL),), **OPS), "host-taken"),
+        (RemoveHosts(names=(BLOG,), **OPS), "host-taken"),
+        (PutHosts(site="other", names=(BLOG,), force=True, by=OPS["by"], at=100.0), "host-taken"),
+        (put("new", "", ONE), "invalid"),
+        (put("new", "*.example.org", ONE), "invalid"),
+        (
+            PatchBackend(upstream="apps", key="blog", fields=BackendFields(state=State.DRAINING), **OPS),
+            "would-empty",
+        ),
+    ],
+)
+def test_refusal_changes_nothing(registry: Registry, command: Command, code: str) -> None:
+    after, reply = apply(registry, command)
+
+    assert reply.refusal is not None
+    assert reply.refusal.code == code
+    assert after is registry
+
+
+def test_operator_can_force_a_backend_into_a_name(registry: Registry) -> None:
+    after = accepted(registry, put("new", BLOG, OPS | {"force": True}))
+
+    assert (after.upstreams["apps"].backends["new"].host, after.hosts[BLOG].owner) == (BLOG, "one")
+
+
+def test_label_without_own_backends_claims_nothing(registry: Registry) -> None:
+    unchecked = put("new", BLOG, TWO | {"site": ""})
+    reweigh = PatchBackend(upstream="apps", key="new", fields=BackendFields(weight=2), **OPS)
+
+    assert accepted(registry, unchecked, reweigh).upstreams["apps"].backends["new"].host == ""
+
+
+def test_name_expires_seven_days_after_its_last_backend(registry: Registry) -> None:
+    due = 100 + VACANT_S
+    expire = ExpireHosts(names=(BLOG, SHOP), by=Actor(), at=due)
+    vacant = accepted(registry, remove("blog", ONE))
+
+    assert (expired_hosts(vacant, due - 1), expired_hosts(vacant, due)) == ((), (BLOG,))
+    assert set(accepted(vacant, expire).hosts) == {SHOP}
+    for rescue in (put("new", BLOG, ONE), PutHosts(names=(BLOG,), **ONE)):
+        assert BLOG in accepted(vacant, rescue, expire).hosts
+    assert not accepted(registry, RemoveUpstream(upstream="apps", by=Actor(), at=100.0), expire).hosts
+
+
+def test_limit_counts_vacant_names_until_they_are_removed(
+    registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_backends, "NAMES_WITH_BACKENDS_MAX", 2)
+    vacant, third = accepted(registry, remove("blog", ONE)), put("new", "new.example.org", ONE)
+
+    refusal = apply(vacant, third)[1].refusal
+    assert refusal is not None
+    assert "limit of 2 host names" in refusal.detail
+    accepted(vacant, put("replica", SHOP, TWO), RemoveHosts(names=(BLOG,), **ONE), third)
+
+
+def test_restore_keeps_names_and_backends_together(registry: Registry) -> None:
+    backup = to_dict(accepted(registry, remove("blog", ONE)))
+    restored = accepted(Registry("other"), Restore(content=backup, by=Actor(), at=200.0))
+
+    assert restored.temporary_hosts == {BLOG: 100 + VACANT_S, SHOP: 0}
+    assert restored.upstreams["apps"].backends["shop"].host == SHOP
+    assert apply(registry, Restore(content=backup | {"hosts": {}}, by=Actor(), at=200.0))[1].refusal
