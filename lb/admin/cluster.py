@@ -177,7 +177,8 @@ class ClusterHandlers:
             if "rollouts" in content:
                 content["rollouts"] = []  # A registry without rollouts has no such key.
         named = f'attachment; filename="registry-{content["revision"]}.json"'
-        return respond(cast("api.Backup", {"format": DATA_FORMAT, **content}), Content_Disposition=named)
+        content = {"format": DATA_FORMAT, "upstreams": {}, **content}  # The stored form omits empty tables.
+        return respond(cast("api.Backup", content), Content_Disposition=named)
 
     @Operation("POST", "/v1/cluster/restore", Permission.ADMIN, body="Backup", params="note wait key")
     async def restore(self, request: web.Request) -> JsonResponse[api.WriteResult]:
@@ -198,7 +199,7 @@ class ClusterHandlers:
         for rollout in registry.rollouts:  # Restored rollouts take effect without a vote.
             name = f"rollout {rollout.id} in the backup"
             await run_in_thread(partial(check_rollout, rollout.config, name, anonymous=is_anonymous(request)))
-        return await self._writes.restore(request, content)
+        return await self._writes.restore(request, content, registry.hosts)
 
     async def _await_with_timeout_and_respond(self, work: Awaitable[JsonDict]) -> JsonResponse[Any]:
         try:

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import CALLER, caller_name, is_anonymous
-from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.host_access import authorize_host_labels
 from lb.admin.middleware import (
     JsonResponse,
@@ -53,11 +53,13 @@ from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import UnknownOutcome
 from lb.config.addresses import BadAddressError, parse_backend_address
 from lb.config.value_types import NAME, whole_float_to_int
+from lb.errors import AccordError
 from lb.model import State
 from lb.registry import (
     Actor,
     BackendFields,
     Command,
+    HostTable,
     IfMatch,
     Outcome,
     PatchBackend,
@@ -68,8 +70,9 @@ from lb.registry import (
     Reply,
     Restore,
     restorable_parts,
+    split_restore,
 )
-from lb.registry.commands import BackendCommand
+from lb.registry.commands import BackendCommand, RefusalError
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.support.wall_clock import wall_time
 
@@ -173,10 +176,29 @@ class WriteHandlers:
         users = await members_using_upstream(self._instance, common["upstream"], force=common["force"])
         return await self.write(request, RemoveUpstream(used_by=users, **common))
 
-    async def restore(self, request: web.Request, content: dict[str, Any]) -> JsonResponse[api.WriteResult]:
-        """Restore the registry from a backup, as an ordinary write."""
+    async def restore(
+        self, request: web.Request, content: dict[str, Any], hosts: HostTable
+    ) -> JsonResponse[api.WriteResult]:
+        """Restore the registry from a backup with the names `hosts`, by one or more ordinary writes."""
         command = Restore(content=restorable_parts(content), **self.common_command_fields(request))
-        return await self.write(request, command)
+        try:
+            first, batches = await run_in_thread(lambda: split_restore(command, hosts))
+        except RefusalError as error:
+            raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
+        response = await self.write(request, first)
+        if not batches:
+            return response
+        try:
+            for batch in batches[:-1]:
+                raise_if_refused(await propose_command(self._instance, batch))
+            return await self.write(request, batches[-1])
+        except AccordError as error:
+            raise ApiProblem(
+                "unknown-outcome",
+                f"the backup is restored, except for some of its host names: {error.message}",
+                "repeat the restore to complete it",
+                idempotency_key=command.idempotency_key,
+            ) from None
 
     @Operation("POST", BACKEND + "/renew", Permission.REGISTER, params="note")
     async def renew(self, request: web.Request) -> JsonResponse[api.Lease]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 else:
     registry = LazyModule("lb.registry")  # The other `lb cluster` commands start faster without it.
 
-RESTORE_TIMEOUT_S = 60.0  # Allows for writing 10,000 backends to every member's disk.
+RESTORE_TIMEOUT_S = 180.0  # Allows for writing 10,000 backends and 100,000 host names to every member's disk.
 INVALID_BACKUP_HINT = "use a file written by `lb cluster backup`"
 UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
 
@@ -73,8 +73,8 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
     Restores upstreams, backends, traffic splits and blocked clients in a single new revision.
-    Rollouts are restored only if the cluster has none. Cluster membership and locks are not
-    changed.
+    Runtime host names are restored too; more than 1,000 take further revisions. Rollouts are
+    restored only if the cluster has none. Cluster membership and locks are not changed.
 
     The command lists the changes and asks for confirmation before it applies them.
 

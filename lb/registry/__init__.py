@@ -52,6 +52,7 @@ from lb.registry.host_commands import (
     PutHosts,
     RecordHostOrders,
     RemoveHosts,
+    RestoreHosts,
     RetryHosts,
     diff_restored_hosts,
 )
@@ -60,7 +61,7 @@ from lb.registry.locks import AcquireLock, EndLocks, ReleaseLock
 from lb.registry.members import apply_member_change, encode_member_context, find_member, member_change_stamp
 from lb.registry.migration import MigrateRegistry
 from lb.registry.purges import Purge, PurgeCache
-from lb.registry.restore import restorable_parts
+from lb.registry.restore import restorable_parts, split_restore
 from lb.registry.revision_bump import BumpRevision, revision_above_any_issued
 from lb.registry.rollouts import EndRollout, ExpireRollout, ProposeRollout, VoteOnRollout, affected_rollout
 from lb.registry.serialize import from_dict, to_dict, to_full_dict

@@ -365,11 +365,13 @@ class Restore(Command):
     Restore from `content`, a registry in its JSON form. See the `restore` module.
 
     The registry ID, members, feature level, locks and idempotency results are not changed.
+    With `keep_hosts`, no host name is removed, because `RestoreHosts` commands follow.
     """
 
     kind: ClassVar[str] = "restore"
 
     content: JsonDict
+    keep_hosts: bool = False
 
     def describe(self, reply: Reply, registry: RegistryView) -> str:
         return f"restored from a backup: {self.describe_backends(reply, registry)}"

@@ -31,6 +31,7 @@ from lb.registry.host_commands import (
     HOSTS_PER_COMMAND_MAX,
     HostCommand,
     PutHosts,
+    RestoreHosts,
     SiteHostCommand,
     apply_host_command,
     canonical_host_name,
@@ -69,6 +70,11 @@ def names_with_backends(registry: Registry) -> set[str]:
     """Return the names that at least one backend serves."""
     backends = (each for upstream in registry.upstreams.values() for each in upstream.backends.values())
     return {each.host for each in backends if each.host}
+
+
+def names_tied_to_backends(registry: Registry) -> set[str]:
+    """Return the names that have backends or are temporary. Each must be in `Registry.hosts`."""
+    return names_with_backends(registry).union(registry.temporary_hosts)
 
 
 def claim_hosts(registry: Registry, command: BackendCommand, edit: UpstreamEdit) -> Registry:
@@ -116,7 +122,7 @@ def _add_names(registry: Registry, command: BackendCommand, names: tuple[str, ..
             raise RefusalError(refusal.code, refusal.detail, hint) from None
         raise
     added = {name: IN_USE for name in names if name not in registry.hosts}
-    known = names_with_backends(registry).union(registry.temporary_hosts)
+    known = names_tied_to_backends(registry)
     if len(known.union(names)) > max(NAMES_WITH_BACKENDS_MAX, len(known)):
         raise RefusalError(
             RefusalCode.TOO_MANY,
@@ -141,6 +147,10 @@ def update_expiries(registry: Registry, now: float) -> Registry:
 def apply_host_command_with_backends(registry: Registry, command: HostCommand) -> tuple[Registry, Reply]:
     """Apply a `HostCommand`, unless it would take a name from its backends."""
     after, reply = apply_host_command(registry, command)
+    if isinstance(command, RestoreHosts) and after is not registry:
+        # A backend may have claimed one of these names since the restore began.
+        tied = {name: registry.hosts.get(name) for name in names_tied_to_backends(registry)}
+        return replace(after, hosts=after.hosts.with_edits(tied)), reply
     if not isinstance(command, SiteHostCommand):
         return after, reply
     gone = [
@@ -182,7 +192,7 @@ def apply_expire_hosts(registry: Registry, command: ExpireHosts) -> tuple[Regist
 
 def check_saved_host_backends(saved: Registry) -> None:
     """Raise `RefusalError` if a backup's backends or temporary names do not agree with its names."""
-    names = names_with_backends(saved).union(saved.temporary_hosts)
+    names = names_tied_to_backends(saved)
     if not all(name in saved.hosts for name in names):
         raise InvalidCommandError("a backend or an expiry time belongs to a name that it does not contain")
     if not all(type(expiry) is int for expiry in saved.temporary_hosts.values()):

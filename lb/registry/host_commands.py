@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from hashlib import sha256
 from typing import Any, ClassVar, Final
 
 from lb.registry.commands import (
@@ -25,9 +26,11 @@ from lb.registry.hosts import HOSTS_MAX, Host, HostCertificate, HostFailure, Hos
 from lb.registry.state import Registry
 from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name, truncate_for_error
 from lb.support.fast_dataclass import dataclass, replace
+from lb.support.host_shards import shard_of
 
 HOSTS_PER_COMMAND_MAX: Final = 1_000
 REASON_LENGTH_MAX: Final = 400
+_AFTER_ALL_POSITIONS: Final = "~"
 
 _LABELS: Final = re.compile(r"(?:(?!-)[a-z0-9-]{1,63}(?<!-)\.)+(?!-)[a-z0-9-]{1,63}(?<!-)")
 # A browser reads a name that ends in a number as an IPv4 address (WHATWG URL, "ends in a number").
@@ -236,6 +239,71 @@ class RecordHostOrders(HostCommand):
         return summarize_changes([order.describe() for order in self.orders])
 
 
+@dataclass(frozen=True, slots=True)
+class SavedHost:
+    """The part of a name's row that a restore brings back."""
+
+    name: str
+    site: str
+    owner: str
+    added_at: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreHosts(HostCommand):
+    """
+    Replace the names in one range with those of a backup, as `restored_hosts` does for all names.
+
+    The range includes `start` and excludes `end`, which are values of `_position`. A name that is both
+    in the table and in the backup is therefore served throughout the restore.
+    """
+
+    kind: ClassVar[str] = "restore-hosts"
+
+    start: str
+    end: str
+    saved: tuple[SavedHost, ...]
+
+    def edits(self, hosts: HostTable) -> Mapping[str, Host | None]:
+        _check_count(self.saved)
+        edits: dict[str, Host | None] = {}
+        for index, shard in enumerate(hosts.shards):
+            if self.start[:2] <= f"{index:02x}" <= self.end[:2]:
+                edits |= {name: None for name in shard if self.start <= _position(name) < self.end}
+        for each in self.saved:
+            _check_saved_host(each.name, each.site, each.owner)
+            edits[each.name] = _restored_host(hosts.get(each.name), each)
+        return edits
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        return f"restored from a backup: a batch of {len(self.saved):,} host names"
+
+
+def host_batches(saved: HostTable, restore: Command) -> Iterator[RestoreHosts]:
+    """Yield the commands that restore a backup's names, on behalf of the author of `restore`."""
+    by_position = {
+        _position(name): SavedHost(name, host.site, host.owner, host.added_at)
+        for name, host in _saved_hosts(saved)
+    }
+    positions = sorted(by_position)
+    key = restore.idempotency_key and sha256(restore.idempotency_key.encode(errors="replace")).hexdigest()
+    for first in range(0, len(positions), HOSTS_PER_COMMAND_MAX):
+        following = first + HOSTS_PER_COMMAND_MAX
+        yield RestoreHosts(
+            start=positions[first] if first else "",
+            end=positions[following] if following < len(positions) else _AFTER_ALL_POSITIONS,
+            saved=tuple(by_position[each] for each in positions[first:following]),
+            by=restore.by,
+            at=restore.at,
+            idempotency_key=key and f"{key}-{first}",
+        )
+
+
+def _position(name: str) -> str:
+    """Return a key that sorts names by shard, so that a range of names changes few shards."""
+    return f"{shard_of(name):02x} {name}"
+
+
 def write_hosts(hosts: HostTable, command: HostCommand) -> HostTable:
     """Return the table after a command, or `hosts` itself if nothing changes. Raise `RefusalError`."""
     if command.if_match is not None:
@@ -243,7 +311,9 @@ def write_hosts(hosts: HostTable, command: HostCommand) -> HostTable:
             RefusalCode.PRECONDITION_FAILED, "host names have no ETags", "send the request without If-Match"
         )
     after = hosts.with_edits(command.edits(hosts))
-    if len(after) > max(HOSTS_MAX, len(hosts)):
+    # Until its last batch, a restore has both names of the backup and names that it will remove.
+    limit = 2 * HOSTS_MAX if isinstance(command, RestoreHosts) else HOSTS_MAX
+    if len(after) > max(limit, len(hosts)):
         raise RefusalError(RefusalCode.TOO_MANY, f"the limit of {HOSTS_MAX:,} host names has been reached")
     return after
 
@@ -253,7 +323,8 @@ def apply_host_command(registry: Registry, command: HostCommand) -> tuple[Regist
     hosts = write_hosts(registry.hosts, command)
     if hosts is registry.hosts:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
-    outcome = Outcome.CREATED if len(hosts) > len(registry.hosts) else Outcome.CHANGED
+    is_created = len(hosts) > len(registry.hosts) and not isinstance(command, RestoreHosts)
+    outcome = Outcome.CREATED if is_created else Outcome.CHANGED
     after = replace(registry, revision=registry.revision + 1, hosts=hosts)
     return after, Reply(outcome, after.revision)
 
@@ -261,22 +332,32 @@ def apply_host_command(registry: Registry, command: HostCommand) -> tuple[Regist
 def check_saved_hosts(saved: HostTable) -> None:
     """Validate the names of a backup. Raise `RefusalError`, or another error for a malformed row."""
     for name, host in _saved_hosts(saved):
-        check_site_and_names(host.site, [name])
+        _check_saved_host(name, host.site, host.owner)
 
 
-def restored_hosts(current: HostTable, saved: HostTable) -> HostTable:
+def _check_saved_host(name: str, site: str, owner: str) -> None:
+    check_site_and_names(site, [name])
+    if _CONTROL_CHARACTER.search(owner):
+        raise InvalidCommandError(f"the owner of {name} has control characters in its name")
+
+
+def restored_hosts(current: HostTable, saved: HostTable, *, keep_others: bool = False) -> HostTable:
     """
     Return the table after a restore: the backup's names, with their sites and owners.
 
     The backup's certificates and failures are out of date, so they are ignored. A name that still
     exists keeps its own. For the others, the leader looks for a stored certificate before it orders one.
+    With `keep_others`, the names that are not in the backup remain.
     """
-    edits: dict[str, Host | None] = dict.fromkeys(current)
+    edits: dict[str, Host | None] = {} if keep_others else dict.fromkeys(current)
     for name, host in _saved_hosts(saved):
-        kept = current.get(name)
-        issued, failure = (kept.certificate, kept.failure) if kept else (None, None)
-        edits[name] = Host(host.site, host.owner, host.added_at, issued, failure)
+        edits[name] = _restored_host(current.get(name), host)
     return current.with_edits(edits)
+
+
+def _restored_host(kept: Host | None, saved: Host | SavedHost) -> Host:
+    issued, failure = (kept.certificate, kept.failure) if kept else (None, None)
+    return Host(saved.site, saved.owner, saved.added_at, issued, failure)
 
 
 def diff_restored_hosts(current: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:

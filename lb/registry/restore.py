@@ -8,16 +8,26 @@ The remaining state concerns the cluster itself and is preserved.
 Items that already match the backup keep their revision. The others get the revision of the restore,
 which is higher than any that may have been issued since (see `revision_bump`). Restored backends get
 new leases and are not suspect.
+
+A backup with many host names does not fit in one log entry of an external store, so `split_restore`
+moves the names to further commands.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, Restore
-from lb.registry.host_backends import check_saved_host_backends
-from lb.registry.host_commands import check_saved_hosts, restored_hosts
-from lb.registry.hosts import HOSTS_MAX
+from lb.registry.host_backends import check_saved_host_backends, names_tied_to_backends
+from lb.registry.host_commands import (
+    HOSTS_PER_COMMAND_MAX,
+    RestoreHosts,
+    check_saved_hosts,
+    host_batches,
+    restored_hosts,
+)
+from lb.registry.hosts import HOSTS_MAX, HostTable
 from lb.registry.revision_bump import revision_above_any_issued
 from lb.registry.state import RESTORED_TABLES, TABLES, Registry, registry_from_dict
 from lb.registry.upstream_edit import WRITTEN_FIELDS, UpstreamEdit
@@ -44,6 +54,25 @@ def restorable_parts(backup: dict[str, Any]) -> dict[str, Any]:
     return {kind: value for kind, value in backup.items() if kind not in NOT_RESTORED}
 
 
+def split_restore(command: Restore, hosts: HostTable) -> tuple[Restore, list[RestoreHosts]]:
+    """
+    Return a restore and the commands that must follow it. `hosts` has the names in its backup.
+
+    The result depends only on the arguments, so a retry with the same idempotency key continues where
+    the first attempt stopped.
+
+    Raises:
+        RefusalError: The names are invalid or too many. No command may then be proposed.
+    """
+    if len(hosts) <= HOSTS_PER_COMMAND_MAX:
+        return command, []
+    saved = _parse_backup(command.content, command.content.get("feature_level", 1))
+    # A backend must never lack its name, so these names cannot wait for their batch.
+    tied = HostTable().with_edits({name: hosts[name] for name in names_tied_to_backends(saved)})
+    content = {**command.content, "hosts": tied.to_dict()}
+    return dataclasses.replace(command, content=content, keep_hosts=True), list(host_batches(hosts, command))
+
+
 def plan_restore(
     registry: Registry, command: Restore
 ) -> tuple[Registry, list[UpstreamEdit], list[str], Registry]:
@@ -68,7 +97,7 @@ def plan_restore(
     base = replace(
         registry,
         **tables,
-        hosts=restored_hosts(registry.hosts, content.hosts),
+        hosts=restored_hosts(registry.hosts, content.hosts, keep_others=command.keep_hosts),
         temporary_hosts=content.temporary_hosts,
         rollouts=registry.rollouts or _restorable_rollouts(content),
         lease_generation=max(registry.lease_generation, content.lease_generation),

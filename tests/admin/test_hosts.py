@@ -10,8 +10,20 @@ from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
 from lb.admin.peer_calls import config_hash
+from lb.cluster.registry_store import NoQuorum
 from lb.config.load import ConfigErrors, load
-from lb.registry import HostFailure, HostOrder, HostState, RecordHostOrders
+from lb.registry import (
+    Command,
+    Host,
+    HostFailure,
+    HostOrder,
+    HostState,
+    HostTable,
+    RecordHostOrders,
+    Reply,
+    to_dict,
+)
+from lb.storage.data_format import DATA_FORMAT
 from lb.support.wall_clock import wall_time
 from registry.harness import BY
 from registry.test_hosts import ISSUED
@@ -148,6 +160,28 @@ def test_status_and_metrics_count_names_and_show_problems(
 
     monkeypatch.setattr("lb.admin.host_status.wall_time", lambda: expires)
     assert "old.example.org of site customers has failed" in run(hosts, "status").output
+
+
+def test_interrupted_restore_says_so_and_can_be_repeated(
+    hosts: AdminHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = hosts.instance.store
+    saved = HostTable().with_edits({f"n{each}.example.org": Host("plain", "", 1) for each in range(2_500)})
+    backup = {"format": DATA_FORMAT, **to_dict(replace(store.registry, hosts=saved))}
+    propose = store.propose
+
+    async def lose_quorum_after_one_batch(command: Command) -> Reply:
+        if store.registry.hosts:
+            raise NoQuorum("there is no quorum")
+        return await propose(command)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "propose", lose_quorum_after_one_batch)
+        stopped = hosts.ask("POST", "/v1/cluster/restore", backup)
+    assert "except for some of its host names: there is no quorum" in stopped.plain["detail"]
+
+    assert hosts.ask("POST", "/v1/cluster/restore", backup).status == 200
+    assert store.registry.hosts == saved
 
 
 def test_register_token_is_limited_to_its_sites_and_its_own_names(hosts: AdminHarness) -> None:

@@ -47,6 +47,7 @@ from lb.registry import (
     RemoveUpstream,
     RenewLease,
     Restore,
+    RestoreHosts,
     RetryHosts,
     SetElection,
     SetSplits,
@@ -58,6 +59,7 @@ from lb.registry import (
 from lb.registry.codec import encode_command
 from lb.registry.commands import COMMANDS
 from lb.registry.host_backends import VACANT_S, ExpireHosts
+from lb.registry.host_commands import SavedHost
 from lb.registry.maintenance import SetMaintenance
 from lb.telemetry.daemon_log import FIELDS, MultiLineMessage
 from registry.harness import intents_due
@@ -127,6 +129,8 @@ def _without_backends(log: Log) -> dict[str, str]:
     lines["put-hosts"] = log.write(PutHosts(site="s", names=names, by=OPS, at=AT))
     lines["record-host-orders"] = log.write(RecordHostOrders(orders=(failed,), by=OPS, at=AT))
     lines["retry-hosts"] = log.write(RetryHosts(site="s", names=names, by=OPS, at=AT))
+    saved = (SavedHost(names[0], "s", "saas", 1),)
+    lines["restore-hosts"] = log.write(RestoreHosts(start="", end="~", saved=saved, by=OPS, at=AT))
     lines["remove-hosts"] = log.write(RemoveHosts(site="s", names=names, by=OPS, at=AT))
     labelled = BackendFields(address="10.0.0.9:80", labels={"host": names[0]})
     log.write(PutBackend(upstream="app", key="shop", fields=labelled, site="s", by=OPS, at=AT))

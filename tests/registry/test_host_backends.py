@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from lb.registry import (
     ApplyFile,
     BackendFields,
     Command,
+    Host,
     PatchBackend,
     PatchUpstream,
     PutBackend,
@@ -23,6 +25,7 @@ from lb.registry import (
     Restore,
     apply,
     host_backends,
+    split_restore,
     to_dict,
 )
 from lb.registry.host_backends import VACANT_S, ExpireHosts, expired_hosts
@@ -137,3 +140,15 @@ def test_restore_keeps_names_and_backends_together(registry: Registry) -> None:
     assert restored.temporary_hosts == {BLOG: 100 + VACANT_S, SHOP: 0}
     assert restored.upstreams["apps"].backends["shop"].host == SHOP
     assert apply(registry, Restore(content=backup | {"hosts": {}}, by=Actor(), at=200.0))[1].refusal
+
+
+def test_restore_in_batches_never_leaves_a_backend_without_its_name(registry: Registry) -> None:
+    hosts = registry.hosts.with_edits({f"n{each}.example": Host("s", "", 1) for each in range(1_500)})
+    whole = Restore(content=to_dict(replace(registry, hosts=hosts)), by=Actor(), at=200.0)
+    first, batches = split_restore(whole, hosts)
+
+    restored = accepted(Registry("other"), first)
+    assert set(restored.hosts) == {BLOG, SHOP}
+
+    restored = accepted(restored, put("late", "late.example.org", ONE), *batches)
+    assert set(restored.hosts) == {*hosts, "late.example.org"}

@@ -28,9 +28,11 @@ from lb.registry import (
     RetryHosts,
     diff_restored_hosts,
     host_commands,
+    split_restore,
     state_hash,
     to_dict,
 )
+from lb.registry.commands import RefusalError
 from lb.registry.host_commands import storable_reason
 from registry.harness import BY, apply_accepted, json_round_trip, refusal_code_fast, run
 
@@ -202,3 +204,36 @@ def test_restore_moves_a_name_to_its_shard() -> None:
 )
 def test_backup_with_invalid_names_is_refused(hosts: Any) -> None:
     assert refusal_code_fast(WITH_SHOP, restore(to_dict(WITH_SHOP) | {"hosts": hosts})) is RefusalCode.INVALID
+
+
+def with_names(numbers: range, site: str) -> Registry:
+    rows = {f"n{each}.example": Host(site, "saas", 1, ISSUED) for each in numbers}
+    return replace(WITH_SHOP, hosts=HostTable().with_edits(rows))
+
+
+def test_batches_restore_the_same_names_and_never_drop_one_that_stays(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(host_commands, "HOSTS_MAX", 2_500)
+    current, saved = with_names(range(2_500), "old"), with_names(range(1_500, 4_000), "new")
+    staying, whole = set(current.hosts) & set(saved.hosts), restore(to_dict(saved))
+    expected = apply_accepted(current, whole).hosts
+
+    first, batches = split_restore(replace(whole, idempotency_key="k"), saved.hosts)
+
+    assert first.content["hosts"] == {}
+    assert [len(each.saved) for each in batches] == [1_000, 1_000, 500]
+    for command in (first, batches[0], first, *batches):  # The first attempt is interrupted.
+        current = apply_accepted(current, command)
+        assert staying <= set(current.hosts)
+    assert current.hosts == expected
+    # A late duplicate must not undo later writes.
+    current = apply_accepted(current, RemoveHosts(**about("n2000.example", site="new")), first, *batches)
+    assert "n2000.example" not in current.hosts
+
+
+def test_large_backup_is_validated_before_its_first_command() -> None:
+    hosts = with_names(range(1_500), "s").hosts.with_edits({"../x": Host("s", "", 1)})
+
+    with pytest.raises(RefusalError):
+        split_restore(restore(to_dict(replace(WITH_SHOP, hosts=hosts))), hosts)
