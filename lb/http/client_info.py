@@ -43,15 +43,25 @@ class ClientCertificate:
     Attributes:
         der: The certificate in DER format.
         subject: The subject as an RFC 4514 string in ASCII. It may be empty (RFC 5280 4.1.2.6).
+        common_name: The first common name (CN) in the subject, or "".
         sans: The subject alternative names, such as `DNS:a.example` or `URI:spiffe://a.example/b`.
         header_lines: The headers for the backend, each preceded by CRLF.
     """
 
-    __slots__ = ("der", "header_lines", "sans", "subject")
+    __slots__ = ("common_name", "der", "header_lines", "sans", "subject")
 
-    def __init__(self, der: bytes, subject: bytes, sans: tuple[str, ...], *, pass_der: bool = True) -> None:
+    def __init__(
+        self,
+        der: bytes,
+        subject: bytes,
+        sans: tuple[str, ...],
+        *,
+        pass_der: bool = True,
+        common_name: str = "",
+    ) -> None:
         """With `pass_der`, the headers include the whole certificate in Client-Cert (RFC 9440 2.2)."""
         self.der = der
+        self.common_name = common_name
         self.subject = subject
         self.sans = sans
         lines = b"\r\nX-Client-Cert-Subject: " + subject if subject else b""

@@ -5,8 +5,8 @@ Headers are read from trusted proxies and written to backends. Anyone can forge 
 caller must know that the peer is supposed to send one. There is no auto-detection: a connection
 that does not begin with a complete, well-formed header is rejected.
 
-Of the version 2 TLVs, only the TLS one is interpreted; the others are only checked for length. Unix
-socket and datagram addresses are not supported.
+Of the version 2 TLVs, only the TLS one is interpreted; the others are only checked for length. The TLS
+details and the server name are written. Unix socket and datagram addresses are not supported.
 
 https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt
 """
@@ -35,8 +35,15 @@ _V1 = re.compile(rb"PROXY (TCP4|TCP6) ([0-9A-Fa-f:.]+) ([0-9A-Fa-f:.]+) ([0-9]{1
 _TCP_FAMILIES: Final = {0x11: (4, 12), 0x21: (16, 36)}
 # Unspecified and Unix socket: accepted, without addresses.
 _ADDRESSLESS_FAMILIES: Final = frozenset({0x00, 0x31})
+_PP2_TYPE_AUTHORITY: Final = 0x02
 _PP2_TYPE_SSL: Final = 0x20
+_PP2_SUBTYPE_SSL_VERSION: Final = 0x21
+_PP2_SUBTYPE_SSL_CN: Final = 0x22
+_PP2_SUBTYPE_SSL_CIPHER: Final = 0x23
 _PP2_CLIENT_SSL: Final = 0x01  # PP2_CLIENT_SSL, in the first byte of that TLV.
+_PP2_CLIENT_CERT_CONN: Final = 0x02
+_PP2_CLIENT_CERT_SESS: Final = 0x04
+TLV_TEXT_BYTES_MAX: Final = 256  # A common name has at most 64 characters (RFC 5280, appendix A).
 
 Address = tuple[str, int]
 
@@ -52,6 +59,24 @@ class ProxyAddresses:
     source: Address
     target: Address
     tls: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TlsDetails:
+    """
+    What a version 2 header says about a client's TLS session. An empty string is left out.
+
+    Attributes:
+        verified: The client presented a valid certificate.
+        resumed: It did so on an earlier connection, whose session this one resumed.
+    """
+
+    version: str = ""
+    cipher: str = ""
+    server_name: str = ""
+    common_name: str = ""
+    verified: bool = False
+    resumed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +101,8 @@ def parse_proxy_header(data: bytes) -> ProxyHeader | None:
     raise ProxyHeaderError("the connection did not start with a PROXY header")
 
 
-def encode_proxy_header(version: str, peers: ProxyAddresses | None) -> bytes:
-    """Serialise a `v1` or `v2` header. Pass None for a connection that has no client."""
+def encode_proxy_header(version: str, peers: ProxyAddresses | None, tls: TlsDetails | None = None) -> bytes:
+    """Serialise a `v1` or `v2` header. `peers` is None if there is no client. Only `v2` can carry `tls`."""
     if peers is None:
         return UNKNOWN if version == "v1" else LOCAL
     source, target = ip_address(peers.source[0]), ip_address(peers.target[0])
@@ -89,8 +114,34 @@ def encode_proxy_header(version: str, peers: ProxyAddresses | None) -> bytes:
             source.version, str(source).encode(), str(target).encode(), *ports
         )  # fmt: skip
     family = 0x11 if source.version == 4 else 0x21
-    addresses = source.packed + target.packed + struct.pack("!HH", *ports)
-    return _V2_HEAD.pack(V2_SIGNATURE, 0x21, family, len(addresses)) + addresses
+    body = source.packed + target.packed + struct.pack("!HH", *ports)
+    if tls is not None:
+        body += _encode_tls_tlvs(tls)
+    return _V2_HEAD.pack(V2_SIGNATURE, 0x21, family, len(body)) + body
+
+
+def _encode_tls_tlvs(tls: TlsDetails) -> bytes:
+    """Serialise the TLVs for the server name and for TLS (section 2.2 of the specification)."""
+    flags = _PP2_CLIENT_SSL
+    if tls.verified:
+        flags |= _PP2_CLIENT_CERT_SESS if tls.resumed else _PP2_CLIENT_CERT_SESS | _PP2_CLIENT_CERT_CONN
+    details = (
+        struct.pack("!BI", flags, 0 if tls.verified else 1)
+        + _text_tlv(_PP2_SUBTYPE_SSL_VERSION, tls.version)
+        + _text_tlv(_PP2_SUBTYPE_SSL_CN, tls.common_name)
+        + _text_tlv(_PP2_SUBTYPE_SSL_CIPHER, tls.cipher)
+    )
+    return _text_tlv(_PP2_TYPE_AUTHORITY, tls.server_name) + _tlv(_PP2_TYPE_SSL, details)
+
+
+def _text_tlv(kind: int, text: str) -> bytes:
+    # A receiver would end a name at a NUL byte, and a shortened name could be somebody else's.
+    value = text.encode() if text.isprintable() else b""
+    return _tlv(kind, value) if 0 < len(value) <= TLV_TEXT_BYTES_MAX else b""
+
+
+def _tlv(kind: int, value: bytes) -> bytes:
+    return struct.pack("!BH", kind, len(value)) + value
 
 
 def _parse_v1(data: bytes) -> ProxyHeader | None:

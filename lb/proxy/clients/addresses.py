@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from lb.http.client_info import ClientInfo, direct_client
 from lb.net.ip import UNIX, normalise_peer_ip
-from lb.net.proxy_protocol import ProxyAddresses, encode_proxy_header
+from lb.net.proxy_protocol import ProxyAddresses, TlsDetails, encode_proxy_header
 
 if TYPE_CHECKING:
     from lb.proxy.sockets.tls import TlsTransport
@@ -57,12 +57,30 @@ def build_client_info(
 
 
 def build_proxy_header(
-    transport: asyncio.Transport, addresses: ProxyAddresses | None, version: str, address: str
+    transport: asyncio.Transport,
+    addresses: ProxyAddresses | None,
+    version: str,
+    address: str,
+    server_name: str = "",
 ) -> bytes:
     """Return the PROXY header that reports the client `address` to a backend."""
     addresses = addresses or socket_addresses(transport)
     if address == UNIX or addresses is None:
         return encode_proxy_header(version, None)
     if address != addresses.source[0]:  # A trusted proxy reported the address, but no port.
-        addresses = ProxyAddresses((address, 0), addresses.target)
-    return encode_proxy_header(version, addresses)
+        # The TLS session, if there is one, is that proxy's and not the client's.
+        return encode_proxy_header(version, ProxyAddresses((address, 0), addresses.target))
+    details = _tls_details(transport, addresses, server_name) if version == "v2" else None
+    return encode_proxy_header(version, addresses, details)
+
+
+def _tls_details(
+    transport: asyncio.Transport, addresses: ProxyAddresses, server_name: str
+) -> TlsDetails | None:
+    """Describe the client's TLS, or return None if neither Accord nor a trusted proxy terminated any."""
+    tls: TlsTransport | None = transport.get_extra_info("tls")
+    if tls is None:
+        return TlsDetails() if addresses.tls else None
+    certificate = tls.client_certificate
+    name = "" if certificate is None else certificate.common_name
+    return TlsDetails(tls.version, tls.cipher, server_name, name, certificate is not None, tls.resumed)

@@ -319,6 +319,12 @@ class TlsTransport(asyncio.Transport):
         return self._tls.version() or ""
 
     @property
+    def cipher(self) -> str:
+        """The cipher suite as OpenSSL names it, such as `TLS_AES_256_GCM_SHA384`."""
+        cipher = self._tls.cipher()
+        return cipher[0] if cipher else ""
+
+    @property
     def resumed(self) -> bool:
         """Whether the handshake resumed an earlier session."""
         return bool(self._tls.session_reused)

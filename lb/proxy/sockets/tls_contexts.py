@@ -259,11 +259,14 @@ class ServerTls:
         for issuer in issuers:
             expiry = ssl.cert_time_to_seconds(issuer["notAfter"])
             self._first_issuer_expiry = min(self._first_issuer_expiry, expiry)
+        subject = fields.get("subject", ())
+        common_names = [value for part in subject for kind, value in part if kind == "commonName"]
         transport.client_certificate = ClientCertificate(
             transport.peer_certificate_der,
-            format_subject_dn(fields.get("subject", ())),
+            format_subject_dn(subject),
             format_sans(fields.get("subjectAltName", ())),
             pass_der=self._policy is not None and self._policy.pass_client_cert,
+            common_name=common_names[0] if common_names else "",
         )
         return ""
 

@@ -144,9 +144,9 @@ class TcpConnection:
 
     def proxy_header(self, version: str) -> bytes:
         """Return the PROXY header that reports the client to a backend, or b"" if `version` is ""."""
-        return (
-            build_proxy_header(self.transport, self.proxy_addresses, version, self._peer) if version else b""
-        )
+        if not version:
+            return b""
+        return build_proxy_header(self.transport, self.proxy_addresses, version, self._peer, self._name)
 
     # Called by the event loop, and by the TLS transport once its handshake is complete.
 
