@@ -27,6 +27,7 @@ DATA_PATH_PACKAGES: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "l
 # Other modules that requests pass through.
 DATA_PATH_MODULES: Final = (
     "lb/ipc/invalidations.py",
+    "lb/ipc/shared_counts.py",
     "lb/ipc/shared_table.py",
     "lb/net/cidr.py",
     "lb/net/client_hello.py",

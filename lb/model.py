@@ -195,11 +195,11 @@ class UpstreamTls:
 class ListenerLimits:
     """Limits on connections, request heads (in bytes and header count), and upload rate."""
 
-    connections: int = 10_000  # Maximum connections per instance, divided among the workers.
+    connections: int = 10_000  # Maximum connections per instance.
     header_size: int = 32 * 1024
     headers: int = 100
     request_line: int = 8 * 1024
-    # Maximum connections per address, divided among the workers; 0 means no limit.
+    # Maximum connections per address; 0 means no limit.
     connections_per_client: int = 0
     body_rate: int = 0  # minimum bytes per second for a request body; 0 means no minimum
     concurrent_streams: int = 128  # Maximum streams per HTTP/2 connection.
@@ -437,7 +437,7 @@ class Keepalive:
 @fast_dataclass.dataclass(frozen=True, slots=True)
 class UpstreamLimits:
     """
-    Concurrency limits per instance, divided among its workers.
+    Concurrency limits per instance.
 
     `requests_per_backend` limits the in-flight requests of each endpoint; 0 means no limit. Up to
     `queue` further requests wait for at most `queue_timeout` seconds. With `wait_for_backend`,

@@ -34,7 +34,11 @@ SLOWDOWNS_MAX: Final = 10  # Maximum number of slow instances and full queues pe
 UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 # Minimum fraction of requests, so that one client forging the header raises no alarm.
 UNKNOWN_FRACTION: Final = 0.5
-FAILURES: Final = CAUSES | {"5xx": "it returns 5xx", "abandoned": "clients disconnect before it responds"}
+FAILURES: Final = CAUSES | {
+    "5xx": "it returns 5xx",
+    "abandoned": "clients disconnect before it responds",
+    "empty": "it accepts connections and closes them without sending anything",
+}
 
 BackendKey = tuple[str, str]  # (upstream, backend key)
 NO_FAILURES: Final = Counter[str]()
@@ -248,11 +252,13 @@ def _attempts_by_backend(
     failed: defaultdict[BackendKey, Counter[str]] = defaultdict(Counter)
     for (upstream, key, outcome), count in delta.items():
         ident = upstream, key
-        total[ident] = total.get(ident, 0) + int(count)
+        # An empty connection was already counted as a success when the backend accepted it.
+        total[ident] = total.get(ident, 0) + (0 if outcome == "empty" else int(count))
         if outcome in FAILURES:
             failed[ident][outcome] += int(count)
     for ident, count in total.items():
-        yield ident, (int(count), failed.get(ident, NO_FAILURES))
+        kinds = failed.get(ident, NO_FAILURES)
+        yield ident, (max(count, kinds.total()), kinds)
 
 
 def _failing_backends(attempts: Attempts) -> Iterator[tuple[BackendKey, str]]:

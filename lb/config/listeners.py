@@ -49,7 +49,7 @@ class ListenerLimits(Section):
 
     connections: Annotated[int, Integer(1, CONNECTIONS_MAX)] = setting(
         10_000,
-        "Maximum number of open client connections on this instance. The limit is divided among the workers.",
+        "Maximum number of open client connections on this instance.",
     )
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
         32 * 1024, "Maximum total size of a request line and its headers. Larger requests get a 431 response."
@@ -68,7 +68,7 @@ class ListenerLimits(Section):
     connections_per_client: Annotated[int, Integer(0, CONNECTIONS_MAX)] = setting(
         0,
         "Maximum number of open connections from one client IP address (for IPv6, from one /64"
-        " network). The limit is divided among the workers. Further connections get a 429"
+        " network). Further connections get a 429"
         " response. 0 means no limit.",
     )
     body_rate: Annotated[int, ByteRate()] = setting(

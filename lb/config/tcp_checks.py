@@ -87,12 +87,14 @@ def _check_listener(name: str, listener: Listener, config: Config) -> Iterator[I
         if non_default_keys(getattr(listener, table) if table else listener, inner):
             hints = {"plugins": _USE_ALLOW, "timeouts.idle": "set timeouts.tunnel on the upstream instead"}
             yield no_effect_finding(key, "on a TCP listener", hints.get(key, "remove it"))
-    if listener.client_auth == "request":
+    if listener.client_auth == "request" and not any(
+        config.upstream[each].proxy_protocol == "v2" for each in _relayed_upstreams(name, listener, config)
+    ):
         yield no_effect_finding(
             "client_auth",
             'on a TCP listener if it is "request", because backends cannot tell which clients sent a'
             " certificate",
-            'use "require"',
+            'use "require", or add proxy_protocol = "v2" to the upstream',
         )
     has_routes = any(name in route.listener for route in config.route.values())
     if config.route and not has_routes and listener.upstream is None:
@@ -141,13 +143,6 @@ def _check_upstream(
     if for_tcp and not for_http:
         for key in overridden_keys(upstream, defaults, *_HTTP_UPSTREAM_KEYS):
             yield no_effect_finding(key, "on an upstream that only TCP connections use")
-        # A short `force` requires a short `soft`. Equal values describe what happens to TCP connections.
-        if upstream.drain.soft != upstream.drain.force and overridden_keys(upstream, defaults, "drain.soft"):
-            yield no_effect_finding(
-                "drain.soft",
-                "on an upstream that only TCP connections use, because they continue until drain.force",
-                "remove it, or set it to the same value as drain.force",
-            )
     if upstream.health is None or not upstream.health.close:
         return
     if for_tcp and upstream.panic_threshold:
@@ -182,17 +177,18 @@ def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[IneffectiveSet
                 )
 
 
+def _relayed_upstreams(name: str, listener: Listener, config: Config) -> list[str]:
+    """Return the names of the upstreams to which a listener relays TCP connections."""
+    routes = (each for each in config.route.values() if name in each.listener and config.relays_tcp(each))
+    default = [listener.upstream or config.implicit_upstream()] if listener.protocol == TCP else []
+    names = [*default, *(each for route in routes for each in route.upstream_names())]
+    return list(dict.fromkeys(filter(None, names)))
+
+
 def _check_loops(config: Config) -> Iterator[IneffectiveSetting]:
     """Find listeners that evidently relay to themselves or to the admin API, which the workers refuse."""
-    relaying = [route for route in config.route.values() if config.relays_tcp(route)]
     for name, listener in config.listener.items():
-        routes = (route for route in relaying if name in route.listener)
-        upstreams = [listener.upstream or config.implicit_upstream()] if listener.protocol == TCP else []
-        for upstream in dict.fromkeys(
-            [*upstreams, *(each for one in routes for each in one.upstream_names())]
-        ):
-            if not upstream:
-                continue
+        for upstream in _relayed_upstreams(name, listener, config):
             index = _find_local_backend(config.upstream[upstream], listener.address)
             if index is not None:
                 yield IneffectiveSetting(

@@ -309,7 +309,8 @@ class Drain(Section):
     soft: Seconds = setting(
         30.0,
         "Time from the start of draining during which in-flight requests are not affected. After"
-        " it, each client connection is closed when its current response ends.",
+        " it, each client connection is closed when its current response ends, and WebSocket and TCP"
+        " connections are closed one by one until `force`.",
     )
     force: Seconds = setting(
         300.0,

@@ -30,6 +30,7 @@ from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.cache.cache import RouteCacheView, WorkerCache
 from lb.proxy.cache.purges import PurgeLog
 from lb.proxy.clients.blocklist import Blocklist, abort_if_blocked
+from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.plugins.chain import PluginChain
 from lb.proxy.plugins.host import PluginHost
 from lb.proxy.prepared_config import PreparedConfig
@@ -110,7 +111,6 @@ class LiveConfig:
         self.plugins = PluginHost(worker.loop, worker.meters, worker.rng, table)
         self.cache = WorkerCache(worker.loop, worker.meters, self.purges, workers)
         self._worker = worker
-        self._workers = workers
         self._clients = clients
         self._listeners: dict[str, Listener] = {}
         self._by_address: dict[str, str] = {}  # includes addresses that were removed
@@ -234,7 +234,7 @@ class LiveConfig:
     def _create_upstream(self, name: str) -> LiveUpstream:
         worker = self._worker
         return LiveUpstream(
-            name, worker.loop, worker.deadlines, worker.meters, worker.rng, self._workers, self.ejections
+            name, worker.loop, worker.deadlines, worker.meters, worker.rng, worker.counts, self.ejections
         )
 
     def _take_tables(self, config: WorkerConfig) -> PreparedConfig:
@@ -577,7 +577,7 @@ class LiveConfig:
                 upstream.newly_unavailable.clear()
         self.removed_upstreams = [each for each in self.removed_upstreams if each.active or each.in_plugins]
         if force_drained or soft_drained or unavailable:
-            self._end_draining_requests(force_drained, soft_drained, unavailable)
+            self._end_draining_requests(force_drained, soft_drained, unavailable, now)
         if not 0 < now - self._series_marked_at < SERIES_GC_INTERVAL_S:
             self._series_marked_at = now
             if self._child_inputs:
@@ -605,16 +605,19 @@ class LiveConfig:
         force_drained: set[LiveEndpoint],
         soft_drained: set[LiveEndpoint],
         unavailable: set[LiveEndpoint],
+        now: float,
     ) -> None:
         """
         End requests on endpoints that are draining or no longer usable.
 
         Args:
             force_drained: Endpoints past `drain.force`. Their requests are aborted.
-            soft_drained: Endpoints past `drain.soft`. Their clients' connections close gracefully.
+            soft_drained: Endpoints past `drain.soft`. Their clients' connections close gracefully, and
+                their tunnels and TCP connections are closed one by one.
             unavailable: Endpoints that take no new requests. Their gRPC health Watch calls are
                 ended.
         """
+        tunnels: list[ClientExchange] = []
         for client in tuple(self._clients):
             for exchange in client.exchanges:
                 if exchange.target == HEALTH_WATCH and exchange.uses_endpoint(unavailable):
@@ -623,6 +626,11 @@ class LiveConfig:
                     exchange.on_force_drain()
                 elif exchange.uses_endpoint(soft_drained):
                     exchange.on_soft_drain()
+                    if exchange.is_tunnel:
+                        tunnels.append(exchange)
+        for live in soft_drained - force_drained:
+            own = [each.on_force_drain for each in tunnels if each.uses_endpoint((live,))]
+            live.close_gradually(own, now, self._worker.rng.random())
         for fetch in tuple(self.cache.background.exchanges):
             if fetch.uses_endpoint(force_drained):
                 fetch.on_force_drain()

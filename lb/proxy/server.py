@@ -19,6 +19,7 @@ from lb.http.target import split_absolute_target
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import request_line_for_log
+from lb.ipc.shared_counts import SharedCounts
 from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener, Respond, Route
 from lb.net.ip import UNIX, client_network
 from lb.plugin import Table
@@ -74,8 +75,11 @@ class ProxyServer(AdmissionServer):
         meters: MetricsWriter,
         rng: random.Random,
         table: Callable[[str], Table],
+        counts: SharedCounts | None = None,
     ) -> None:
         self.worker = WorkerState(loop, meters, rng, worker)
+        if counts is not None:
+            self.worker.counts = counts
         self.worker.buffers = BufferBudget(loop, workers)
         self.ready = True
         self._peak_clients = 0  # peak since memory was last returned to the kernel
@@ -154,7 +158,7 @@ class ProxyServer(AdmissionServer):
         counts = client.connection_limits = self._connection_counters_of(listener.name)
         limits = listener.limits
         self.fd_budget.capacity -= 1
-        limit = self._worker_share(limits.connections)
+        limit = counts.worker_limit(limits.connections, 1)
         free = self._free_slots(counts, limit)
         if free <= SERVERS_PER_QUEUE * len(listener.addresses) or not self.fd_budget.has_headroom:
             self.on_limit_reached(listener.name)
@@ -162,6 +166,7 @@ class ProxyServer(AdmissionServer):
             counts.count_accepted()
         else:
             counts.rejected += 1
+            counts.share_open()
             client.rejection = _limit_reply(listener, counts, limit)
         self.clients.add(client)
         if free <= 0 or listener.proxy_protocol or limits.connections_per_client:
@@ -170,7 +175,7 @@ class ProxyServer(AdmissionServer):
 
     def admit(self, client: NewClient, address: str, *, is_proxy: bool) -> NewClient | TlsTransport | None:
         counts, listener = client.connection_limits, client.listener
-        per_client = self._worker_share(listener.limits.connections_per_client)
+        per_client = listener.limits.connections_per_client
         if per_client and not is_proxy and address != UNIX:
             network = client_network(address)
             if counts.try_add_network_connection(network, per_client):
@@ -183,6 +188,7 @@ class ProxyServer(AdmissionServer):
                 client.rejection = None
                 counts.rejected -= 1
                 counts.count_accepted()
+                counts.share_open()
             else:
                 counts.count_over_limit_connection("connections")
         return None if self.has_excess_rejections(client) else self._maybe_wrap_tls(client)
@@ -219,10 +225,9 @@ class ProxyServer(AdmissionServer):
     def free_connection_slots(self, address: str) -> int:
         """Return how many more connections `address` can accept. The result may be negative."""
         listener = self.listener_of(address)
-        limit = self._worker_share(listener.limits.connections)
-        return min(
-            self._free_slots(self._connection_counters_of(listener.name), limit), self.fd_budget.capacity
-        )
+        counts = self._connection_counters_of(listener.name)
+        limit = counts.worker_limit(listener.limits.connections, 0)
+        return min(self._free_slots(counts, limit), self.fd_budget.capacity)
 
     def _free_slots(self, counts: ConnectionCounters, limit: int) -> int:
         """Return how many more connections a listener's `limit` and its share of descriptors allow."""
@@ -270,7 +275,7 @@ class ProxyServer(AdmissionServer):
             if client.rejection is not None:
                 client.connection_limits.rejected -= 1
             else:
-                client.connection_limits.open -= 1
+                client.connection_limits.count_closed()
             if client.network:
                 client.connection_limits.remove_network_connection(client.network)
             self.fd_budget.capacity += 1
@@ -287,7 +292,9 @@ class ProxyServer(AdmissionServer):
     def _connection_counters_of(self, listener: str) -> ConnectionCounters:
         limits = self._limits.get(listener)
         if limits is None:
-            limits = self._limits[listener] = ConnectionCounters(self.worker.meters, listener)
+            limits = self._limits[listener] = ConnectionCounters(
+                self.worker.meters, self.worker.counts, listener
+            )
         return limits
 
     def _worker_share(self, limit: int) -> int:
@@ -478,7 +485,7 @@ class ProxyServer(AdmissionServer):
 
 
 def _limit_reply(listener: Listener, counts: ConnectionCounters, limit: int) -> Reply:
-    """Return the response for a client of a listener that is full. `limit` is the worker's share."""
+    """Return the response for a client of a listener that is full. `limit` is what the worker may use."""
     if counts.open < limit:
         counts.warn_share_used_up()
         return OUT_OF_DESCRIPTORS
@@ -489,7 +496,7 @@ def _limit_reply(listener: Listener, counts: ConnectionCounters, limit: int) -> 
 def _reject_for_client_limit(client: NewClient) -> None:
     counts, listener = client.connection_limits, client.listener
     if client.rejection is None:
-        counts.open -= 1
+        counts.count_closed()
         counts.rejected += 1
     counts.count_over_limit_connection("connections_per_client")
     setting = f"listener.{listener.name}.limits.connections_per_client"

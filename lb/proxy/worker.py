@@ -27,6 +27,7 @@ from lb.ipc import worker_messages as link
 from lb.ipc.channel import FrameStream
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta
+from lb.ipc.shared_counts import SharedCounts
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.snapshot_files import read_snapshot
 from lb.ipc.worker_reports import WorkerCacheState
@@ -200,7 +201,7 @@ class Worker:
 
     def _initialise(self, message: msg.InitWorker, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
-        metrics, tables, cache, invalidations, *snapshot = fds
+        metrics, counts, tables, cache, invalidations, *snapshot = fds
         self._apply_settings(message.settings)
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
@@ -210,6 +211,7 @@ class Worker:
             meters,
             random.Random(),
             SharedTableMemory(tables).table,
+            SharedCounts(counts, self._slot, message.settings.workers),
         )
         server.config.cache.use_shared_memory(cache, invalidations, message.supervisor_pid)
         server.config.purges.unknown_before = monotonic()

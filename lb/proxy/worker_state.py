@@ -10,6 +10,7 @@ from wsgiref.handlers import format_date_time
 
 from lb.http.local_reply import Reply, render_reply
 from lb.http2.memory_budget import MemoryBudget
+from lb.ipc.shared_counts import SharedCounts
 from lb.model import Listener, TicketSecrets
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.own_sockets import OwnSockets
@@ -47,6 +48,7 @@ class WorkerState:
     ) -> None:
         self.loop = loop
         self.meters = meters
+        self.counts = SharedCounts()  # For the limits that apply to all workers together.
         self.view = meters.view
         self.rng = rng
         self.worker = worker

@@ -11,6 +11,7 @@ from typing import Protocol
 
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.invalidations import create_invalidation_memory
+from lb.ipc.shared_counts import create_counts_memory
 from lb.ipc.shared_table import create_table_memory
 from lb.supervisor.children import Backoff, Child
 from lb.supervisor.fork_server import ForkServer
@@ -81,6 +82,7 @@ class InstanceState:
     slots: list[WorkerSlot] = field(default_factory=list)
     controller: Child | None = None
     snapshot_fds: Sequence[int] = ()  # file descriptors of the latest worker config snapshot
+    counts: int = field(default_factory=create_counts_memory)  # shared memory for the instance's limits
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
     cache: int = field(default_factory=lambda: create_growable_memfd("lb-cache"))  # The workers size it.
     invalidations: int = field(default_factory=lambda: create_invalidation_memory(os.getpid()))

@@ -127,9 +127,10 @@ class WorkerManager:
         instance = self._instance
         assert instance.snapshot_fds, "internal error: no config is loaded"
         child.stage = ChildStage.INITIALIZED
+        shared = [instance.counts, instance.tables, instance.cache, instance.invalidations]
         child.channel.send(
             msg.InitWorker(os.getpid(), instance.settings(), stopping=instance.phase is Phase.GRACE),
-            [slot.metrics, instance.tables, instance.cache, instance.invalidations, *instance.snapshot_fds],
+            [slot.metrics, *shared, *instance.snapshot_fds],
         )
         self._send_sockets(slot, slot.number, instance.sockets.listeners())
         self.connect_to_controller(slot)

@@ -121,7 +121,8 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_backend_errors_total": _counter(
         f"{BACKEND} kind",
         "Failed attempts attributed to the backend, by kind: connect, reset, timeout, protocol, "
-        "tls, unprocessed, or abandoned (the client disconnected after waiting 3 s or more for a "
+        "tls, unprocessed, empty (the backend closed a TCP connection within 1 s, without sending anything), "
+        "or abandoned (the client disconnected after waiting 3 s or more for a "
         "response).",
     ),
     "lb_retries_total": _counter(

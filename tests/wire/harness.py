@@ -16,6 +16,7 @@ from typing import Any, Self
 
 import uvloop
 
+from lb.ipc.shared_counts import SharedCounts
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.shared_table import create_table_memory as create_tables
 from lb.model import AccessLog, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
@@ -50,7 +51,8 @@ class Proxy:
     `errors` collects unhandled event loop exceptions; any entry fails the test on exit. `pause` is
     the backoff in seconds before retrying the same backend. `narrow` shrinks the kernel's send
     buffer, so that unread data stays in the proxy. `shared` has the arguments of
-    `WorkerCache.use_shared_memory`, if this worker shares its cache with a second one.
+    `WorkerCache.use_shared_memory`, if this worker shares its cache with a second one. `counts` is set
+    if it shares its limits.
     """
 
     def __init__(
@@ -65,8 +67,9 @@ class Proxy:
         narrow: bool = False,
         material: dict[str, bytes] | None = None,
         shared: tuple[int, int, int] | None = None,
+        counts: SharedCounts | None = None,
     ) -> None:
-        self._shared = shared
+        self._shared, self._counts = shared, counts
         self.errors: list[dict[str, Any]] = []
         self._memory = create_metrics_memory()
         self.reading = MetricsSnapshot([self._memory])
@@ -130,7 +133,7 @@ class Proxy:
         tables, workers = create_tables(64), 1 if self._shared is None else 2
         self._tables = SharedTableMemory(tables)
         self.server = ProxyServer(
-            loop, 0, workers, MetricsWriter(self._memory), self._rng, self._tables.table
+            loop, 0, workers, MetricsWriter(self._memory), self._rng, self._tables.table, self._counts
         )
         os.close(tables)
         if self._shared is not None:

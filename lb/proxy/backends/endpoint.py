@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from lb.balance.failure_penalty import FailurePenalty
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
+from lb.ipc.shared_counts import SharedCount
 from lb.model import FAILING, Drain, Endpoint, Health, State, endpoint_authority
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.pool import Pool
@@ -34,6 +36,7 @@ class LiveEndpoint:
     """
 
     __slots__ = (
+        "_closings",
         "_gauges",
         "address",
         "authority",
@@ -62,6 +65,7 @@ class LiveEndpoint:
         "relays",
         "responses",
         "retries",
+        "shared_requests",
         "soft_drain_at",
         "state",
         "weight",
@@ -86,6 +90,9 @@ class LiveEndpoint:
         self.latency = 0.0
         self.force_drain_at = NEVER  # while draining, when `drain.force` expires
         self.soft_drain_at = NEVER  # while draining, when `drain.soft` expires
+        # After `drain.soft`, when and how to close each long-lived connection. The next one is last.
+        self._closings: list[tuple[float, Callable[[], None]]] = []
+        self.shared_requests: SharedCount | None = None  # set while `limits.requests_per_backend` applies
         self.cold = False  # new or out of service, so slow start applies
         # times of consecutive failures: see `record_failure_is_outlier`
         self.failures: deque[float] = deque(maxlen=FAILURES_MAX)
@@ -145,7 +152,7 @@ class LiveEndpoint:
         """Close idle connections and start the drain timers. `drain=None` sets no time limit."""
         self.pool.drain()
         if drain is None:
-            self.force_drain_at = self.soft_drain_at = NEVER
+            self.cancel_drain_timers()
         elif self.force_drain_at == NEVER:
             self.force_drain_at = now + drain.force
             self.soft_drain_at = now + drain.soft
@@ -168,6 +175,34 @@ class LiveEndpoint:
     def cancel_drain_timers(self) -> None:
         """Cancel the drain timers."""
         self.force_drain_at = self.soft_drain_at = NEVER
+        self._closings.clear()
+
+    def close_gradually(self, tunnels: Sequence[Callable[[], None]], now: float, phase: float) -> None:
+        """
+        Plan to close the tunnels and TCP connections at even intervals until `drain.force`.
+
+        Args:
+            tunnels: For each tunnel, a function that closes it if it is still open.
+            phase: A random number from 0 to 1, which keeps workers from closing at the same moments.
+        """
+        closers: list[Callable[[], None]] = [partial(self._cut_if_relayed, each) for each in self.relays]
+        closers += tunnels
+        if closers:
+            interval = (self.force_drain_at - now) / len(closers)
+            self._closings = [
+                (self.force_drain_at - (index + phase) * interval, close)
+                for index, close in enumerate(closers)
+            ]
+
+    def close_due_connections(self, now: float) -> None:
+        """Close the connections that `close_gradually` has planned for `now` or earlier."""
+        while self._closings and self._closings[-1][0] <= now:
+            _, close = self._closings.pop()
+            close()
+
+    def _cut_if_relayed(self, relay: OpenRelay) -> None:
+        if relay in self.relays:  # A connection attempt may have moved to another endpoint.
+            relay.cut("shutdown")
 
 
 class EndpointWaiter(Protocol):

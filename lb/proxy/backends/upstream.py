@@ -25,6 +25,7 @@ from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
+from lb.ipc.shared_counts import SharedCounts
 from lb.model import (
     FAILING,
     HTTPS,
@@ -45,6 +46,7 @@ from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
 from lb.proxy.backends.preferred_endpoint import PreferredEndpointIndex
+from lb.proxy.backends.request_limit import POLL_S, RequestLimit
 from lb.proxy.sockets.deadlines import NEVER, DeadlineTimer
 from lb.telemetry.metrics import MetricsWriter
 
@@ -89,7 +91,7 @@ class LiveUpstream:
         deadlines: DeadlineTimer,
         meters: MetricsWriter,
         rng: random.Random,
-        workers: int = 1,
+        counts: SharedCounts | None = None,
         reporter: EjectionReporter | None = None,
     ) -> None:
         self.id = self.name = name
@@ -104,9 +106,11 @@ class LiveUpstream:
         self._installed = False
         self._warming: dict[LiveEndpoint, float] = {}  # when each one's slow start began
         self._warm_at = NEVER
-        self._workers = workers
-        self._limit = 0  # concurrent requests per endpoint in this worker; 0 means no limit
-        self._saturated: set[LiveEndpoint] = set()
+        self._counts = counts or SharedCounts()
+        self._requests = RequestLimit(name, self._counts)
+        self._limit = 0  # concurrent requests per endpoint in all workers together; 0 means no limit
+        self._saturated = self._requests.saturated
+        self._poll_timer: asyncio.TimerHandle | None = None
         self._mean_latency_s = 0.0  # moving average of latency, for latency-based balancers
         self.serves_non_grpc = False  # The upstream has served a response that was not gRPC.
         self._penalised: set[LiveEndpoint] = set()  # endpoints with `failure_penalty`
@@ -139,9 +143,11 @@ class LiveUpstream:
     def add_child(self, host: str) -> LiveUpstream:
         """Create the child for a host name. It is unusable until its `install` is called."""
         child = LiveUpstream(
-            self.name, self._loop, self._deadlines, self._meters, self._rng, self._workers, self._reporter
+            self.name, self._loop, self._deadlines, self._meters, self._rng, self._counts, self._reporter
         )
         child.id, child._parent = f"{self.name}/{host}", self
+        child._requests = RequestLimit(child.id, self._counts)
+        child._saturated = child._requests.saturated
         self.children[host] = child
         return child
 
@@ -172,7 +178,7 @@ class LiveUpstream:
         self.host_header, self.retry_statuses = policy.host_header, policy.retries.statuses
         self.default_headers = policy.via and not policy.underscores_in_headers
         self.budget.ratio = policy.retries.budget
-        self._limit = -(-policy.limits.requests_per_backend // self._workers)
+        self._limit = policy.limits.requests_per_backend
         now = monotonic()
         previous, self._endpoints = self._endpoints, {}
         unknown = Health.CHECKING if policy.checked else Health.UNCHECKED
@@ -202,10 +208,9 @@ class LiveUpstream:
             else:
                 live.cancel_drain_timers()
                 self._draining.discard(live)
-        self._saturated = {
-            live for live in self._endpoints.values() if 0 < self._limit <= live.active_requests
-        }
         self._draining.update(previous.values())
+        if self._limit or self._requests.limit:
+            self._requests.configure(self._limit, [*self._endpoints.values(), *self._draining])
         for removed in self._draining:
             if (removed.key, removed.address) not in self._endpoints:
                 # Many DNS servers return only a subset of the addresses at a time. An omitted
@@ -231,14 +236,31 @@ class LiveUpstream:
 
     def pick(self, tried: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
         """Select an endpoint that is below its limit and not in `tried`, or return None."""
-        if self._saturated:
-            tried = self._saturated.union(tried) if tried else self._saturated
-        return self.balancer.pick(tried, key, now)
+        if not self._limit:
+            return self.balancer.pick(tried, key, now)
+        return self._pick_below_limit("", tried, key, now)
+
+    def _pick_below_limit(
+        self, preferred: str, tried: Collection[LiveEndpoint], key: bytes, now: float
+    ) -> LiveEndpoint | None:
+        """Select an endpoint and claim a place on it. Another worker may have filled the first choice."""
+        self._requests.refresh(now)
+        while True:
+            avoided = self._saturated.union(tried) if tried else self._saturated
+            if preferred:
+                live = self._get_preferred_index().pick(preferred, avoided, key, now)
+            else:
+                live = self.balancer.pick(avoided, key, now)
+            if live is None or live in avoided:
+                return None
+            if self._requests.claim(live):
+                return live
 
     def pick_ejected_as_fallback(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
         """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
         ejected = (live for live in self._ejected if live.can_serve and live.full_weight)
-        return next((live for live in ejected if live not in tried and live not in self._saturated), None)
+        untried = (live for live in ejected if live not in tried)
+        return next((live for live in untried if not self._limit or self._requests.claim(live)), None)
 
     def pick_ejected_for_trial(self, now: float, *, safe: bool) -> LiveEndpoint | None:
         """
@@ -250,6 +272,8 @@ class LiveUpstream:
         live = self.trials[0]
         assert live.ejection is not None, "internal error: trial request to a backend that is not ejected"
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
+            return None
+        if self._limit and not self._requests.claim(live):
             return None
         del self.trials[0]
         live.in_trial = True
@@ -299,6 +323,8 @@ class LiveUpstream:
     def usable_backend_keys(self) -> tuple[str, ...]:
         """Return the keys of the backends that may take a request that prefers them."""
         endpoints = self._get_preferred_index().endpoints
+        if self._saturated:
+            self._requests.refresh(monotonic())
         return tuple(dict.fromkeys(live.key for live in endpoints if live not in self._saturated))
 
     def usable_endpoint_names(self) -> tuple[str, ...]:
@@ -306,15 +332,16 @@ class LiveUpstream:
         index = self._get_preferred_index()
         if not self._saturated:
             return index.names
+        self._requests.refresh(monotonic())
         return tuple(live.name for live in index.endpoints if live not in self._saturated)
 
     def pick_preferred(
         self, name: str, excluded: Collection[LiveEndpoint], key: bytes, now: float
     ) -> LiveEndpoint | None:
         """Return an endpoint for a request that prefers `name`, or None if none may take it."""
-        return self._get_preferred_index().pick(
-            name, self._saturated.union(excluded) if excluded else self._saturated, key, now
-        )
+        if not self._limit:
+            return self._get_preferred_index().pick(name, excluded, key, now)
+        return self._pick_below_limit(name, excluded, key, now)
 
     def can_serve_pinned(self, live: LiveEndpoint) -> bool:
         """Whether `live` may still take requests from clients that are pinned to it."""
@@ -330,8 +357,8 @@ class LiveUpstream:
         endpoint.in_flight += 1
         if not endpoint.has_metrics:
             endpoint.init_metrics(self.name, self._meters)
-        if self._limit and endpoint.active_requests >= self._limit:
-            self._saturated.add(endpoint)
+        if self._limit:
+            self._requests.update(endpoint)
         if self.balancer.counts:
             self.balancer.on_request_start(endpoint)
 
@@ -347,8 +374,8 @@ class LiveUpstream:
             balancer.on_request_end(endpoint)
         if seconds and balancer.observes:
             self.observe_latency(endpoint, seconds, now)
-        if self._saturated:
-            self._unsaturate_if_below_limit(endpoint)
+        if self._limit:
+            self._release_place(endpoint)
 
     def observe_latency(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
         """Report an endpoint's latency to a balancer that has `observes` set."""
@@ -362,8 +389,8 @@ class LiveUpstream:
         self._penalised.add(endpoint)
         if self.balancer.observes and self._mean_latency_s:  # A penalty needs a baseline latency.
             self.balancer.observe(endpoint, max(seconds, endpoint.latency, self._mean_latency_s), now)
-        if self._saturated:
-            self._unsaturate_if_below_limit(endpoint)
+        if self._limit:
+            self._release_place(endpoint)
 
     def _expire_penalties(self, now: float) -> None:
         for live in tuple(self._penalised):
@@ -373,11 +400,24 @@ class LiveUpstream:
             if not live.failure_penalty.count:
                 self._penalised.discard(live)
 
-    def _unsaturate_if_below_limit(self, endpoint: LiveEndpoint) -> None:
-        if endpoint.active_requests < self._limit:
-            self._saturated.discard(endpoint)
-            if self._queue:
-                self._loop.call_soon(self._dispatch_queued)
+    def _release_place(self, endpoint: LiveEndpoint) -> None:
+        self._requests.update(endpoint)
+        if self._queue and endpoint not in self._saturated:
+            self._loop.call_soon(self._dispatch_queued)
+
+    def _start_polling(self) -> None:
+        if self._limit and self._queue and self._requests.is_shared and self._poll_timer is None:
+            self._poll_timer = self._loop.call_later(POLL_S, self._poll_for_capacity)
+
+    def _poll_for_capacity(self) -> None:
+        """Give queued requests the places that other workers have freed."""
+        self._poll_timer = None
+        self._dispatch_queued()
+        first, waited = next(iter(self._queue), None), 0.0
+        if first is not None and self._saturated:
+            waited = monotonic() - first.deadline + self.policy.limits.queue_timeout
+        self._requests.set_wait(waited)
+        self._start_polling()
 
     def wait_deadline(self, previous: float, now: float) -> float:
         """
@@ -405,17 +445,17 @@ class LiveUpstream:
             unreachable: The endpoints that the request has just tried in vain.
         """
         limits = self.policy.limits
-        limit = min(-(-limits.queue // self._workers), QUEUE_MAX)
         is_waiting = limits.wait_for_backend and (bool(unreachable) or not self._usable)
         if not (self._saturated or is_waiting):
             return None
-        if len(self._queue) >= limit:
+        if not self._requests.queued.claim(len(self._queue) + 1, min(limits.queue, QUEUE_MAX)):
             self._meters.view[self._queue_rejections] += 1
             return None
         self.unreachable.update(each for each in unreachable if each not in exchange.excluded)
         entry = QueuedRequest(exchange, key, deadline)
         self._queue[entry] = None
         self._deadlines.watch(entry)
+        self._start_polling()
         return entry
 
     def mark_reachable(self, endpoint: LiveEndpoint) -> None:
@@ -427,6 +467,7 @@ class LiveUpstream:
     def leave_queue(self, entry: QueuedRequest) -> None:
         """Remove a request from the queue."""
         del self._queue[entry]
+        self._requests.queued.set(len(self._queue))
         entry.deadline = NEVER  # Its deadline may already be due in the current tick.
         self._deadlines.unwatch(entry)
 
@@ -495,6 +536,9 @@ class LiveUpstream:
             self._expire_penalties(now)
         if self.unreachable:
             self._retry_unreachable(now)
+        if self._limit:
+            self._requests.release_unused_claim()
+            self._start_polling()  # A reload may have added the limit.
         for live in self._endpoints.values():
             if live.relays and self.policy.close_unhealthy and live.health in FAILING:
                 live.cut_relays("backend_unhealthy")
@@ -517,10 +561,13 @@ class LiveUpstream:
             if live.force_drain_at <= now:
                 force_drained.append(live)
                 live.cut_relays("shutdown")
-                live.force_drain_at = NEVER
+                live.cancel_drain_timers()
+            live.close_due_connections(now)
             live.publish_metrics()
             if not live.active_requests and (live.key, live.address) not in self._endpoints:
+                live.cancel_drain_timers()
                 self._draining.discard(live)
+                self._saturated.discard(live)
         return force_drained, soft_drained
 
     # Internal helpers.

@@ -8,7 +8,9 @@ from time import monotonic
 from typing import Final
 
 from lb.http.local_reply import Reply
+from lb.ipc.shared_counts import SharedCount, SharedCounts
 from lb.support.log_throttle import LogThrottle
+from lb.support.memory_fence import memory_fence
 from lb.telemetry.local_counters import CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
 
@@ -25,13 +27,16 @@ EVICTED: Final = "resource_limited"  # The outcome of a request whose connection
 FDS_PER_CLIENT: Final = 2  # Descriptors per client: its own connection, and one to a backend.
 GUARANTEE_DIVISOR: Final = 4  # A quarter of the descriptors is divided equally among the listeners.
 REJECTED_DIVISOR: Final = 4  # Over-limit clients may hold this fraction of a listener's guarantee.
+# A worker may always use this fraction of an equal share of `limits.connections`, without consulting the
+# others. It therefore has connections to evict even if an attacker fills the listener through another one.
+FLOOR_DIVISOR: Final = 8
 UNLIMITED: Final = 1 << 30
 OUT_OF_DESCRIPTORS: Final = Reply(503, "resource_limited", "the listener has used up its file descriptors")
 
 
 class ConnectionCounters:
     """
-    Counts one listener's connections in one worker.
+    Counts one listener's connections in one worker, and shares the counts that limits apply to.
 
     The per-network table holds only networks with open connections, so `limits.connections` also
     bounds its size.
@@ -40,13 +45,16 @@ class ConnectionCounters:
     __slots__ = (
         "_accepted",
         "_by_network",
+        "_counts",
         "_evicted",
+        "_floor",
         "_gauge",
         "_goaways",
         "_log_throttle",
         "_newly_accepted",
         "_refused",
         "_resets",
+        "_shared_open",
         "_view",
         "extra_streams",
         "limits",
@@ -56,7 +64,7 @@ class ConnectionCounters:
         "streams",
     )
 
-    def __init__(self, meters: MetricsWriter, listener: str) -> None:
+    def __init__(self, meters: MetricsWriter, counts: SharedCounts, listener: str) -> None:
         self.open = 0
         self.rejected = 0  # connections over a limit that are still open
         self.extra_streams = 0  # open HTTP/2 streams, except for one on each connection
@@ -66,7 +74,10 @@ class ConnectionCounters:
         self._evicted = meters.counter("lb_connections_evicted_total", listener=listener)
         self._view = meters.view
         self.listener = listener
-        self._by_network: dict[str, int] = {}
+        self._counts = counts
+        self._shared_open = counts.count(f"connections {listener}")
+        self._floor = 0  # See `FLOOR_DIVISOR`.
+        self._by_network: dict[str, SharedCount] = {}
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         name = "lb_connections_refused_total"
         self._refused: CounterSlotsByLabel[str] = CounterSlotsByLabel(
@@ -92,6 +103,33 @@ class ConnectionCounters:
         """Count an accepted connection."""
         self.open += 1
         self._newly_accepted += 1
+
+    def count_closed(self) -> None:
+        """Count the end of an accepted connection."""
+        self.open -= 1
+        if self._shared_open.value:
+            self.share_open()
+
+    def worker_limit(self, limit: int, arriving: int) -> int:
+        """
+        Return how many connections this worker may have, given the instance's `limit`.
+
+        The other workers count `arriving` further connections for this one, until `share_open` is called.
+        """
+        workers = self._counts.workers
+        if workers == 1:
+            return limit
+        self._floor = limit // (FLOOR_DIVISOR * workers)
+        if self.open + arriving < self._floor:
+            return limit
+        self._shared_open.set(self.open + arriving)
+        memory_fence()
+        return max(limit - self._shared_open.others(), self._floor)
+
+    def share_open(self) -> None:
+        """Tell the other workers the number of open connections, unless it is below the floor."""
+        if self._counts.workers > 1:
+            self._shared_open.set(self.open if self.open >= self._floor else 0)
 
     def publish_metrics(self) -> None:
         """Publish the counts to the shared metrics."""
@@ -122,19 +160,18 @@ class ConnectionCounters:
         self._view[self.limits[limit]] += 1
 
     def try_add_network_connection(self, network: str, limit: int) -> bool:
-        """Count a connection from `network`, or return False if it already has `limit`."""
-        count = self._by_network.get(network, 0)
-        if count >= limit:
+        """Count a connection from `network`, or return False if it has `limit` in all workers together."""
+        count = self._by_network.get(network) or self._counts.count(f"client {self.listener} {network}")
+        if not count.claim(count.value + 1, limit):
             return False
-        self._by_network[network] = count + 1
+        self._by_network[network] = count
         return True
 
     def remove_network_connection(self, network: str) -> None:
         """Count the closing of a connection from `network`."""
-        remaining = self._by_network[network] - 1
-        if remaining:
-            self._by_network[network] = remaining
-        else:
+        count = self._by_network[network]
+        count.set(count.value - 1)
+        if not count.value:
             del self._by_network[network]
 
     @property

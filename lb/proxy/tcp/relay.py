@@ -56,6 +56,7 @@ GREETING_BYTES_MAX: Final = 4096  # An SSH server sends about 1 KiB before it he
 KEEPALIVE_AFTER_S = 5.0
 ERROR_POLL_S: Final = 1.0  # The interval for detecting the reset of a socket that is not being read.
 RESET_DELAY_MAX_S: Final = 2.0  # How long a reset waits for a peer that accepts none of the remaining data.
+EMPTY_CLOSE_S: Final = 1.0  # A backend that closes this soon after accepting, without any data, is reported.
 CONNECTED_STATUS: Final = 200
 CLIENT_CLOSED_STATUS: Final = 499
 
@@ -440,8 +441,15 @@ class Relay(SocketOwner):
         self._reset_when_delivered(now)
 
     def _record_closer(self, sock: RelaySocket) -> None:
-        if not self._record.closed_by:
-            self._record.closed_by = "client" if sock is self.client else "backend"
+        if self._record.closed_by:
+            return
+        self._record.closed_by = "client" if sock is self.client else "backend"
+        # Docker's userland proxy, tunnels and sidecars accept connections while their service is down. A
+        # client can also provoke such a close, so it is reported but does not lead to an ejection.
+        if sock is self.client or sock.received or self._kind is StreamKind.POSTGRES_CANCEL:
+            return
+        if self._endpoint is not None and monotonic() - sock.active_at < EMPTY_CLOSE_S:
+            self._worker.view[self._endpoint.errors["empty"]] += 1
 
     def _reset_when_delivered(self, now: float) -> None:
         """Pass on a reset after the data that preceded it, which a RST would destroy."""
