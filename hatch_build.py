@@ -41,6 +41,7 @@ _RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few
 EXCLUDED: Final = {
     **dict.fromkeys(
         (
+            "lb/balance/primary.py",
             "lb/balance/verdict.py",
             "lb/http/error_pages.py",
             "lb/http/long_lived.py",
@@ -57,6 +58,7 @@ EXCLUDED: Final = {
             "lb/proxy/sockets/session_tickets.py",
             "lb/proxy/sockets/tls_contexts.py",
             "lb/proxy/static/precompressed.py",
+            "lb/proxy/tcp/rule_reader.py",
             "lb/telemetry/daemon_log.py",
             "lb/telemetry/exposition.py",
             "lb/telemetry/json_template.py",

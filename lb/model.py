@@ -30,6 +30,9 @@ DENIED: Final = "denied"  # The `refusal` of the route for a site's `deny`.
 NO_ROUTE: Final = "no_route"  # The `refusal` of a site's route that has no destination.
 NO_RESPONSE: Final = 444  # As in nginx, a local reply with this status is logged but not sent.
 MAINTENANCE: Final = "maintenance"  # The name of maintenance mode, in `skip` and as an outcome.
+FOLLOW: Final = "follow"  # The `primary` of an upstream whose health check reports the role.
+STOP: Final = "stop"  # The `without_quorum` of an upstream that has no connections without a lease.
+PRIMARY_UPSTREAMS_MAX: Final = 256  # Upstreams with `primary`. Each is in every report to the leader.
 AGENT_LABEL: Final = "agent"  # The backend label that names the agent which registered it.
 HOST_LABEL: Final = "host"  # The backend label that requests a runtime host name for the backend.
 # Starts the placeholder for a site's runtime names. No request has such a host, because of the colon.
@@ -513,6 +516,7 @@ class Upstream:
     protocol: str = "http/1.1"  # The backend protocol: `http/1.1` or `h2`.
     buffer: Buffer | None = None  # The buffering settings for slow clients.
     close_unhealthy: bool = False  # Reset the TCP connections of endpoints that fail their health check.
+    has_primary: bool = False  # Only the endpoint that `ipc.relay_rules` names gets connections.
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeVar
 
 from e2e.harness import UnixConnection
 from lb.admin import api_types as api
-from lb.admin.controller_api import InstanceStatus, WorkerStatus
+from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
 from lb.admin.peer_calls import config_hash
 from lb.admin.server import AdminServer, ProbeAndMetricsServer
 from lb.balance.outlier import Ejected, Ejection
@@ -282,6 +282,7 @@ class FakeInstance:
         self.asked = 0
         self.routes_by_newest = True
         self.stopped_with: list[float | None] = []
+        self.primary_states: dict[str, PrimaryState] = {}
         self.overrides = BackendOverrides(lambda: None)
         self.ejections: dict[str, dict[str, Ejection]] = {}
         self.told: list[dict[str, Any]] = []
@@ -348,6 +349,9 @@ class FakeInstance:
 
     def ejected(self) -> Ejected:
         return self.ejections
+
+    def primaries(self) -> dict[str, PrimaryState]:
+        return self.primary_states
 
     def forced(self) -> Forced:
         return self.overrides.forced

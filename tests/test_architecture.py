@@ -40,6 +40,8 @@ LONG_FILES: dict[str, str] = {
 }
 LONG_FUNCTIONS: dict[str, str] = {}
 MANY_BOOLS: dict[str, str] = {
+    "lb/admin/controller_api.py PrimaryState": "independent facts, each with its own alarm",
+    "lb/ipc/relay_rules.py RelayRule": "independent facts in a format that two versions share",
     "lb/model.py Route": "independent config settings",
     "lb/model.py Upstream": "independent config settings",
     "lb/proxy/backends/http1.py BackendConnection": "defined with its Phase enum",

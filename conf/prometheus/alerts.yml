@@ -166,6 +166,20 @@ groups:
         annotations:
           summary: "A plugin on {{ $labels.instance }} is disabled because it failed too often"
           do: "Run `lb status` to identify the plugin, and check the daemon log for its errors."
+      - alert: LbNoPrimary
+        expr: lb_alarm{alarm="no-primary"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "An upstream on {{ $labels.instance }} has no primary, so it takes no connections"
+          do: "Run `lb status` to identify the upstream, and check the roles of its database servers."
+      - alert: LbPrimaryDisputed
+        expr: lb_alarm{alarm=~"primary-disputed|two-primaries"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} sees a disagreement about an upstream's primary"
+          do: "Run `lb status`. Two database servers may be taking writes."
       - alert: LbConfigsDiffer
         expr: lb_alarm{alarm="configs-differ"} == 1
         for: 10m

@@ -13,10 +13,12 @@ from statistics import median
 from typing import Final, NamedTuple, cast
 
 from lb.admin import api_types as api
-from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread
+from lb.admin.controller_api import ControllerApi, PrimaryState, compute_from_counters_in_thread
 from lb.admin.recent_stats import RecentStats
 from lb.admin.traffic_rates import STATUS_CLASSES, TrafficHistory
 from lb.cluster.status import ClusterStatus
+from lb.config.schema import Upstream
+from lb.model import FOLLOW, STOP
 from lb.support.aligned_timers import sleep_aligned
 from lb.telemetry import daemon_log
 from lb.telemetry.line_writer import INHERITED, diagnose_log_path
@@ -24,7 +26,8 @@ from lb.telemetry.metrics import MetricsSnapshot
 
 ALARMS: Final = (
     *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
-    *("log-dropped", "log-stale", "overloaded", "plugin-disabled", "unknown-proxy"),
+    *("log-dropped", "log-stale", "no-primary", "overloaded", "plugin-disabled"),
+    *("primary-disputed", "two-primaries", "unknown-proxy"),
 )
 REFRESH_S: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
 FREE_BYTES_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
@@ -77,6 +80,7 @@ class AlarmMonitor:
     def active(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[Alarm]:
         """Return the alarms that are currently active."""
         return [
+            *self._primary_alarms(),
             *self._traffic_alarms(reading),
             *self._disk_and_log_file_alarms(reading),
             *_cluster_alarms(cluster),
@@ -84,6 +88,13 @@ class AlarmMonitor:
 
     def to_dicts(self, cluster: ClusterStatus, reading: MetricsSnapshot) -> list[api.Alarm]:
         return [cast("api.Alarm", each._asdict()) for each in self.active(cluster, reading)]
+
+    def _primary_alarms(self) -> Iterator[Alarm]:
+        upstreams = self._instance.config.upstream
+        for name, state in self._instance.primaries().items():
+            if name in upstreams:
+                for alarm, text in _primary_problems(name, upstreams[name], state):
+                    yield Alarm(alarm, text, "upstreams")
 
     def _traffic_alarms(self, reading: MetricsSnapshot) -> Iterator[Alarm]:
         stats = self._recent.stats(reading)
@@ -159,6 +170,38 @@ class AlarmMonitor:
                     or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
                 )
                 yield Alarm("log-stale", f"{reason}; until then, lines go to the rotated file", "instance")
+
+
+def _primary_problems(name: str, upstream: Upstream, state: PrimaryState) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each alarm for an upstream with `primary`."""
+    show = f"see `lb upstream show {name} --view cluster`"
+    is_stopped = upstream.without_quorum == STOP and not state.has_lease
+    if is_stopped:
+        text = 'it has without_quorum = "stop" and this instance has no quorum; see `lb cluster status`'
+        yield "no-primary", f"{name} HAS NO PRIMARY, because {text}"
+    elif not state.endpoint:
+        yield "no-primary", f"{name} HAS NO PRIMARY, so it cannot take connections; {show}"
+    if upstream.primary == FOLLOW and len(state.candidates) > 1:
+        yield (
+            "two-primaries",
+            f"{name}: {' and '.join(state.candidates)} claim to be the primary; demote all but one, or"
+            f" choose one with `lb upstream switch {name} ADDRESS`",
+        )
+    if state.alone and not state.has_lease:
+        yield (
+            "primary-disputed",
+            f"{name}: this instance has no quorum and chooses the primary alone, so other instances may"
+            " write to another backend; see `lb cluster status`",
+        )
+    elif state.failing and not is_stopped:
+        text = f"the agreed primary {state.endpoint} does not pass the health check on this instance"
+        yield "primary-disputed", f"{name}: {text}, so connections may fail; {show}"
+    if state.mixed:
+        yield (
+            "primary-disputed",
+            f"{name}: the members differ in primary or without_quorum, so they may write to different"
+            " backends; give them the same config",
+        )
 
 
 def _cluster_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:

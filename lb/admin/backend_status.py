@@ -19,7 +19,7 @@ from lb.health.overrides import DOWN, UP
 from lb.health.prober import CheckStatus
 from lb.ipc.backend_endpoints import endpoint_ids_of, endpoints_of, needs_resolving
 from lb.ipc.worker_config import has_health_check
-from lb.model import Health, State
+from lb.model import FOLLOW, Health, State
 from lb.registry import BackendEntry
 
 # Best first. A backend is as healthy as its healthiest endpoint.
@@ -33,6 +33,8 @@ class BackendStatus(NamedTuple):
     A backend's status on this instance. `since` is when it entered its current health state.
 
     `reason` is the reason that it is unusable or, for a usable backend, an optional warning.
+    `role` is set for a backend that is in good order in an upstream with `primary`. It then counts as
+    usable, although only the primary gets connections.
     """
 
     usable: bool
@@ -44,11 +46,12 @@ class BackendStatus(NamedTuple):
     failed: int
     since: float | None
     down_s: float
+    role: str = ""
 
     def to_dict(self) -> api.HealthRow:
         """Return the status fields for the dashboard."""
         last = self.last_check
-        return {
+        row: api.HealthRow = {
             "usable": self.usable,
             "reason": self.reason,
             "health": self.health,
@@ -57,6 +60,9 @@ class BackendStatus(NamedTuple):
             "since": self.since,
             "down_s": round(self.down_s, 1),
         }
+        if self.role:
+            row["role"] = self.role
+        return row
 
 
 class StatusReader:
@@ -77,6 +83,8 @@ class StatusReader:
         self._resolved = instance.resolved()
         self._ejections = instance.ejected().get(upstream, {})
         self._forced = instance.forced().get(upstream, {})
+        self._primary = instance.primaries().get(upstream)
+        self._follows_role = configured is not None and configured.primary == FOLLOW
 
     def status(self, backend: BackendEntry, problem: str = "") -> BackendStatus:
         """
@@ -91,6 +99,7 @@ class StatusReader:
         ejected = bool(ejections and endpoints) and all(each in ejections for each in endpoints)
         forced = self._forced.get(backend.key)
         barred = instance.barred_endpoints(self._upstream, backend)
+        is_replica = self._follows_role and all(each.denied for each in endpoints.values())
         unusable = ""
         if excluded := self._reason_excluded_by_operator(backend, forced):
             unusable = excluded
@@ -100,7 +109,7 @@ class StatusReader:
             unusable = barred.reason
         elif forced == UP:
             problem = problem or "forced up on this instance only"
-        elif health == Health.UNHEALTHY:
+        elif health == Health.UNHEALTHY and not is_replica:
             reason = (last and last["reason"]) or "its health checks are failing"
             unusable = _append_dns_problem(reason, instance.dns_problem(address))
         elif ejected:
@@ -111,9 +120,16 @@ class StatusReader:
             problem = _append_dns_problem(
                 problem, _append_dns_problem(barred.reason, instance.dns_problem(address))
             )
+        role = "" if unusable or self._primary is None else self._role(address, health)
         return BackendStatus(
-            not unusable, unusable or problem, str(health), ejected, last, passed, failed, since, down_s
+            not unusable, unusable or problem, str(health), ejected, last, passed, failed, since, down_s, role
         )
+
+    def _role(self, address: str, health: Health) -> str:
+        addresses = endpoints_of(address, self._resolved, self._discovered_tls)
+        if self._primary is not None and self._primary.endpoint in addresses:
+            return "primary"
+        return {Health.HEALTHY: "standby", Health.UNHEALTHY: "replica"}.get(health, "")
 
     def endpoint_dicts(self, backend: BackendEntry) -> list[api.Endpoint]:
         """Return the health and ejection status of each endpoint of a backend."""
@@ -156,6 +172,22 @@ class StatusReader:
         if backend.host and not self._is_divided:
             return f"it serves only {backend.host}, but no site has own_backends in its upstream"
         return "" if backend.weight else "its weight is 0"
+
+
+def primary_dict(instance: ControllerApi, upstream: str) -> api.Primary | None:
+    """Return the primary that this instance uses, or None if the upstream does not have `primary`."""
+    state, configured = instance.primaries().get(upstream), instance.config.upstream.get(upstream)
+    if state is None or configured is None or configured.primary is None:
+        return None
+    record = instance.store.registry.primaries.get(upstream)
+    return {
+        "mode": configured.primary,
+        "address": state.endpoint or None,
+        "since": record.since if record and state.endpoint and record.endpoint == state.endpoint else None,
+        "open": state.open,
+        "alone": state.alone,
+        "candidates": list(state.candidates),
+    }
 
 
 def backend_status(

@@ -77,6 +77,30 @@ class InstanceStatus:
     local_file_differs: bool | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class PrimaryState:
+    """
+    What this instance does with an upstream that has `primary`.
+
+    Attributes:
+        endpoint: The only address that may have connections, or "" for none.
+        open: Whether new connections are made. Otherwise they wait.
+        alone: The instance chose `endpoint` itself, because it has no lease.
+        has_lease: The instance has recently confirmed that its copy of the agreed primary is current.
+        candidates: The addresses that pass the check for most voters, or for this instance if it is alone.
+        failing: This instance's own check does not confirm `endpoint`.
+        mixed: The members differ in the upstream's `primary` or `without_quorum`.
+    """
+
+    endpoint: str = ""
+    open: bool = False
+    alone: bool = False
+    has_lease: bool = False
+    candidates: tuple[str, ...] = ()
+    failing: bool = False
+    mixed: bool = False
+
+
 class RolloutApi(Protocol):
     """The cluster-wide config rollout operations that the API needs; see `control.rollouts`."""
 
@@ -150,6 +174,10 @@ class ControllerApi(Protocol):
 
     def ejected(self) -> Ejected:
         """Return the endpoints ejected by outlier detection, by upstream and endpoint ID."""
+        ...
+
+    def primaries(self) -> Mapping[str, PrimaryState]:
+        """Return the state of each upstream that has `primary`."""
         ...
 
     def forced(self) -> Forced:

@@ -13,6 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from lb.admin import api_types as api
+from lb.admin.controller_api import PrimaryState
 from lb.admin.problem_details import ApiProblem
 from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import Ejected
@@ -92,6 +93,7 @@ class DecodedSnapshot:
     ejections: Ejected = field(default_factory=dict)
     blocked: Networks = field(default_factory=lambda: Networks(()))
     hosts: RuntimeHosts = field(default_factory=RuntimeHosts)
+    primaries: Mapping[str, str] = field(default_factory=dict)  # The open ones, which no snapshot holds.
 
 
 def decode_snapshot(snapshot: ConfigSnapshot) -> DecodedSnapshot:
@@ -107,6 +109,11 @@ def decode_snapshot(snapshot: ConfigSnapshot) -> DecodedSnapshot:
     return DecodedSnapshot(
         change.config, upstreams, change.health, snapshot.revision, ejections, blocked, hosts
     )
+
+
+def with_current_primaries(decoded: DecodedSnapshot, states: Mapping[str, PrimaryState]) -> DecodedSnapshot:
+    """Add the primaries to which this instance now makes connections."""
+    return replace(decoded, primaries={name: each.endpoint for name, each in states.items() if each.open})
 
 
 def parse_explain_request(body: Mapping[str, Any]) -> ExplainRequest:
@@ -372,6 +379,8 @@ def explain_upstream(name: str, decoded: DecodedSnapshot, host: str) -> dict[str
     out = [endpoint for endpoint in endpoints if endpoint.id in ejections]
     can_wait = plan.limits.wait_for_backend
     chosen, panic = eligible_endpoints(with_health, plan.panic_threshold, out, can_wait=can_wait)
+    if plan.has_primary:
+        chosen, panic = [each for each in endpoints if each.address == decoded.primaries.get(name)], False
     with_health = [
         (endpoint, Health.UNHEALTHY if health is Health.STARTING else health)
         for endpoint, health in with_health
@@ -410,10 +419,11 @@ def _eligibility_reason(
     if not taken:
         # Each worker keeps using a backend that it already used, which only that worker knows.
         but = "only if it was already receiving traffic" if health is Health.CHECKING else "no"
-        return "no: ejected" if ejected else f"{but}: {health}"
+        reason = "no: ejected" if ejected else f"{but}: {health}"
+        return "no: not the current primary" if plan.has_primary else reason
     if endpoint.backup and primaries:
         return "only if all others fail: backup"
-    if health is Health.UNHEALTHY:
+    if health is Health.UNHEALTHY and not plan.has_primary:
         return (
             f"yes: fewer than {plan.panic_threshold:.0%} of backends are healthy, so health is "
             "ignored (panic mode)"

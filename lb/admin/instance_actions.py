@@ -22,6 +22,7 @@ from lb.admin.explain import (
     parse_explain_request,
     plugin_uses_in_explanation,
     to_plugin_request,
+    with_current_primaries,
 )
 from lb.admin.explain_static import add_static_file_explanation
 from lb.admin.middleware import (
@@ -160,4 +161,4 @@ class ActionHandlers:
         if known is None or known[0] != snapshot.number:
             # Decoding is slow with thousands of upstreams.
             known = self._decoded = (snapshot.number, await run_in_thread(lambda: decode_snapshot(snapshot)))
-        return known[1]
+        return with_current_primaries(known[1], self._instance.primaries())

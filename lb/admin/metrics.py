@@ -48,6 +48,7 @@ def controller_metrics(instance: ControllerApi, cluster: ClusterStatus) -> Itera
     yield from build_and_process_metrics(__version__)
     yield from _config_metrics(status)
     yield from _site_metrics(instance)
+    yield from _primary_metrics(instance)
     yield from _worker_metrics(status)
     yield from _certificate_metrics(status)
     yield from _cluster_metrics(cluster)
@@ -83,6 +84,18 @@ def _host_metrics(summary: api.HostSummary, sites: Iterable[str]) -> Iterator[Re
         [({"site": site, "state": state}, count) for (site, state), count in counts.items()],
     )
     yield make_family("lb_runtime_hosts_failing_renewal", [({}, summary["failing_renewals"])])
+
+
+def _primary_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
+    states, records = instance.primaries(), instance.store.registry.primaries
+    yield make_family(
+        "lb_upstream_primary",
+        [({"upstream": name, "address": each.endpoint}, each.open) for name, each in states.items()],
+    )
+    yield make_family(
+        "lb_upstream_primary_switches_total",
+        [({"upstream": name}, records[name].switches if name in records else 0) for name in states],
+    )
 
 
 def _worker_metrics(status: InstanceStatus) -> Iterator[RenderedFamily]:

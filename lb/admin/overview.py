@@ -20,7 +20,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
-from lb.admin.backend_status import BackendStatus, StatusReader
+from lb.admin.backend_status import BackendStatus, StatusReader, primary_dict
 from lb.admin.cluster import cluster_status_dict
 from lb.admin.cluster_figures import ClusterFigures
 from lb.admin.controller_api import ControllerApi, run_in_thread
@@ -300,6 +300,7 @@ class _UpstreamRowBuilder:
             else configured.protocol,
             "own_backends": name in self._instance.snapshot.host_rules.divided,
             "panic": self._stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
+            "primary": primary_dict(self._instance, name),
             "usable": sum(each.usable for each in state.values()),
             "total": len(state),
             "down": "" if configured is None else _describe_down_backends(entry, state),

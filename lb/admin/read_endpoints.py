@@ -14,7 +14,7 @@ from aiohttp import web
 from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.alarms import AlarmMonitor
-from lb.admin.backend_status import StatusReader, backend_status
+from lb.admin.backend_status import StatusReader, backend_status, primary_dict
 from lb.admin.controller_api import ControllerApi, compute_from_counters_in_thread, run_in_thread
 from lb.admin.figures import REQUEST, percentiles
 from lb.admin.host_status import HostSummarizer
@@ -37,7 +37,7 @@ CONFIG_RECENT_S: Final = 86_400.0  # The same for config changes, which have the
 RECENT_MAX: Final = 2_000  # Maximum number of changes scanned for that.
 CONFIG_KINDS: Final = frozenset({"reload", "rollout", "apply-file", "sync-file"})
 # The status shows these elsewhere, and the `rollout` change reports the result of the vote.
-HIDDEN_KINDS: Final = frozenset({"propose-rollout", "vote-on-rollout", "start", "ready"})
+HIDDEN_KINDS: Final = frozenset({"propose-rollout", "vote-on-rollout", "start", "ready", "open-primary"})
 CHANGES_MAX: Final = 10_000  # Maximum changes per response.
 CONFIRM_TIMEOUT_S: Final = 5.0
 DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
@@ -432,6 +432,7 @@ def upstream_dict(
         "balance": None if configured is None else configured.balance,
         "own_backends": name in instance.snapshot.host_rules.divided,
         "panic": stats.own_reading.total("lb_upstream_panic", upstream=name) > 0,
+        "primary": primary_dict(instance, name),
         "backends": [backend_dict(instance, stats, name, backend) for backend in entry.backends.values()],
         "leaving": list(removed_backends_in_flight(stats.figures.totals, name, entry)),
     }
@@ -446,7 +447,7 @@ def backend_dict(
     statuses = StatusReader(instance, upstream)  # Read once, so that the backend and its endpoints agree.
     status = statuses.status(backend, problem)
     labels = {"upstream": upstream, "backend": backend.key}
-    return {
+    data: api.Backend = {
         "address": backend.address,
         "name": backend.name,
         "weight": backend.weight,
@@ -475,6 +476,9 @@ def backend_dict(
         "changed": to_full_dict(backend.changed) if backend.revision else None,
         "endpoints": statuses.endpoint_dicts(backend),
     }
+    if status.role:
+        data["role"] = status.role
+    return data
 
 
 def _is_number(text: str) -> bool:

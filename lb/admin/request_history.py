@@ -8,7 +8,7 @@ time shows which backends were eligible. An unknown request ID is looked up on t
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Annotated, Final, cast
 
@@ -92,6 +92,14 @@ def _add_explanation(record: AccessRecord, snapshot: ConfigSnapshot) -> JsonDict
     """Add the routing reasons and each backend's eligibility to a request record."""
     with gc_young_only():
         decoded = decode_snapshot(snapshot)
+    # If the connection's upstream has `primary`, the backend that it got was the primary at the time.
+    used = [
+        each.address
+        for each in decoded.upstreams.get(record["upstream"] or "", ())
+        if each.key == record["backend"]
+    ]
+    if used:
+        decoded = replace(decoded, primaries={record["upstream"] or "": used[0]})
     query = f"?{record['query']}" if record["query"] else ""
     question = ExplainRequest(
         method=record["method"],

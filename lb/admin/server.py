@@ -45,6 +45,7 @@ from lb.admin.middleware import (
 from lb.admin.operation_decorator import OPERATIONS, PURGE, Operation, Permission, collect_routes
 from lb.admin.overview import OverviewHandlers
 from lb.admin.peer_calls import backend_statuses_by_member
+from lb.admin.primaries import PrimaryHandlers
 from lb.admin.read_endpoints import PluginHandlers, ReadHandlers
 from lb.admin.recent_stats import RecentStats
 from lb.admin.request_history import RecentRequestHandlers
@@ -144,6 +145,7 @@ class AdminServer(Server):
                 AgentHandlers(instance),
                 MaintenanceHandlers(instance, writes),
                 HostHandlers(instance, writes),
+                PrimaryHandlers(instance, writes),
             ),
             *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
             *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),

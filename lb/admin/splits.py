@@ -84,6 +84,12 @@ class SplitHandlers:
                 raise ApiProblem(
                     "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
                 )
+        if name_with_primary := config.upstream_with_primary(route, shares):
+            raise ApiProblem(
+                "bad-request",
+                f"upstream {name_with_primary} has primary, so a split would send writes to two backends",
+                f"to move its connections, use `lb upstream switch {name_with_primary} ADDRESS`",
+            )
         # Keep the config file's order, so that an upstream keeps its clients as its share grows.
         order = [name for name in config.route[route].upstream_names() if name in shares]
         order += [name for name in shares if name not in order]

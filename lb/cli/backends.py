@@ -81,7 +81,7 @@ class BackendCommandGroup(SuggestingCommandGroup):
 
 @click.group(cls=SuggestingCommandGroup)
 def upstream() -> None:
-    """List, show, export or remove upstreams.
+    """List, show, export or remove upstreams, or switch their primary.
 
     \b
     Examples:
@@ -178,7 +178,9 @@ def list_upstreams(member: str | None) -> None:
         usable = sum(b["usable"] for b in backends)
         requests = sum(b["requests"] for b in backends)
         counts = (len(backends), active, usable, each["revision"], requests)
-        rows.append((each["name"], each["balance"] or "-", *map(str, counts)))
+        rows.append(
+            (each["name"], "primary" if each["primary"] else each["balance"] or "-", *map(str, counts))
+        )
     headers = ("UPSTREAM", "BALANCE", "BACKENDS", "ACTIVE", "USABLE", "REVISION", "REQUESTS")
     print_result(data, lambda: print_table(headers, rows))
 
@@ -298,6 +300,28 @@ def remove_upstream(upstream: str) -> None:
     """
     response = send_write_request(api.WriteResult, "DELETE", api_path("v1", "upstreams", upstream))
     print_write_result(response, f"removed upstream {upstream}")
+
+
+@upstream.command()
+@admin_options
+@output_option
+@wait_option
+@note_option
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("address", shell_complete=backend_names)
+def switch(upstream: str, address: str) -> None:
+    """Make a backend the primary of an upstream that has `primary`.
+
+    All instances reset their connections to the old primary before any connects to the new one. The
+    backend must pass its health check. This command does not promote a database server.
+
+    \b
+    Examples:
+      lb upstream switch db 10.0.0.6:5432
+    """
+    path = api_path("v1", "upstreams", upstream, "primary")
+    response = send_write_request(api.WriteResult, "PUT", path, {"backend": address})
+    print_write_result(response, f"{upstream}: the primary is {address}")
 
 
 ttl_option = click.option(
@@ -612,10 +636,10 @@ def _fields_from_options(options: Mapping[str, Any]) -> dict[str, object]:
 
 
 def format_health(entry: api.Backend) -> str:
-    """Return a backend's health for display. Being forced or ejected takes precedence."""
+    """Return a backend's health for display. Being forced or ejected, or a role, takes precedence."""
     if entry["forced"]:
         return f"forced {entry['forced']}"
-    return "ejected" if entry["ejected"] else entry["health"]
+    return "ejected" if entry["ejected"] else entry.get("role", entry["health"])
 
 
 def _backend_row(entry: api.Backend) -> tuple[str, ...]:

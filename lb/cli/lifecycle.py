@@ -443,6 +443,8 @@ def _print_upstream(upstream: api.Upstream) -> None:
         return
     usable = sum(backend["usable"] for backend in backends)
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
+    if upstream["primary"]:
+        line = f"upstream   {upstream['name']}: {_format_primary(upstream['primary'], backends)}"
     scope = " for at least one host" if upstream["own_backends"] else ""
     echo(line + (f", panic mode{scope}: health status is ignored" if upstream["panic"] else ""))
     suspects = [backend["name"] or backend["address"] for backend in backends if backend["suspect"]]
@@ -457,6 +459,23 @@ def _print_upstream(upstream: api.Upstream) -> None:
         echo(f"  {backend['name'] or backend['address']}  {_format_backend_problem(backend)}")
     if len(failing) > BACKENDS_LISTED_MAX:
         echo(f"  and {len(failing) - BACKENDS_LISTED_MAX} more")
+
+
+def _format_primary(primary: api.Primary, backends: list[api.Backend]) -> str:
+    """Return a summary such as "primary 10.0.0.6:5432 for 3h, 2 replicas"."""
+    address, since = primary["address"], primary["since"]
+    if address is None:
+        parts = ["no primary"]
+    elif primary["alone"]:
+        parts = [f"primary {address} (chosen without a quorum)"]
+    elif not primary["open"] or since is None:
+        parts = [f"switching to {address}"]
+    else:
+        parts = [f"primary {address} for {format_short_duration(max(0.0, now() - since))}"]
+    for role in ("replica", "standby"):
+        if count := sum(each.get("role") == role for each in backends):
+            parts.append(f"{count} {role}{'s' * (count > 1)}")
+    return ", ".join(parts)
 
 
 def _format_backend_problem(backend: api.Backend) -> str:

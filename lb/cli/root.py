@@ -111,7 +111,7 @@ class RootGroup(LazyGroup):
         ),
         "slow": ("requests:slow", "Show the paths that take the most time, and recent slow requests."),
         "tail": ("requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
-        "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
+        "upstream": ("backends:upstream", "List, show, export or remove upstreams, or switch their primary."),
         "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
         "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),
         "store": (

@@ -50,7 +50,9 @@ class Column(NamedTuple, Generic[Row]):
 
 COLUMNS: Final[Sequence[Column[api.BackendRow]]] = (
     Column("STATE", "<8", 0, lambda each: each["state"]),
-    Column("HEALTH", "<9", 4, lambda each: "ejected" if each["ejected"] else each["health"]),
+    Column(
+        "HEALTH", "<9", 4, lambda each: "ejected" if each["ejected"] else each.get("role", each["health"])
+    ),
     Column("WEIGHT", ">6", 5, lambda each: each["weight"]),
     Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
     Column("IN-FLIGHT", ">9", 6, lambda each: each["in_flight"]),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import socket
+from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 
 from pydantic import (
@@ -307,6 +308,11 @@ class Config(Section):
     def implicit_upstream(self) -> str | None:
         """Return the upstream of listeners that name none: the only one, in a config without routes."""
         return next(iter(self.upstream)) if len(self.upstream) == 1 and not self.route else None
+
+    def upstream_with_primary(self, route: str, others: Iterable[str]) -> str:
+        """Return one of a route's upstreams, or of `others`, that has `primary`. Return "" if none has."""
+        names = (*self.route[route].upstream_names(), *others)
+        return next((name for name in names if self.upstream[name].primary), "")
 
     def upstreams_by_use(self) -> tuple[set[str], set[str]]:
         """Return the names of the upstreams that get TCP connections, and of those that get requests."""

@@ -13,7 +13,7 @@ from lb.config.addresses import parse_backend_address, parse_listen_address
 from lb.config.ineffective import IneffectiveSetting, no_effect_finding, non_default_keys, overridden_keys
 from lb.config.schema import Config, Listener, Route, Upstream
 from lb.config.value_types import quote_value
-from lb.model import TCP
+from lb.model import FOLLOW, PRIMARY_UPSTREAMS_MAX, STOP, TCP
 
 _TCP_ROUTE_KEYS: Final = frozenset(
     {"listener", "host", "upstream", "split_by", "passthrough", "allow", "access_log"}
@@ -27,6 +27,7 @@ _HTTP_UPSTREAM_KEYS: Final = (
     "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",
     "retries.statuses", "retries.non_idempotent", "timeouts.response_header", "timeouts.stall",
 )  # fmt: skip
+_BALANCING_KEYS: Final = ("balance", "slow_start", "outlier", "panic_threshold", "health.close")
 _USE_ALLOW: Final = 'to restrict clients, use allow = ["10.0.0.0/8"]'
 
 
@@ -46,12 +47,23 @@ def find_tcp_errors(config: Config) -> Iterator[IneffectiveSetting]:
         if name in tcp or upstream.health is not None:
             findings = _check_upstream(upstream, defaults, for_tcp=name in tcp, for_http=name in http)
             yield from _at(("upstream", name), findings)
+        if upstream.primary or upstream.without_quorum == STOP:
+            yield from _at(("upstream", name), _check_primary(upstream, defaults, for_http=name in http))
+    yield from _check_uses_of_primaries(config)
     yield from _check_hosts_taken_by_passthrough(config)
     yield from _check_loops(config)
 
 
 def tcp_warnings(config: Config) -> Iterator[str]:
     """Warn about protection that a reader of the config might expect, but that TCP connections lack."""
+    cluster = config.cluster
+    if cluster is not None and cluster.store is None and min(len(cluster.members), cluster.voters) == 2:
+        for name, upstream in config.upstream.items():
+            if upstream.primary and upstream.without_quorum == STOP:
+                yield (
+                    f'upstream.{name} has without_quorum = "stop" in a cluster of two voters, so the loss of'
+                    " either one stops its connections on both; add a third voter"
+                )
     for name, listener in config.listener.items():
         uses = dict.fromkeys(each.use for each in (*config.plugins.use, *listener.plugins))
         if not uses or listener.allow:
@@ -143,7 +155,7 @@ def _check_upstream(
     if for_tcp and not for_http:
         for key in overridden_keys(upstream, defaults, *_HTTP_UPSTREAM_KEYS):
             yield no_effect_finding(key, "on an upstream that only TCP connections use")
-    if upstream.health is None or not upstream.health.close:
+    if upstream.health is None or not upstream.health.close or upstream.primary:
         return
     if for_tcp and upstream.panic_threshold:
         yield IneffectiveSetting(
@@ -153,6 +165,54 @@ def _check_upstream(
         )
     elif for_http and not for_tcp and overridden_keys(upstream, defaults, "health.close"):
         yield no_effect_finding("health.close", "on an upstream that only HTTP requests use")
+
+
+def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) -> Iterator[IneffectiveSetting]:
+    if not upstream.primary:
+        if overridden_keys(upstream, defaults, "without_quorum"):
+            yield no_effect_finding("without_quorum", "without primary", "add primary, or remove it")
+        return
+    check = upstream.health
+    if check is None or not check.active:
+        yield IneffectiveSetting(
+            ("primary",),
+            "primary requires an active health check, which decides when another backend takes over",
+            'add one, as in health = { path = "/primary", port = 8008 }',
+        )
+        return
+    if upstream.primary == FOLLOW and check.type == "tcp" and check.body is None:
+        yield IneffectiveSetting(
+            ("primary",),
+            'primary = "follow" requires a check that only the primary passes, but every server with an open'
+            " port passes this one",
+            'check the role, or use primary = "elect" if every backend can take writes',
+        )
+    if for_http:
+        yield IneffectiveSetting(
+            ("primary",),
+            "primary applies only to TCP connections, but this upstream also gets HTTP requests",
+            'use it only on listeners with protocol = "tcp" and on passthrough routes',
+        )
+    for key in overridden_keys(upstream, defaults, *_BALANCING_KEYS):
+        yield no_effect_finding(key, "with primary, because only the agreed backend has connections")
+
+
+def _check_uses_of_primaries(config: Config) -> Iterator[IneffectiveSetting]:
+    names = [name for name, upstream in config.upstream.items() if upstream.primary]
+    if len(names) > PRIMARY_UPSTREAMS_MAX:
+        yield IneffectiveSetting(
+            ("upstream", names[PRIMARY_UPSTREAMS_MAX], "primary"),
+            f"{len(names)} upstreams have primary, but the limit is {PRIMARY_UPSTREAMS_MAX}",
+            "divide the upstreams among several clusters",
+        )
+    for name, route in config.route.items() if names else ():
+        for each in route.upstream if isinstance(route.upstream, dict) else ():
+            if config.upstream[each].primary:
+                yield IneffectiveSetting(
+                    ("route", name, "upstream"),
+                    f"upstream {quote_value(each)} has primary, so a split would send writes to two backends",
+                    "use one upstream on this route",
+                )
 
 
 def _check_hosts_taken_by_passthrough(config: Config) -> Iterator[IneffectiveSetting]:

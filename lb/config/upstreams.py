@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import model_validator
 
@@ -37,7 +37,7 @@ from lb.config.section import (
     setting,
 )
 from lb.config.value_types import BackendAddress, Choice, FileName, Integer, Text, quote_value, value_error
-from lb.model import SNI_FROM_HOST
+from lb.model import FOLLOW, SNI_FROM_HOST, STOP
 
 WEIGHT_MAX = 1000
 CHECK_TEXT_BYTES_MAX = 8192  # Well within what a probe reads of a body, or can encode for gRPC.
@@ -48,6 +48,11 @@ _RESERVED_CHECK_HEADERS = (
 )  # fmt: skip
 # A restart takes longer than a busy backend needs to finish a request, so more requests wait for longer.
 WAITING_DEFAULTS = {"queue": 1000, "queue_timeout": "10s"}
+# The defaults of an upstream with `primary`, which must notice a failover soon and hold clients meanwhile.
+PRIMARY_DEFAULTS: dict[str, dict[str, object]] = {
+    "health": {"interval": "1s"},
+    "limits": {"wait_for_backend": True},
+}
 STATUS_RANGES_CACHE_SIZE = 256  # Distinct values of `health.expect`.
 
 
@@ -466,6 +471,19 @@ class Upstream(Section):
     health: Health | None = setting(
         None, "Active health checks, which probe each backend periodically.", {"path": "/healthz"}
     )
+    primary: Annotated[str, Choice((FOLLOW, "elect"))] | None = setting(
+        None,
+        'Send all TCP connections to one backend, on which all instances agree. With "follow", it is the'
+        ' only backend that passes the health check. With "elect", Accord picks a healthy one. This changes'
+        ' the defaults of health.interval to "1s" and of limits.wait_for_backend to true.',
+        FOLLOW,
+    )
+    without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
+        "serve",
+        'What an instance does with primary after 5 seconds without a quorum. With "serve", it chooses'
+        ' the primary alone, and may disagree with other instances. With "stop", it resets its connections'
+        " and queues new ones.",
+    )
     outlier: Outlier = setting(
         Outlier(),
         "Outlier detection (passive health checks), which temporarily ejects backends whose requests fail.",
@@ -527,6 +545,18 @@ class Upstream(Section):
         "Forward request headers with an underscore in their name, such as api_key. Headers that a"
         " WSGI or CGI application would confuse with another header are still dropped.",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _apply_primary_defaults(cls, value: object) -> object:
+        if not isinstance(value, dict) or not value.get("primary"):
+            return value
+        tables: dict[str, Any] = {"limits": {}} | value
+        return tables | {
+            key: defaults | tables[key]
+            for key, defaults in PRIMARY_DEFAULTS.items()
+            if isinstance(tables.get(key), dict)
+        }
 
     @model_validator(mode="after")
     def _check_unique_backends(self) -> Upstream:

@@ -25,7 +25,7 @@ from lb import __version__
 from lb.admin import api_types as api
 from lb.admin.client_blocks import GetBusiestClients
 from lb.admin.cluster_figures import GetFigures, GetHistory
-from lb.admin.controller_api import InstanceStatus, WorkerStatus
+from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
 from lb.admin.overview import GetSummary
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.request_history import FindRequest
@@ -50,6 +50,7 @@ from lb.control.audit import format_requester, write_audit_lines
 from lb.control.backend_sync import LastAppliedStore
 from lb.control.certificates import CertificateStore
 from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
+from lb.control.connection_rules import ConnectionRules
 from lb.control.file_watcher import CHANGED, FileWatcher
 from lb.control.parser_client import ParserClient
 from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
@@ -76,6 +77,7 @@ from lb.ipc.backend_endpoints import KUBERNETES, EndpointDenial, Resolved, expla
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import PURGES, ConfigSnapshot, SnapshotBuilder, SnapshotInputs
 from lb.ipc.purge_history import PurgeHistory, Scope
+from lb.ipc.relay_rules import RelayRules
 from lb.registry import Actor, BackendEntry, Registry, UpstreamEntry
 from lb.registry.describe import summarize_changes
 from lb.storage.data_dir import DataDirLock, load_or_store_name, lock_data_dir
@@ -174,7 +176,7 @@ class Controller:
         self._supervisor.on_init(init)
         if init.last_exit:
             log.warning("controller restarted: the previous controller %s", init.last_exit)
-        saved = read_saved_snapshot(fds)
+        saved = read_saved_snapshot(fds[1:])
         active = await self._initial_config(saved)
         self._active = active.with_worker_count(init.workers)
         await asyncio.to_thread(self._active.precompute_part_and_hash)
@@ -199,20 +201,19 @@ class Controller:
             self._acme.restore(saved.parts.get(renewal.PART, b"{}"))
         await self._certificates.preload(config, active.loaded.checked_pairs, lenient=True)
         active.loaded.checked_pairs.clear()  # Later reloads skip unchanged files instead.
-        self._build_components(config, saved)
+        self._build_components(config, saved, RelayRules(fds[0]))
         await self._resolver.wait_first_lookups(FIRST_LOOKUPS_S)
         if self._cluster.has_leader:
             await self._reloader.start()
-        else:
-            self._start_background_task(
-                self._reloader.start()
-            )  # Traffic must not wait for cluster consensus.
+        else:  # Traffic must not wait for cluster consensus.
+            self._start_background_task(self._reloader.start())
         addresses = listener_addresses(config)
         await self._supervisor.bind_listeners(addresses)
         own = [config.admin.address, *([config.admin.probe_address] if config.admin.probe_address else [])]
         listen = [config.cluster.listen] if config.cluster else []
         socks = await self._supervisor.bind_controller_addresses([*own, *listen])
         self._supervisor.unbind(set(init.listeners) - set(addresses))
+        self._rules.start()
         self._publisher.publish()
         self._started = True
         for message, descriptors in self._early_messages:
@@ -254,6 +255,7 @@ class Controller:
         handlers = [
             *self.cluster.rpc_handlers(),
             *backend_rpc_handlers(self),
+            self._rules.agreement.rpc_handler(),
             WaitForRollout.handled_by(self.rollouts.wait_applied),
             GetCertificate.handled_by(self._acme.share_certificate_with_peer),
             *self._host_orders.copies.rpc_handlers(),
@@ -300,7 +302,7 @@ class Controller:
         if self._last_applied.warning:
             log.warning("%s", self._last_applied.warning)
 
-    def _build_components(self, config: Config, saved: ConfigSnapshot | None) -> None:
+    def _build_components(self, config: Config, saved: ConfigSnapshot | None, rules: RelayRules) -> None:
         """Create the components and subscribe them to each other's changes."""
         self._prober = Prober(run_probe, self._on_health_change, wall_time, random.Random(), self._loop)
         self._dns, self._kubernetes = DnsClient(), KubernetesClient()
@@ -309,11 +311,7 @@ class Controller:
         self._ejections = OutlierEjector(
             self._current_snapshot_inputs, self._on_health_change, time.monotonic, random.Random()
         )
-        if saved is None:
-            self._resolver.restore(self._address_cache.read())
-            self._changes.record("start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH])
-        else:
-            self._restore_backend_state(saved)
+        self._start_or_resume(saved)
         self._purges = PurgeHistory(b"[]" if saved is None else saved.parts.get(PURGES, b"[]"))
         self._publisher = SnapshotPublisher(
             SnapshotBuilder(self.name, via_pseudonym(self._cluster.registry.id, self.name), self._purges),
@@ -330,13 +328,14 @@ class Controller:
             self._replace_unlinked_worker,
             self._host_orders.copies.on_unusable_file,
         )
+        self._rules = self._build_connection_rules(rules)
         self._watcher = FileWatcher(
             self._parser.parse, self._on_file_change, self._wait_for_reloads, wall_time
         )
         self._cluster.subscribe(self._on_registry_change)
         self._cluster.subscribe_applied(write_audit_lines)
         self._cluster.subscribe_applied(self._changes.on_applied)
-        self._closers += [self._prober.close, self._resolver.close, self._dns.close]
+        self._closers += [self._prober.close, self._resolver.close, self._dns.close, self._rules.close]
         parts = ReloaderDeps(
             parse=self._watcher.read_config,
             prepare=self._certificates.preload,
@@ -369,6 +368,15 @@ class Controller:
         self._prober.restore(orjson.loads(saved.parts[CHECKS_PART]))
         self._resolver.restore(orjson.loads(saved.parts[DNS_PART]))
 
+    def _build_connection_rules(self, rules: RelayRules) -> ConnectionRules:
+        return ConnectionRules(
+            rules,
+            self._cluster,
+            lambda: self._overrides.apply_to(self._current_snapshot_inputs()),
+            self._links.announce_relay_rules,
+            self._on_backends_change,
+        )
+
     def _build_host_orders(self, config: Config) -> HostOrders:
         def settings() -> tuple[Acme, HostRules]:
             # The published rules decide, because workers answer challenges according to them.
@@ -386,6 +394,14 @@ class Controller:
             wall=wall_time,
         )
         return HostOrders(deps)
+
+    def _start_or_resume(self, saved: ConfigSnapshot | None) -> None:
+        """Continue with what the previous controller knew, or else with the addresses on disk."""
+        if saved is None:
+            self._resolver.restore(self._address_cache.read())
+            self._changes.record("start", f"started, version {__version__}", touched=[RELOAD_UNDO_PATH])
+        else:
+            self._restore_backend_state(saved)
 
     def _bind_api_methods(self) -> None:
         """Expose the components' methods to the admin API, as declared by `ControllerApi`."""
@@ -532,6 +548,7 @@ class Controller:
             admins=self._admins.current,
             control_addresses=self._admins.current.control_addresses,
             tickets=self._tickets.current,
+            departed=self._rules.departed,
         )
 
     def _controller_state_parts(self) -> dict[str, bytes]:
@@ -552,11 +569,13 @@ class Controller:
     def _on_health_change(self) -> None:
         self._ejections.on_health_change()
         if self._started:  # An earlier config snapshot could list addresses that fail to bind.
+            self._rules.schedule_update()
             self._publisher.schedule_publish()
 
     def _on_registry_change(self, registry: Registry) -> None:
         # Lock operations occur by the thousand and do not concern the workers.
         if not self._publisher.advance_revision_if_routing_unchanged(registry) and self._started:
+            self._rules.schedule_update()
             self._publisher.schedule_publish()
 
     def _on_backends_change(self) -> None:
@@ -569,6 +588,7 @@ class Controller:
         config, registry = self._active.loaded.config, self._cluster.registry
         self._checked_upstreams = registry.upstreams
         self._resolver.watch(names_to_resolve(config, registry))
+        self._rules.update()  # First, so that an endpoint that has just departed keeps its health status.
         self._prober.update(self._targets.collect(self._current_snapshot_inputs()))
         self._ejections.on_backends_change()
 
@@ -647,6 +667,9 @@ class Controller:
     def forced(self) -> Forced:
         """Return the backends forced up or down on this instance only."""
         return self._overrides.forced
+
+    def primaries(self) -> Mapping[str, PrimaryState]:
+        return self._rules.primaries
 
     def resolved(self) -> Resolved:
         return self._resolver.resolved

@@ -90,6 +90,11 @@ class WorkerConnections:
         for stream in self._streams.values():
             stream.send(link.AbortRequests(upstream, key))
 
+    def announce_relay_rules(self) -> None:
+        """Tell the workers that the rules for TCP connections have changed."""
+        for stream in self._streams.values():
+            stream.send(link.ReadRelayRules())
+
     async def query_all(self, query: link.WorkerQuery[link.Row]) -> list[link.Row]:
         """Query all workers, and return the concatenation of the lists that arrive in time."""
         if not self._streams or len(self._pending) >= QUERIES_MAX:

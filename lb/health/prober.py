@@ -15,7 +15,7 @@ import logging
 import random
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
@@ -167,6 +167,7 @@ class ProbeTargetCollector:
             for name, targets in self._targets.items()
             if old.config.upstream[name] is new.config.upstream.get(name)
             and old.registry.upstreams.get(name) is new.registry.upstreams.get(name)
+            and old.departed.get(name) == new.departed.get(name)
             and (same_tls or all(each.tls is None for each in targets))
         }
 
@@ -184,19 +185,15 @@ def _upstream_targets(
     code = config.plugins.code.get(f"health_check:{check.type}")
     http2 = upstream.protocol == HTTP2
     proxy_header = _proxy_header_of_checks(upstream)
-    for row in backend_rows(name, upstream, entry):
-        # Include draining and disabled backends, so their health is known when they are re-enabled.
-        host = backend_hostname(row.address)
-        in_service = row.state == State.ACTIVE and row.weight > 0
-        addresses = allowed_endpoints(row, sources.resolved, sources.admins)
+    for host, addresses, in_service, serves in _backends_to_check(name, sources, entry):
         tls = None
         if context is not None and addresses:
             uses_tls = addresses[0].startswith(HTTPS) if check.tls is None else check.tls
             tls = context(config, name) if uses_tls else None
         for address in addresses:
             host_header = upstream.host_header  # The same Host header as for proxied requests.
-            if host_header == "preserve" and row.serves:
-                host_header = row.serves
+            if host_header == "preserve" and serves:
+                host_header = serves
             elif host_header in ("preserve", "backend"):
                 host_header = endpoint_authority(address, host)
             expected = ""
@@ -217,7 +214,7 @@ def _upstream_targets(
                 host,
                 http2,
                 in_service,
-                row.serves,
+                serves,
             )
             if in_service or target.endpoint not in found:
                 found[target.endpoint] = target
@@ -232,6 +229,23 @@ def _proxy_header_of_checks(upstream: Upstream) -> bytes:
     if wanted is None:  # Another port usually belongs to another program, which expects no header.
         wanted = version != "off" and check.port is None
     return encode_proxy_header("v1" if version == "off" else version, None) if wanted else b""
+
+
+def _backends_to_check(
+    name: str, sources: SnapshotInputs, entry: UpstreamEntry | None
+) -> Iterator[tuple[str, tuple[str, ...], bool, str]]:
+    """Yield each backend's host name and addresses, whether it is in service, and `Endpoint.serves`."""
+    for row in backend_rows(name, sources.config.upstream[name], entry):
+        # Include draining and disabled backends, so their health is known when they are re-enabled.
+        addresses = allowed_endpoints(row, sources.resolved, sources.admins)
+        yield (
+            backend_hostname(row.address),
+            addresses,
+            row.state == State.ACTIVE and row.weight > 0,
+            row.serves,
+        )
+    for address, host in sources.departed.get(name, ()):
+        yield host, (address,), False, ""
 
 
 def _passed_without_redirect(last: LastCheck | None) -> bool:

@@ -167,6 +167,8 @@ class SnapshotInputs:
     admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
     control_addresses: tuple[str, ...] = ()  # See `WorkerConfig`.
     tickets: TicketSecrets | None = None
+    # The address and host name of former endpoints that are still checked; see `RelayRule.departed`.
+    departed: Mapping[str, tuple[tuple[str, str], ...]] = field(default_factory=dict)
 
 
 # Building snapshots, in the controller

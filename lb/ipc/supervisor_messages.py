@@ -127,7 +127,7 @@ class StopNow(Message):
 
 
 class InitWorker(Message):
-    """A worker's initial state, with descriptors for metrics, snapshot, tables, cache and invalidations."""
+    """A worker's initial state, with descriptors: metrics, tables, cache, invalidations, rules, snapshot."""
 
     supervisor_pid: int
     settings: Settings
@@ -183,7 +183,7 @@ class UpgradeResult(Message):
 
 
 class InitController(Message):
-    """A controller's initial state. The descriptor, if there is one, is the latest config snapshot."""
+    """A controller's initial state. The descriptors are the relay rules and any config snapshot."""
 
     supervisor_pid: int
     uptime_s: float

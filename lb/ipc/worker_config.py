@@ -306,7 +306,10 @@ def runtime_split_shares(
     # A split can outlive its route's upstream, or come from a backup. It must not make a route forward.
     if split is None or config.route[route].upstream is None:
         return ()
-    return split.shares if all(name in config.upstream for name, _ in split.shares) else ()
+    names = [name for name, _ in split.shares]
+    if any(name not in config.upstream for name in names) or config.upstream_with_primary(route, names):
+        return ()
+    return split.shares
 
 
 def has_health_check(health: schema.Health | None) -> bool:
@@ -317,7 +320,7 @@ def has_health_check(health: schema.Health | None) -> bool:
 def outlier_settings(upstream: schema.Upstream) -> model.Outlier:
     """Return an upstream's outlier detection settings."""
     rule: model.Outlier = _to_model(upstream.outlier)
-    return rule
+    return replace(rule, errors=0) if upstream.primary else rule
 
 
 def upstream_inputs(
@@ -338,6 +341,7 @@ def build_upstream(upstream: schema.Upstream, name: str, ca_digest: str, cert_di
         name=name,
         checked=has_health_check(upstream.health),
         close_unhealthy=upstream.health is not None and upstream.health.close,
+        has_primary=upstream.primary is not None,
         buffer=_to_model(buffer) if buffer.request or buffer.response else None,
         tls=model.UpstreamTls(
             verify=tls.verify,
@@ -346,4 +350,7 @@ def build_upstream(upstream: schema.Upstream, name: str, ca_digest: str, cert_di
             cert=cert_digest,
         ),
     )
+    if upstream.primary:  # It may have inherited these settings from `[upstream_defaults]`.
+        outlier = outlier_settings(upstream)
+        return replace(result, balance="round_robin", slow_start=0.0, outlier=outlier, close_unhealthy=False)
     return result

@@ -80,6 +80,10 @@ class AbortRequests(Message):
     backend: str
 
 
+class ReadRelayRules(Message):
+    """The rules in `ipc.relay_rules` have changed, so do not wait for the next tick to read them."""
+
+
 class WorkerQuery(Message, Generic[Row]):
     """A query that each worker responds to with a list of `Row`. The `id` is set when it is sent."""
 
@@ -141,4 +145,4 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 EjectionReport = OutlierDetected | EndpointRecovered
 FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | QueryResult
 Query = RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery
-FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | Query
+FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | ReadRelayRules | Query

@@ -27,6 +27,7 @@ from lb.ipc import worker_messages as link
 from lb.ipc.channel import FrameStream
 from lb.ipc.child_runtime import SupervisorLink
 from lb.ipc.config_snapshot import CONFIG, SnapshotAssembler, SnapshotDelta
+from lb.ipc.relay_rules import RelayRules
 from lb.ipc.shared_counts import SharedCounts
 from lb.ipc.shared_table import SharedTableMemory
 from lb.ipc.snapshot_files import read_snapshot
@@ -35,6 +36,7 @@ from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer
 from lb.proxy.sockets.tls_contexts import suppress_sni_decode_tracebacks
+from lb.proxy.tcp.rule_reader import RuleReader
 from lb.support.gc_control import YOUNG_OBJECTS, gc_paused
 from lb.support.linux import malloc_trim, set_trim_threshold
 from lb.telemetry import daemon_log
@@ -201,7 +203,7 @@ class Worker:
 
     def _initialise(self, message: msg.InitWorker, fds: list[int]) -> None:
         """Initialise from the metrics, snapshot, shared tables and cache that the supervisor holds."""
-        metrics, counts, tables, cache, invalidations, *snapshot = fds
+        metrics, counts, tables, cache, invalidations, rules, *snapshot = fds
         self._apply_settings(message.settings)
         self._meters = meters = MetricsWriter(metrics)
         server = ProxyServer(
@@ -217,6 +219,11 @@ class Worker:
         server.config.purges.unknown_before = monotonic()
         server.ready = not message.stopping
         self._server = server
+        self._rules = RuleReader(
+            RelayRules(rules),
+            server.worker.deadlines,
+            lambda: (*server.config.upstreams.values(), *server.config.removed_upstreams),
+        )
         self._listeners = Listeners(self._loop, server)
         if message.stopping:
             self._listeners.start_closing_clients(0.0)
@@ -228,7 +235,7 @@ class Worker:
             gc.freeze()
         gc.set_threshold(GC_AFTER_OBJECTS)
         malloc_trim()
-        channel.close_fds(fds)
+        channel.close_fds([fd for fd in fds if fd != rules])
 
     # Accept queues.
 
@@ -362,6 +369,8 @@ class Worker:
                     config.purges.unknown_before = 0.0
                 case link.AbortRequests(upstream, backend):
                     config.schedule_backend_abort(upstream, backend)
+                case link.ReadRelayRules():
+                    self._rules.refresh()
                 case _:
                     assert self._stream is not None, "internal error: the worker has no controller link"
                     self._stream.send(link.QueryResult(message.id), self._run_query(self._server, message))
@@ -398,6 +407,7 @@ class Worker:
         )
         if change.hosts is not None:
             self._server.config.set_runtime_hosts(change.hosts)
+        self._rules.refresh()
         if change.tickets is not None:
             self._server.worker.ticket_secrets = change.tickets
         if change.blocks is not None:

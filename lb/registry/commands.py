@@ -98,6 +98,7 @@ class Command:
 
     kind: ClassVar[str]
     needs_level: ClassVar[int] = 1
+    edits_row_of_upstream: ClassVar[bool] = False  # `upstream` is the key of a table's row.
 
     upstream: str = ""
     by: Actor

@@ -11,6 +11,7 @@ from lb.registry.client_blocks import BLOCKS, Block
 from lb.registry.hosts import HostTable
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.maintenance import MAINTENANCE, Maintenance
+from lb.registry.primaries import PRIMARIES, Primary
 from lb.registry.purges import PURGES, Purge
 from lb.registry.serialize import from_dict, to_dict
 from lb.registry.splits import SPLITS, Split
@@ -28,7 +29,7 @@ from lb.registry.values import (
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.json_types import JsonDict
 
-TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, MAINTENANCE, PURGES)
+TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, MAINTENANCE, PURGES, PRIMARIES)
 RESTORED_TABLES = tuple(table for table in TABLES if not table.is_history)
 CHUNK_DEPTH = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 
@@ -69,6 +70,7 @@ class Registry:
     blocks: Mapping[str, Block] = field(default_factory=dict)  # By client; may include expired ones.
     maintenance: Mapping[str, Maintenance] = field(default_factory=dict)  # By site.
     purges: Annotated[Mapping[str, Purge], "key"] = field(default_factory=dict)
+    primaries: Mapping[str, Primary] = field(default_factory=dict)  # By upstream.
 
     def rollout(self, id_: int) -> Rollout | None:
         """Return the rollout with this ID, or None if it is unknown or no longer retained."""

@@ -170,7 +170,7 @@ def _is_host_port(address: str) -> bool:
 
 def _check_common(command: Command) -> None:
     key = command.idempotency_key
-    if not isinstance(command, UpstreamCommand):
+    if not isinstance(command, UpstreamCommand) and not command.edits_row_of_upstream:
         if command.upstream:
             raise InvalidCommandError(f"{command.kind} does not apply to a single upstream")
     elif not is_valid_name(command.upstream):

@@ -238,7 +238,7 @@ class ControllerManager:
             stopping=instance.phase in (Phase.GRACE, Phase.DRAINING),
             disk_failed=self._disk_failed,
         )
-        child.channel.send(state, instance.snapshot_fds)
+        child.channel.send(state, [instance.relay_rules, *instance.snapshot_fds])
         self._send_metrics_fds()
         self.send_worker_states()
         for slot in instance.slots:

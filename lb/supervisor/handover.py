@@ -46,7 +46,7 @@ class Hello(Message):
 
 
 class Begin(Message):
-    """The start of the old supervisor's state, with descriptors for the snapshot and the invalidations."""
+    """The start of the old supervisor's state, with descriptors: invalidations, relay rules, snapshot."""
 
     build: str
     settings: msg.Settings  # With the new worker count.

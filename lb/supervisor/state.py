@@ -86,6 +86,7 @@ class InstanceState:
     tables: int = field(default_factory=create_table_memory)  # shared memory for all workers' plugins
     cache: int = field(default_factory=lambda: create_growable_memfd("lb-cache"))  # The workers size it.
     invalidations: int = field(default_factory=lambda: create_invalidation_memory(os.getpid()))
+    relay_rules: int = field(default_factory=lambda: create_growable_memfd("lb-relay-rules"))
     grace: float = DEFAULT_GRACE_S
     drain: float = DEFAULT_DRAIN_S
     log: daemon_log.LogSettings | None = None  # for children started later

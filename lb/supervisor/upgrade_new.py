@@ -131,7 +131,8 @@ class Takeover:
 
     def _on_initial_state(self, message: handover.Begin, fds: list[int]) -> None:
         os.close(self._instance.invalidations)  # The workers of both versions must share them.
-        self._instance.invalidations, self._instance.snapshot_fds = fds[0], fds[1:]
+        os.close(self._instance.relay_rules)
+        self._instance.invalidations, self._instance.relay_rules, *self._instance.snapshot_fds = fds
         self._instance.stay_alive = message.stay_alive
         self._upgrader.predecessor = self._channel
         self._instance.sockets.slots = message.settings.workers

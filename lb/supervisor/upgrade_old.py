@@ -227,7 +227,7 @@ class Upgrader:
         child.stage = ChildStage.INITIALIZED
         settings = replace(instance.settings(), workers=self._worker_count)
         begin = handover.Begin(BUILD_ID, settings, instance.stay_alive)
-        child.channel.send(begin, [instance.invalidations, *instance.snapshot_fds])
+        child.channel.send(begin, [instance.invalidations, instance.relay_rules, *instance.snapshot_fds])
         sockets = instance.sockets
         for batch, fds in handover.socket_batches(sockets, sockets.bound, with_activated=True):
             child.channel.send(batch, fds)

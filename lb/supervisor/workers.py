@@ -127,7 +127,13 @@ class WorkerManager:
         instance = self._instance
         assert instance.snapshot_fds, "internal error: no config is loaded"
         child.stage = ChildStage.INITIALIZED
-        shared = [instance.counts, instance.tables, instance.cache, instance.invalidations]
+        shared = [
+            instance.counts,
+            instance.tables,
+            instance.cache,
+            instance.invalidations,
+            instance.relay_rules,
+        ]
         child.channel.send(
             msg.InitWorker(os.getpid(), instance.settings(), stopping=instance.phase is Phase.GRACE),
             [slot.metrics, *shared, *instance.snapshot_fds],

@@ -137,6 +137,14 @@ FAMILIES: dict[str, MetricFamily] = {
         "upstream",
         "1 while the upstream is in panic mode: so few backends are healthy that health is ignored.",
     ),
+    "lb_upstream_primary": _gauge(
+        "upstream address",
+        "1 while this instance connects to the primary at this address, and 0 while new connections wait."
+        " The address is empty if there is no primary.",
+    ),
+    "lb_upstream_primary_switches_total": _counter(
+        "upstream", "Times that the cluster has replaced the upstream's primary with another backend."
+    ),
     # The cache.
     "lb_cache_requests_total": _counter(
         "route result",

@@ -82,6 +82,10 @@ OUTCOME_DESCRIPTIONS: Final = {
         "Accord aborted the request because the instance was shutting down, or because the "
         "backend was being drained or removed (503)."
     ),
+    "primary_changed": (
+        "Accord reset a TCP connection, because its backend stopped being the upstream's `primary`, or"
+        ' because the instance lost its quorum with `without_quorum = "stop"`.'
+    ),
     "backend_unhealthy": (
         "`health.close` reset a TCP connection, because its backend failed the health check."
     ),

@@ -81,6 +81,7 @@ MAY = {
     "PATCH /v1/splits": "wa",
     "PUT /v1/splits/{name}": "wa",
     "DELETE /v1/splits/{name}": "wa",
+    "PUT /v1/upstreams/{upstream}/primary": "wa",
     "PUT /v1/sites/{name}/maintenance": "wa",
     "DELETE /v1/sites/{name}/maintenance": "wa",
     "GET /v1/hosts": "-",

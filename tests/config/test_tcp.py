@@ -102,6 +102,58 @@ def test_settings_that_cannot_work_are_errors(workdir: ConfigDir, extra: str, me
     assert problem.line > 0
 
 
+ELECT = 'upstream.db.primary = "elect"\nupstream.db.health.type = "tcp"\n'
+
+
+@pytest.mark.parametrize(
+    ("extra", "message"),
+    [
+        ('upstream.db.primary = "elect"', "primary requires an active health check"),
+        ('upstream.db.primary = "elect"\nupstream.db.health = {}', "primary requires an active health check"),
+        (ELECT.replace("elect", "follow"), "requires a check that only the primary passes"),
+        (ELECT.replace(".db.", ".app."), "primary applies only to TCP connections"),
+        (ELECT + 'upstream.db.balance = "random"', "balance has no effect with primary"),
+        (ELECT + 'upstream.db.slow_start = "5s"', "slow_start has no effect with primary"),
+        (ELECT + "upstream.db.outlier.errors = 2", "outlier has no effect with primary"),
+        (ELECT + 'upstream.db.panic_threshold = "0%"', "panic_threshold has no effect with primary"),
+        (ELECT + "upstream.db.health.close = true", "health.close has no effect with primary"),
+        ('upstream.db.without_quorum = "stop"', "without_quorum has no effect without primary"),
+        (
+            ELECT + 'route.x = { listener = "db", host = "x", upstream = { db = "50%", app = "50%" } }',
+            "a split would send writes to two backends",
+        ),
+    ],
+)
+def test_primary_is_refused_where_it_cannot_work(workdir: ConfigDir, extra: str, message: str) -> None:
+    [problem] = workdir.errors(BASE + extra)
+
+    assert message in problem.message
+    assert problem.hint
+    assert problem.line > 0
+
+
+def test_primary_changes_only_the_defaults_that_are_not_set(workdir: ConfigDir) -> None:
+    plain = workdir.load(BASE + ELECT).config.upstream["db"]
+    assert plain.health is not None
+    assert (plain.health.interval, plain.limits.queue, plain.limits.queue_timeout) == (1.0, 1000, 10.0)
+
+    shared = (
+        'upstream_defaults = { balance = "random", limits.queue = 7 }\nupstream.db.health.interval = "3s"'
+    )
+    tuned = workdir.load(BASE + ELECT + shared).config.upstream["db"]
+    assert tuned.health is not None
+    assert (tuned.health.interval, tuned.limits.queue, tuned.limits.wait_for_backend) == (3.0, 7, True)
+
+
+def test_stop_with_two_voters_is_reported(workdir: ConfigDir) -> None:
+    cluster = (
+        f'node.name = "a"\ncluster.secret = "{"0f" * 32}"\ncluster.listen = "10.0.0.1:9901"\n'
+        'cluster.members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }\n'
+    )
+    warnings = workdir.load(BASE + ELECT + cluster + 'upstream.db.without_quorum = "stop"').warnings
+    assert any("in a cluster of two voters" in each for each in warnings)
+
+
 def test_plugins_that_do_not_protect_tcp_connections_are_reported(workdir: ConfigDir) -> None:
     text = BASE + 'plugins.use = { use = "ip_filter", allow = ["10.0.0.0/8"] }\n'
 

@@ -61,6 +61,7 @@ from lb.registry.commands import COMMANDS
 from lb.registry.host_backends import VACANT_S, ExpireHosts
 from lb.registry.host_commands import SavedHost
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from lb.telemetry.daemon_log import FIELDS, MultiLineMessage
 from registry.harness import intents_due
 
@@ -141,6 +142,11 @@ def _without_backends(log: Log) -> dict[str, str]:
         SetMaintenance(site="shop", enabled=True, allow=("::1",), by=OPS, at=AT)
     )
     assert "site shop is in maintenance mode, except for ::1" in lines["set-maintenance"]
+    lines["set-primary"] = log.write(SetPrimary(upstream="db", endpoint="10.0.0.6:5432", by=OPS, at=AT))
+    assert "db: the primary is 10.0.0.6:5432" in lines["set-primary"]
+    epoch = log.machine.registry.primaries["db"].epoch
+    lines["open-primary"] = log.write(OpenPrimary(upstream="db", epoch=epoch, by=OPS, at=AT))
+    lines["forget-primary"] = log.write(ForgetPrimary(upstream="db", epoch=epoch, by=OPS, at=AT))
     purge = PurgeCache(tags=("a", "b"), path="/x", route="shop", by=OPS, at=AT)
     lines["purge-cache"] = log.write(purge)
     return lines

@@ -185,6 +185,7 @@ def change_traffic(call: GeneratedClient) -> None:
     assert call("post_cache_purges", body={"tag": ["a", "b"]}).revision
     call("delete_clients_client_block", "203.0.113.0/24")
     call("delete_splits_name", "shop")
+    call("put_upstreams_upstream_primary", "app", body={"backend": "10.0.0.1:80"}, fails=409)
     call("put_sites_name_maintenance", "blog", body={"allow": ["10.0.0.0/8"]})
     assert call("get_status").maintenance[0].site == "blog"
     feed = call("post_explain", body={"method": "GET", "url": "http://blog.example/feed"})

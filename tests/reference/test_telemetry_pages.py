@@ -34,7 +34,8 @@ def test_every_access_log_field_has_a_description() -> None:
 
 
 def test_every_outcome_has_a_description() -> None:
-    calls = r'(?:Reply\(\s*[\w.]+,|_finish\(|\.cut\(|cut_relays\(|client_stalled\(|client_lost\()\s*"(\w+)"'
+    names = r"_finish|\.cut|cut_relays|leave_endpoint|client_stalled|client_lost"
+    calls = rf'(?:Reply\(\s*[\w.]+,|(?:{names})\()\s*"(\w+)"'
     outcomes = found_in(PROXY, calls) | {failure.value for failure in Failure}
 
     assert set(OUTCOME_DESCRIPTIONS) == outcomes | (PROXY_ERRORS.keys() - UNUSED_OUTCOMES)

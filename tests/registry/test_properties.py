@@ -57,6 +57,7 @@ from lb.registry import (
     to_dict,
 )
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.primaries import ForgetPrimary, OpenPrimary, SetPrimary
 from registry.harness import BASE, A, B, C, check, json_round_trip, put, with_backends
 
 KEYS = st.sampled_from([A, B, C, "blue", "green", "nowhere", ""])
@@ -157,6 +158,16 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
             st.tuples(st.sampled_from("rst"), st.sampled_from([(), (("a", 1.0),), (("a", 0.5),)])), max_size=3
         ).map(tuple),
         **ABOUT_NONE,
+    ),
+    *(
+        st.builds(kind, epoch=st.integers(0, 4), **{**ABOUT_NONE, "upstream": st.just("app")})
+        for kind in (OpenPrimary, ForgetPrimary)
+    ),
+    st.builds(
+        SetPrimary,
+        endpoint=st.sampled_from(["", "10.0.0.1:5432", "10.0.0.2:5432", "x"]),
+        epoch=st.sampled_from([None, 0, 1]),
+        **{**ABOUT_NONE, "upstream": st.just("app")},
     ),
     st.builds(
         SetMaintenance,

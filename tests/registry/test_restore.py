@@ -41,6 +41,7 @@ from lb.registry import (
 )
 from lb.registry.idempotency import RESULTS_MAX, UNUSED_MAX, IdempotencyCache, RecordedResult
 from lb.registry.maintenance import SetMaintenance
+from lb.registry.primaries import SetPrimary
 from lb.registry.revision_bump import REVISION_BUMP
 from lb.registry.values import PAST_VIEWS_MAX, Vote
 from registry.harness import (
@@ -172,6 +173,7 @@ def test_restore_must_not_empty_an_upstream_without_force() -> None:
 
 STAY = {  # Fields that a restore leaves unchanged, with reasons.
     "id": "it is another group's, or this one's already",
+    "primaries": "the saved primary may have been demoted since",
     "members": "they are who is there now",
     "removed_members": "ids of members belong to their group",
     "feature_level": "members agree on it, by what they know",
@@ -194,6 +196,7 @@ def full() -> Registry:
         SetSplits(splits=(("r", (("app", 1.0),)),), by=BY, at=2_000.0),
         BlockClient(client="203.0.113.7", duration_s=7_200.0, by=BY, at=2_000.0),
         SetMaintenance(site="shop", enabled=True, allow=("10.0.0.0/8",), by=BY, at=2_000.0),
+        SetPrimary(upstream="app", endpoint=A, by=BY, at=2_000.0),
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
         PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),
         put("10.0.9.9:80", BackendFields(labels={"host": "blog.example.org"}), site="s"),

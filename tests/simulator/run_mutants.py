@@ -9,6 +9,7 @@ import sys
 import time
 
 from lb.model import ElectionAlgorithm
+from simulator import primaries
 from simulator.mutants import MUTANTS, SEEDS_MAX, Mutant, catch
 from simulator.paxos_mutants import PAXOS_MUTANTS
 from simulator.plan import RULES
@@ -39,7 +40,14 @@ def main() -> int:
         escaped += not caught_by_story
         what = story.__name__.replace("_", " ") if caught_by_story else "NOT CAUGHT"
         print(f"story {mutant.name:72} {what}", flush=True)
-    all_ = len(HUNTS) + len(CAUGHT)
+    for seed in range(primaries.SEEDS_MAX):
+        primaries.Simulation(seed).run()  # Without a bug, no seed may break a guarantee.
+    for bug in primaries.MUTANTS:
+        found = primaries.find_violation(bug)
+        escaped += found is None
+        what = "NOT CAUGHT" if found is None else f"seed {found:3}, {bug.breaks}"
+        print(f"primary {bug.name:70} {what}", flush=True)
+    all_ = len(HUNTS) + len(CAUGHT) + len(primaries.MUTANTS)
     print(f"{all_ - escaped} of {all_} caught, within {SEEDS_MAX} seeds or by a story")
     return 1 if escaped else 0
 

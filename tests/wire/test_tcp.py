@@ -502,9 +502,11 @@ def test_drained_backend_keeps_its_connections_until_drain_force(removed: bool) 
 
 @pytest.mark.parametrize("close", [False, True])
 def test_unhealthy_backend_loses_its_connections_only_with_health_close(close: bool) -> None:
-    policy = replace(APP, checked=True, panic_threshold=0.0, close_unhealthy=close)
-    with relayed(upstream=policy) as (proxy, client, backend):
-        proxy.install(verdicts={proxy.backends[0].id: Health.UNHEALTHY})
+    with relayed() as (proxy, client, backend):
+        policy = replace(APP, checked=True, panic_threshold=0.0, close_unhealthy=close)
+        proxy.install(
+            replace(proxy._plans, upstreams=(policy,)), verdicts={proxy.backends[0].id: Health.UNHEALTHY}
+        )
         proxy.await_ticks(3)
 
         if close:

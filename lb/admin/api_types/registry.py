@@ -16,6 +16,11 @@ Seconds = Annotated[float, "A duration, in seconds."]
 HostState = Annotated[str, SchemaKeywords(enum=list(REPORTED_HOST_STATES))]
 BackendState = Annotated[str, SchemaKeywords(enum=[each.value for each in State])]
 BackendHealth = Annotated[str, SchemaKeywords(enum=[each.value for each in REPORTED_HEALTHS])]
+BackendRole = Annotated[
+    str,
+    "In an upstream with `primary`: a `standby` could take over, and a `replica` denies being the primary.",
+    SchemaKeywords(enum=["primary", "standby", "replica"]),
+]
 RolloutState = Annotated[str, SchemaKeywords(enum=list(_values.RolloutState))]
 Source = Annotated[str, SchemaKeywords(enum=["file", "api"])]
 
@@ -120,7 +125,8 @@ class BackendRecord(BackendSettings):
 class Usability(Health):
     """Whether this instance sends new requests to a backend."""
 
-    usable: Annotated[bool, "Whether this instance sends new requests to the backend."]
+    role: NotRequired[BackendRole]
+    usable: Annotated[bool, "Whether this instance sends new requests to the backend, or it has a `role`."]
     reason: Annotated[str, "Why the backend is not usable or, if it is usable, a warning about it."]
 
 
@@ -196,6 +202,17 @@ class UpstreamView(TypedDict, total=False):
     error: str
 
 
+class Primary(TypedDict):
+    """The primary that this instance uses for an upstream with `primary`."""
+
+    mode: Annotated[str, SchemaKeywords(enum=["follow", "elect"])]
+    address: Annotated[str | None, "The only address that has connections, or null if there is none."]
+    since: Annotated[float | None, "When the cluster agreed on that address, as Unix time."]
+    open: Annotated[bool, "Whether new connections are made. Otherwise, they wait."]
+    alone: Annotated[bool, "Whether this instance chose the address itself, because it has no quorum."]
+    candidates: Annotated[list[str], "The addresses that pass the health check on most instances."]
+
+
 class UpstreamSummary(Revision):
     """An upstream without its backends. `configured` is false if only the registry has it."""
 
@@ -204,6 +221,7 @@ class UpstreamSummary(Revision):
     balance: str | None
     own_backends: Annotated[bool, "Whether each backend serves only the name in its label `host`."]
     panic: bool
+    primary: Primary | None
     leaving: list[LeavingBackend]
 
 

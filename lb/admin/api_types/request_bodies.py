@@ -57,6 +57,12 @@ class MaintenanceRequest(TypedDict, total=False):
     allow: list[str]
 
 
+class PrimaryRequest(TypedDict):
+    """A backend's name or address, or one of the addresses that it resolves to."""
+
+    backend: str
+
+
 class HostsPatch(TypedDict, total=False):
     """Up to 1,000 host names. Exactly one of the two fields is required."""
 

@@ -76,7 +76,7 @@ function addPanel(name) {
       setText(usable, `${next.usable} of ${next.total} usable`);
       usable.className = `badge ${toneOf(next)}`;
       setText(facts, [
-        next.balance ?? "not in the config",
+        next.primary ? describePrimary(next.primary) : next.balance ?? "not in the config",
         { h2: "HTTP/2", tcp: "TCP" }[next.protocol] ?? "",
         `${number(sumOf(next))} requests/s`,
         next.queue ? `${next.queue} queued` : "",
@@ -91,6 +91,13 @@ function addPanel(name) {
   };
   panels.set(name, panel);
   return panel;
+}
+
+function describePrimary({ address, since, open, alone }) {
+  if (!address) return "no primary";
+  if (alone) return `primary ${address}, chosen without a quorum`;
+  if (!open) return `switching to ${address}`;
+  return `primary ${address}${since ? ` for ${span(Math.max(0, Date.now() / 1000 - since))}` : ""}`;
 }
 
 export function isInOrder(upstream) {
@@ -210,6 +217,7 @@ function health(backend) {
   const why = backend.reason || Object.values(backend.anomalies).join("; ");
   if (backend.forced) return [`forced ${backend.forced}`, "warn", why];
   if (backend.ejected && backend.health !== "unhealthy") return ["ejected", "bad", why];
+  if (backend.role) return [backend.role, backend.reason ? "warn" : backend.role === "primary" ? "good" : "faint", why];
   const tone = { healthy: "good", checking: "warn", unhealthy: "bad" }[backend.health] ?? "faint";
   return [backend.health, tone === "good" && backend.reason ? "warn" : tone, why];
 }

@@ -25,6 +25,9 @@ class OpenRelay(Protocol):
     def cut(self, outcome: str) -> None:
         """Reset the connection, and log `outcome`."""
 
+    def leave_endpoint(self, outcome: str) -> None:
+        """Like `cut`, but look for another endpoint if nothing has been relayed yet."""
+
 
 class LiveEndpoint:
     """

@@ -25,6 +25,7 @@ from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
+from lb.ipc.relay_rules import UNRESTRICTED, RelayRule
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import (
     FAILING,
@@ -119,6 +120,8 @@ class LiveUpstream:
         # Endpoints that queued requests failed to connect to. One request per tick tries them again.
         self.unreachable: set[LiveEndpoint] = set()
         self.policy = Upstream(name)
+        self._rule = UNRESTRICTED
+        self._failing_ids: frozenset[str] = frozenset()  # `_rule.failing`
         self.budget = RetryBudget(self.policy.retries.budget)
         self.missed_deadlines = ClientDeadlineHistory()
         self.active = 0
@@ -227,6 +230,36 @@ class LiveUpstream:
         """Replace the set of ejected endpoints, and rebuild the balancer."""
         self._apply_ejections(ejections)
         self._rebuild_balancer(monotonic())
+
+    def set_rule(self, rule: RelayRule) -> None:
+        """Apply the controller's rule. When this returns, no connection violates it."""
+        previous = self._rule
+        if rule is previous:
+            return
+        self._rule, self._failing_ids = rule, frozenset(rule.failing)
+        if (rule.primary, rule.open) != (previous.primary, previous.open):
+            self.unreachable.clear()
+            self._rebuild_balancer(monotonic())
+        self._enforce_rule()
+
+    def _enforce_rule(self) -> None:
+        rule = self._rule
+        for live in self._endpoints_with_relays():
+            if rule.removed:
+                live.cut_relays("shutdown")
+            elif live.id in self._failing_ids:
+                live.cut_relays("backend_unhealthy")
+            elif rule.primary is not None and live.address != rule.primary:
+                for relay in tuple(live.relays):
+                    relay.leave_endpoint("primary_changed")
+
+    def departed_in_use(self) -> set[str]:
+        """Return the addresses that have left the upstream, and to which this worker has connections."""
+        departed = {address for address, _ in self._rule.departed}
+        return {live.address for live in self._endpoints_with_relays() if live.address in departed}
+
+    def _endpoints_with_relays(self) -> list[LiveEndpoint]:
+        return [live for live in (*self._endpoints.values(), *self._draining) if live.relays]
 
     def schedule_backend_abort(self, key: str) -> None:
         """Abort the in-flight requests of a draining backend at the next tick."""
@@ -536,6 +569,8 @@ class LiveUpstream:
             self._expire_penalties(now)
         if self.unreachable:
             self._retry_unreachable(now)
+        if self._failing_ids or self._rule.removed:
+            self._enforce_rule()  # The balancer of a draining worker still picks these endpoints.
         if self._limit:
             self._requests.release_unused_claim()
             self._start_polling()  # A reload may have added the limit.
@@ -608,15 +643,12 @@ class LiveUpstream:
         """Rebuild the balancer from the currently eligible endpoints and their weights."""
         for live in self._endpoints.values():
             live.weight = live.full_weight
-        with_health = [(live, live.health) for live in self._endpoints.values()]
         previous = set(self._usable)
-        usable, self.panicking = eligible_endpoints(
-            with_health,
-            self.policy.panic_threshold,
-            self._ejected,
-            previous,
-            can_wait=self.policy.limits.wait_for_backend,
-        )
+        if self.policy.has_primary or self._rule.primary is not None:
+            self._ejected, self.trials = [], []  # Trials and retries must not reach another endpoint.
+            usable, self.panicking = self._open_primary(), False
+        else:
+            usable, self.panicking = self._eligible_endpoints(previous)
         self._publish_gauges()
         self._warm_at = NEVER
         if self.policy.slow_start and self.policy.balance != "hash":
@@ -627,6 +659,32 @@ class LiveUpstream:
         self.balancer = make_balancer(self.policy.balance, usable, self._rng, self.balancer, self.balancers)
         if self._queue:
             self._loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
+
+    def _open_primary(self) -> list[LiveEndpoint]:
+        """Return the agreed primary if it may get connections. This instance's own check has no say."""
+        rule = self._rule
+        return [
+            live
+            for live in self._endpoints.values()
+            if rule.open and live.address == rule.primary and live.state is State.ACTIVE and live.weight
+        ]
+
+    def _eligible_endpoints(self, previous: set[LiveEndpoint]) -> tuple[list[LiveEndpoint], bool]:
+        policy = self.policy
+        with_health = [(live, live.health) for live in self._endpoints.values()]
+        if policy.close_unhealthy and not policy.panic_threshold:
+            # The check decides which server may take writes, so a new endpoint must pass it first.
+            with_health = [
+                (live, Health.STARTING if health is Health.CHECKING and live not in previous else health)
+                for live, health in with_health
+            ]
+        return eligible_endpoints(
+            with_health,
+            policy.panic_threshold,
+            self._ejected,
+            previous,
+            can_wait=policy.limits.wait_for_backend,
+        )
 
     def _apply_slow_start(self, usable: Sequence[LiveEndpoint], now: float) -> None:
         """Apply slow start: reduce the weight of new and recovered endpoints."""

@@ -152,6 +152,17 @@ class Relay(SocketOwner):
             self._record.status = 503
         self._finish(self._record.end if self._state is _RESETTING else outcome, reset=True)
 
+    def leave_endpoint(self, outcome: str) -> None:
+        """Like `cut`, but look for another endpoint if nothing has been relayed yet."""
+        if self._state is not _CONNECTING:
+            self.cut(outcome)
+            return
+        now = monotonic()
+        self._end_attempt(outcome, now, reset=True, failed=False)
+        self._record.tries.pop()  # The attempt did not fail, so it does not count towards `retries`.
+        self._tried, self.deadline = (), NEVER
+        self._try_or_enqueue(None, now)
+
     def cut_if_forbidden(self) -> None:
         """Cut the connection if its backend has become a control address, as when tokens are removed."""
         endpoint = self._endpoint

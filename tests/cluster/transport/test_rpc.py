@@ -83,7 +83,10 @@ def plausible(schema: dict[str, Any], named: dict[str, Any]) -> st.SearchStrateg
         keys = st.sampled_from(["1", "2"] if schema.get("title") == "Registry Hashes" else ["1", "a", "b"])
         return st.dictionaries(keys, plausible(schema["additionalProperties"], named), max_size=2)
     if schema["type"] == "array":
-        return st.lists(plausible(schema["items"], named), max_size=2)
+        fixed = [plausible(each, named) for each in schema.get("prefixItems", ())]
+        return (
+            st.tuples(*fixed).map(list) if fixed else st.lists(plausible(schema["items"], named), max_size=2)
+        )
     scalars: dict[str, st.SearchStrategy[Any]] = {
         "integer": st.integers(schema.get("minimum", -(1 << 63)), schema.get("maximum", (1 << 64) - 1)),
         "number": st.floats(allow_nan=False, allow_infinity=False),
