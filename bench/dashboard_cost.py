@@ -32,6 +32,8 @@ VIEWS: Final[Mapping[str, Mapping[str, float]]] = {
     "upstreams": {"/v1/overview?limit=400&instance=*": 1},
 }
 CONFIG: Final = """
+voters = {members}
+
 [route.shop]
 upstream = "shop"
 
@@ -85,7 +87,9 @@ async def cpu_percentages(cluster: Accord, view: str, backends: int, seconds: fl
 async def measure(options: argparse.Namespace, workdir: Path) -> None:
     """Start the cluster, and print a row for each view."""
     runner = await start_backends(options.backends)
-    config = CONFIG.format(backends=[f"{host}:{port}" for host, port in runner.addresses])
+    config = CONFIG.format(
+        members=options.members, backends=[f"{host}:{port}" for host, port in runner.addresses]
+    )
     cluster = Accord(workdir, options.lb, config, [f"lb-{n + 1}" for n in range(options.members)])
     with running(cluster):
         await cpu_percentages(cluster, "closed", options.backends, WINDOW_S)  # Fill the window.
@@ -107,7 +111,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--lb", default="", help="the `lb` command to measure; by default, this checkout")
-    parser.add_argument("--members", type=int, default=7)
+    parser.add_argument("--members", type=int, default=7, choices=(3, 5, 7))
     parser.add_argument("--backends", type=int, default=500)
     parser.add_argument("--seconds", type=float, default=30.0, help="how long to measure each view")
     options = parser.parse_args()
