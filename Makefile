@@ -42,8 +42,9 @@ OPTIONS :=
 EDGE_OPTIONS :=
 STRESS_OPTIONS :=
 CERTIFICATES_OPTIONS :=
+HOSTS_OPTIONS :=
 TCP_OPTIONS :=
-BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
+BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client pebble
 
 .DEFAULT_GOAL := help
 .PHONY: sign publish-image publish
@@ -171,6 +172,7 @@ bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (
 	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
 	$(BIN)/python bench/stress.py --lb $(COMPILED)/venv/bin/lb $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
+	$(BIN)/python bench/hosts.py --lb $(COMPILED)/venv/bin/lb $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
@@ -277,7 +279,7 @@ release-packages:
 	  || $(call apt_install,gcc-aarch64-linux-gnu libc6-dev-arm64-cross libstdc++6-arm64-cross qemu-user-static)
 
 bench-packages:
-	@$(call have_programs,nginx haproxy caddy wrk ip h2load) || $(call apt_install,$(BENCH_PACKAGES))
+	@$(call have_programs,nginx haproxy caddy wrk ip h2load pebble) || $(call apt_install,$(BENCH_PACKAGES))
 
 # Servers are installed in /usr/sbin, which is not in everyone's PATH.
 have_programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)

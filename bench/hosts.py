@@ -62,6 +62,7 @@ address = "127.0.0.1:{admin}"
 address = "127.0.0.1:{http}"
 [listener.https]
 address = "127.0.0.1:{https}"
+tls = true
 [site.customers]
 backends = ["127.0.0.1:9"]
 runtime_hosts.allow = "*.customers.example"
