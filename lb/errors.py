@@ -26,6 +26,8 @@ class ExitCode(IntEnum):
     UNKNOWN_OUTCOME = 6
     CANNOT_START = 7
     LOCK_HELD = 8
+    ROLLED_BACK = 9
+    ABORTED = 10
 
 
 # The source of every list of exit codes in the documentation.
@@ -41,6 +43,8 @@ EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, str]] = {
         "Accord cannot start, for example because a port or the data directory is in use."
     ),
     ExitCode.LOCK_HELD: "Another owner holds the lock, so `lb lock run` did not run its command.",
+    ExitCode.ROLLED_BACK: "`lb deploy` found a fault in the new backends, and rolled back.",
+    ExitCode.ABORTED: "The deploy was aborted, for example because its backends did not become healthy.",
 }
 
 

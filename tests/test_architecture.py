@@ -54,8 +54,7 @@ MANY_BOOLS: dict[str, str] = {
     "lb/proxy/exchange.py Exchange": "its Step is an Enum; these are facts of the two messages",
 }
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
-# Modules whose first user has not been added yet.
-AWAITED: dict[str, str] = {"lb.balance.verdict": "`lb deploy`"}
+AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
     "lb/control/acme/order_server.py _run_request": "sent to the controller as a failed order",
     "lb/discovery/dns.py DnsClient._run_query": "stored, and raised to the caller that waits",

@@ -31,7 +31,7 @@ from lb.admin.middleware import (
 )
 from lb.admin.operation_decorator import Operation, Permission, required_permission, role_allows
 from lb.admin.problem_details import ApiProblem
-from lb.admin.register_token import check_register_token_scope, insufficient_role_error
+from lb.admin.register_token import check_register_token_scope, check_upstream_scope, insufficient_role_error
 from lb.admin.sessions import (
     SESSION_TTL_S,
     SessionStore,
@@ -89,6 +89,8 @@ class AccessControl:
                 is_scoped = permission is Permission.REGISTER and "upstream" in request.match_info
                 if is_scoped and caller.role == "register":
                     check_register_token_scope(request, caller, self._registry())
+                elif caller.role == "deploy" and permission is not Permission.ANY:
+                    check_upstream_scope(request, caller)
                 return await handler(request)
 
         return check

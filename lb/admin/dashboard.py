@@ -13,8 +13,8 @@ from lb.admin.operation_decorator import FILES, Operation, Permission
 from lb.admin.problem_details import ApiProblem
 
 SCRIPTS = (
-    *("app", "actions", "alarms", "changes", "charts", "clients", "cluster", "events", "hosts"),
-    *("instances", "page", "requests", "session", "traffic", "upstreams"),
+    *("app", "actions", "alarms", "changes", "charts", "clients", "cluster", "deploys", "events"),
+    *("hosts", "instances", "page", "requests", "session", "traffic", "upstreams"),
 )
 CONTENT_TYPES = {
     "index.html": "text/html",

@@ -7,7 +7,7 @@ Each scrape combines the workers' counters with freshly computed controller metr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import NamedTuple, get_args
 
@@ -25,6 +25,7 @@ from lb.admin.read_endpoints import upstream_entry
 from lb.cluster.status import ClusterStatus, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import BackendEntry
+from lb.registry.deploys import Deploy, DeployStage
 from lb.registry.hosts import REPORTED_HOST_STATES
 from lb.telemetry.exposition import (
     OPENMETRICS,
@@ -49,6 +50,7 @@ def controller_metrics(instance: ControllerApi, cluster: ClusterStatus) -> Itera
     yield from _config_metrics(status)
     yield from _site_metrics(instance)
     yield from _primary_metrics(instance)
+    yield from _deploy_metrics(instance.store.registry.deploys)
     yield from _worker_metrics(status)
     yield from _certificate_metrics(status)
     yield from _cluster_metrics(cluster)
@@ -73,6 +75,21 @@ def _site_metrics(instance: ControllerApi) -> Iterator[RenderedFamily]:
     )
     yield make_family(
         "lb_site_maintenance", [({"site": site}, site in maintenance) for site in config.site_names()]
+    )
+
+
+def _deploy_metrics(deploys: Mapping[str, Deploy]) -> Iterator[RenderedFamily]:
+    yield make_family(
+        "lb_deploy_stage",
+        [
+            ({"upstream": name, "stage": stage.value}, deploy.stage is stage)
+            for name, deploy in deploys.items()
+            for stage in DeployStage
+        ],
+    )
+    yield make_family(
+        "lb_deploy_clients_ratio",
+        [({"upstream": name}, deploy.percentage / 100) for name, deploy in deploys.items()],
     )
 
 

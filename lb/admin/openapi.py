@@ -20,7 +20,7 @@ from lb.support.json_types import JsonDict
 TYPES = ChainMap(*map(vars, (cluster, dashboard, instance, registry, request_bodies, routing)))
 # Each tag, with the first path segments (after `/v1`) of its operations. The rest are `instance`.
 TAGS = {
-    "upstreams": ("upstreams", "agents"),
+    "upstreams": ("upstreams", "deploys", "agents"),
     "traffic": ("sites", "hosts", "splits", "clients", "cache", "explain", "requests"),
     "config": ("config", "rollouts", "plugins"),
     "cluster": ("cluster", "store"),

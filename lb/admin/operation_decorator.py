@@ -34,17 +34,18 @@ class Permission(StrEnum):
     ANY = "any"
     READ = "read"
     REGISTER = "register"  # Manage leased backends; a register token only in its own upstreams.
+    FOLLOW_DEPLOY = "read or deploy"
+    DEPLOY = "deploy"  # A deploy token has this and the previous one only in its own upstreams.
     WRITE = "write"
     ADMIN = "admin"
 
 
-# The permissions of each role. `register` is outside the hierarchy and has no read access.
+# The permissions of each role. `register` and `deploy` are outside the hierarchy, and have no read access.
 ROLE_PERMISSIONS: Final[dict[str, frozenset[Permission]]] = {
-    "read": frozenset({Permission.NOTHING, Permission.ANY, Permission.READ}),
+    "read": frozenset({Permission.NOTHING, Permission.ANY, Permission.READ, Permission.FOLLOW_DEPLOY}),
     "register": frozenset({Permission.NOTHING, Permission.ANY, Permission.REGISTER}),
-    "write": frozenset(
-        {Permission.NOTHING, Permission.ANY, Permission.READ, Permission.REGISTER, Permission.WRITE}
-    ),
+    "deploy": frozenset({Permission.NOTHING, Permission.ANY, Permission.FOLLOW_DEPLOY, Permission.DEPLOY}),
+    "write": frozenset(Permission) - {Permission.ADMIN},
     "admin": frozenset(Permission),
 }
 

@@ -31,6 +31,7 @@ from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import (
     instance_status_dict,
+    recent_deploys,
     removed_backends_in_flight,
     require_upstream,
     upstream_entry,
@@ -205,6 +206,7 @@ class OverviewHandlers:
             "routes": list(_route_rows(instance, figures)),
             "cache": _cache_overview(instance, figures, instances),
             "upstreams": upstreams,
+            "deploys": recent_deploys(instance),
         }
         return orjson.dumps(data).decode()
 

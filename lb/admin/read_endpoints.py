@@ -29,6 +29,7 @@ from lb.config.plugin_sections import iter_plugin_entries
 from lb.ipc.build_id import BUILD_ID, is_compiled
 from lb.model import Health
 from lb.registry import Actor, BackendEntry, ChangeStamp, Source, UpstreamEntry, to_full_dict
+from lb.registry.deploys import Deploy
 from lb.support.wall_clock import wall_time
 from lb.telemetry.metrics import MetricsSnapshot
 
@@ -50,6 +51,9 @@ class BackendViews:
 
     revision: int
     upstreams: dict[str, dict[str, api.registry.BackendView]]
+
+
+DEPLOY_RECENT_S: Final = 3_600.0  # How long the status lists a deploy that has ended.
 
 
 Views = Replies[BackendViews]
@@ -93,6 +97,7 @@ class ReadHandlers:
                     instance.changes(wall_time() - CONFIG_RECENT_S, RECENT_MAX), wall_time()
                 ),
                 "hosts": await self._hosts.summary(),
+                "deploys": recent_deploys(instance),
             },
             X_Revision=str(instance.routed_revision()),
         )
@@ -276,6 +281,26 @@ def _degraded_upstreams(
 def upstream_names(instance: ControllerApi) -> list[str]:
     """Return all upstream names: the config's in order, then those only in the registry."""
     return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registry_upstreams(instance))})
+
+
+def recent_deploys(instance: ControllerApi) -> list[api.DeploySummary]:
+    """Return the deploys that are running, or that ended recently."""
+    return [
+        deploy_summary_dict(name, each)
+        for name, each in instance.store.registry.deploys.items()
+        if each.is_running or wall_time() - each.changed.at < DEPLOY_RECENT_S
+    ]
+
+
+def deploy_summary_dict(upstream: str, deploy: Deploy) -> api.DeploySummary:
+    """Return the state of a deploy, without its figures."""
+    return {
+        "id": deploy.id,
+        "upstream": upstream,
+        "stage": deploy.stage.value,
+        "percentage": deploy.percentage,
+        "summary": deploy.summary,
+    }
 
 
 def require_upstream(instance: ControllerApi, name: str) -> str:

@@ -27,8 +27,8 @@ def insufficient_role_error(detail: str, hint: str) -> ApiProblem:
     return ApiProblem("insufficient-role", detail, hint)
 
 
-def check_register_token_scope(request: web.Request, caller: Caller, registry: Registry) -> None:
-    """Reject another upstream, `?force`, or an existing backend without a lease."""
+def check_upstream_scope(request: web.Request, caller: Caller) -> None:
+    """Reject another upstream or `?force`, for a token that is limited to some upstreams."""
     upstream = request.match_info["upstream"]
     if upstream not in caller.upstreams:
         raise insufficient_role_error(
@@ -37,9 +37,14 @@ def check_register_token_scope(request: web.Request, caller: Caller, registry: R
         )
     if query_flag(request, "force"):
         raise insufficient_role_error(
-            'a token with the role "register" must not use ?force', "remove ?force from the request"
+            f'a token with the role "{caller.role}" must not use ?force', "remove ?force from the request"
         )
-    entry = registry.upstreams.get(upstream)
+
+
+def check_register_token_scope(request: web.Request, caller: Caller, registry: Registry) -> None:
+    """Reject another upstream, `?force`, or an existing backend without a lease."""
+    check_upstream_scope(request, caller)
+    entry = registry.upstreams.get(request.match_info["upstream"])
     text = request.match_info["backend"]
     backends = entry.backends if entry is not None else {}
     existing = backends.get(text) or backends.get(canonical_backend_key(text))

@@ -28,6 +28,7 @@ from lb.admin.cluster_figures import ClusterFigures
 from lb.admin.connections import AdminListener, TlsProvider, no_tls
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.dashboard import Dashboard
+from lb.admin.deploys import DeployHandlers
 from lb.admin.events import EventHandlers
 from lb.admin.hosts import HostHandlers
 from lb.admin.instance_actions import ActionHandlers
@@ -146,6 +147,7 @@ class AdminServer(Server):
                 MaintenanceHandlers(instance, writes),
                 HostHandlers(instance, writes),
                 PrimaryHandlers(instance, writes),
+                DeployHandlers(instance, writes),
             ),
             *(ClusterHandlers(instance, writes), RolloutHandlers(instance), SplitHandlers(instance, writes)),
             *(ProbeAndMetricsHandlers(instance, self.alarms), OpenApiHandler(), Dashboard()),

@@ -17,6 +17,7 @@ from lb.admin.problem_details import ApiProblem
 from lb.config.privileged_settings import find_settings_requiring_token, reason_address_requires_token
 from lb.config.rollout import find_forbidden_sections
 from lb.registry import Command, PatchBackend, PatchUpstream, PutBackend, Registry, Restore
+from lb.registry.deploys import StartDeploy
 
 
 def check_rollout(text: str, name: str, *, anonymous: bool) -> None:
@@ -54,6 +55,8 @@ def _addresses_in(command: Command) -> Iterator[str]:
             yield command.fields.address or command.key
         case PatchUpstream():
             yield from (fields.address or key for key, fields in command.edits if fields is not None)
+        case StartDeploy():
+            yield from command.settings.addresses
         case Restore():
             # Addresses are also in the last-applied config, and in the data for rolling back.
             yield from (each for each in _strings_in(command.content) if each.startswith("unix:"))

@@ -27,11 +27,12 @@ from pathlib import Path
 
 from lb import supervisor
 from lb.admin import api_types as api
+from lb.cli.demo_backend import BROKEN_BACKEND
 from lb.errors import StartError
 from lb.supervisor.children import child_environment
 
 BACKEND_NAMES = "abc"  # The backends in the config file.
-SPARE_BACKEND = "d"  # An extra backend that the user can add in the cluster demo.
+SPARE_BACKEND = "d"  # An extra backend that the user can add or deploy.
 MEMBERS = "abc"
 RESTART_DELAY_S = 8.0  # Restart delay, long enough to observe the failure.
 READY_POLL_S = 0.05  # Polling interval until the demo is ready.
@@ -42,6 +43,8 @@ LEADER_POLL_S = 0.5
 RESPONSE_TIMEOUT_S = 5.0
 PORTS_TRIED_MAX = 100
 PR_SET_PDEATHSIG = 1
+# The demo has one client, and must send enough requests in a step for a verdict.
+DEPLOY_OPTIONS = "--by request --steps 50 --step-time 20s"
 
 CONFIG_TEMPLATE = """\
 [node]
@@ -91,6 +94,11 @@ BANNER = """
     {lb} backend enable demo b{first}
     {lb} explain GET {proxy}{first}
     kill {toy}   # stops backend c, which restarts after {rest:.0f} s
+
+  Then try a bad release, which is rolled back, and a good one:
+
+    {lb} deploy demo 127.0.0.1:{broken} {deploy}{first}
+    {lb} deploy demo 127.0.0.1:{spare} {deploy}{first}
 
   Logs and data are in {directory}.
   Press Ctrl-C to stop the demo.
@@ -142,7 +150,7 @@ def run(proxy: int, admin: int, backend_port: int, *, cluster: bool) -> int:
             "choose ports below 65534 that are at least ten apart",
         )
     peers = find_free_ports(admin + 10, len(names), taken=fixed) if cluster else (0,)
-    letters = BACKEND_NAMES + SPARE_BACKEND if cluster else BACKEND_NAMES
+    letters = BACKEND_NAMES + SPARE_BACKEND + ("" if cluster else BROKEN_BACKEND)
     backend_ports = dict(
         zip(letters, find_free_ports(backend_port, len(letters), {*fixed, *peers}), strict=True)
     )
@@ -367,6 +375,8 @@ class DemoSupervisor:
             lb=lb_command(),
             first="" if first == 9900 else f" --admin 127.0.0.1:{first}",
             last=f" --admin 127.0.0.1:{nodes[-1].admin}",
+            broken=self._backend_ports.get(BROKEN_BACKEND),
+            deploy=DEPLOY_OPTIONS,
             spare=self._backend_ports.get(SPARE_BACKEND),
             proxy=f"http://127.0.0.1:{nodes[0].proxy}/",
             dashboard=f"http://127.0.0.1:{first}/",

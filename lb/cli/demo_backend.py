@@ -14,6 +14,7 @@ import httptools
 
 from lb.errors import StartError
 
+BROKEN_BACKEND = "e"  # A bad release: it passes its health checks, but fails other requests.
 BIND_TIMEOUT_S = 5.0
 BODY_BYTES_MAX = 64 * 1024 * 1024  # Maximum response size for /bytes/N.
 
@@ -46,10 +47,12 @@ class DemoBackendProtocol(asyncio.Protocol):
         assert self._transport is not None
         keep_alive = self._parser.should_keep_alive()
         body = response_body(self._target, self._letter)
+        is_failure = self._letter == BROKEN_BACKEND.encode() and self._target != b"/healthz"
+        status = b"500 Internal Server Error" if is_failure else b"200 OK"
         self._transport.write(
-            b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nX-Backend: %b\r\n"
+            b"HTTP/1.1 %b\r\nContent-Type: text/plain\r\nX-Backend: %b\r\n"
             b"Content-Length: %d\r\n%b\r\n"
-            % (self._letter, len(body), b"" if keep_alive else b"Connection: close\r\n")
+            % (status, self._letter, len(body), b"" if keep_alive else b"Connection: close\r\n")
         )
         if self._parser.get_method() != b"HEAD":
             self._transport.write(body)

@@ -112,7 +112,7 @@ def docker(
 
     Runs until it is stopped. A container with the label lb.upstream is added to that upstream when
     it is running and healthy, and is removed as soon as it is told to stop. The optional labels are
-    lb.port, lb.network, lb.weight and lb.backup. For a further port, use labels such as
+    lb.port, lb.network, lb.weight, lb.backup and lb.release. For a further port, use labels such as
     lb.ssh.upstream and lb.ssh.port. If the upstream's site has runtime_hosts.own_backends, the label
     lb.host publishes the container under a host name.
 
@@ -448,6 +448,8 @@ class Registrar:
         labels: dict[str, str | None] = {AGENT_LABEL: self._watcher.agent, "container": backend.container}
         if backend.host:
             labels[HOST_LABEL] = backend.host
+        if backend.release:
+            labels["release"] = backend.release
         body: api.BackendSpec = {
             "address": backend.address,
             "weight": backend.weight,

@@ -331,6 +331,8 @@ def _print_status(data: api.Status, upstreams: list[api.Upstream]) -> None:
     for each in data["forced"]:
         echo(f"  {each['upstream']}/{each['backend']} is forced {each['to']} on this instance only")
     _print_hosts(data["hosts"])
+    for deploy in data["deploys"]:
+        echo(f"deploy     {deploy['id']} of {deploy['upstream']} {deploy['summary']}")
     for upstream in upstreams:
         _print_upstream(upstream)
 

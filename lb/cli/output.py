@@ -110,6 +110,11 @@ def echo_err(line: str) -> None:
     echo(line, err=True)
 
 
+def show_progress(line: str) -> None:
+    """Replace the terminal's current line on stderr, without ending it."""
+    click.echo(f"\r\x1b[K{sanitize(line)}", err=True, nl=False)
+
+
 def print_error(error: AccordError) -> None:
     """Print an error and its hint to stderr."""
     echo_text(format_cli_error(error), err=True)

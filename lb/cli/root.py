@@ -119,6 +119,7 @@ class RootGroup(LazyGroup):
             "Move the cluster state to or from an external store such as etcd.",
         ),
         "cluster": ("cluster:cluster", "Inspect the cluster, manage its members, and back up or recover it."),
+        "deploy": ("deploy:deploy", "Replace an upstream's backends in steps, with automatic rollback."),
         "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
         "host": ("hosts:host", "Add, list or remove the host names of sites at runtime."),
         "maintenance": ("maintenance:maintenance", "Turn a site's maintenance mode on or off."),

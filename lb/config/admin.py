@@ -12,7 +12,8 @@ from lb.config.section import File, NameStr, OneOrMany, Section, restart_only_se
 from lb.config.value_types import Choice, Integer, ListenAddress, quote_value, value_error
 from lb.registry.validate import WEIGHT_MAX
 
-ROLES = ("read", "register", "write", "admin")
+ROLES = ("read", "register", "deploy", "write", "admin")
+SCOPE_KEYS = {"register": ("upstreams", "sites", "networks"), "deploy": ("upstreams", "networks")}
 TOKENS_MAX = 1000
 
 
@@ -37,12 +38,13 @@ class Token(Section):
     role: Annotated[str, Choice(ROLES)] = setting(
         ...,
         'Permissions of the token: "read" gives read-only access, "register" can register backends'
-        ' with a TTL in the listed upstreams and add host names to the listed sites, "write" can change'
+        ' with a TTL in the listed upstreams and add host names to the listed sites, "deploy" can run'
+        ' deploys of the listed upstreams, "write" can change'
         ' backends, host names and locks, and "admin" can do everything.',
         "admin",
     )
     upstreams: OneOrMany[NameStr] = setting(
-        [], 'Upstreams in which a "register" token can register backends.', ["app"]
+        [], 'Upstreams in which a "register" or "deploy" token can add backends.', ["app"]
     )
     sites: OneOrMany[NameStr] = setting(
         [],
@@ -52,7 +54,7 @@ class Token(Section):
     )
     networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
-        'Networks in which a "register" token can register backends. Host names are checked by the'
+        'Networks in which a "register" or "deploy" token can add backends. Host names are checked by the'
         " addresses that they resolve to. If empty, any address is allowed except loopback and"
         " link-local addresses.",
         ["10.0.0.0/8"],
@@ -69,8 +71,12 @@ class Token(Section):
                 'add upstreams = ["app"] or sites = ["customers"]',
                 at=("role",),
             )
-        for key in ("upstreams", "sites", "networks") if self.role != "register" else ():
-            if getattr(self, key):
+        if self.role == "deploy" and not self.upstreams:
+            raise value_error(
+                "a deploy token requires at least one upstream", 'add upstreams = ["app"]', at=("role",)
+            )
+        for key in ("upstreams", "sites", "networks"):
+            if getattr(self, key) and key not in SCOPE_KEYS.get(self.role, ()):
                 raise value_error(
                     f"a token with role {self.role} cannot be restricted to {key}",
                     'remove this key, or set role = "register"',

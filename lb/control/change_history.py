@@ -40,6 +40,7 @@ from lb.registry import (
     SetSplits,
     to_full_dict,
 )
+from lb.registry.deploys import DeployCommand
 from lb.registry.describe import summarize_changes
 from lb.registry.maintenance import SetMaintenance
 from lb.storage.atomic_file import AtomicFileIo, NotDurableError
@@ -286,6 +287,8 @@ def _split_percentages(registry: Registry, route: str) -> JsonDict | None:
 def build_undo_request(applied: AppliedEntry, before: Registry) -> Undo | None:
     """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
+    if isinstance(command, DeployCommand):
+        return None  # Undoing only its change to a backend would leave the deploy as it is.
     if isinstance(command, SetSplits):
         splits = {route: _split_percentages(before, route) for route, _ in command.splits}
         return "PATCH", "/v1/splits", {"splits": splits}

@@ -26,6 +26,7 @@ from lb.admin import api_types as api
 from lb.admin.client_blocks import GetBusiestClients
 from lb.admin.cluster_figures import GetFigures, GetHistory
 from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
+from lb.admin.deploy_reports import GetDeployReports, local_deploy_reports
 from lb.admin.overview import GetSummary
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.request_history import FindRequest
@@ -51,6 +52,7 @@ from lb.control.backend_sync import LastAppliedStore
 from lb.control.certificates import CertificateStore
 from lb.control.change_history import RELOAD_UNDO_PATH, ChangeHistory
 from lb.control.connection_rules import ConnectionRules
+from lb.control.deploys import DeployRunner
 from lb.control.file_watcher import CHANGED, FileWatcher
 from lb.control.parser_client import ParserClient
 from lb.control.publisher import SnapshotPublisher, poll_for_stable_change
@@ -224,10 +226,9 @@ class Controller:
         # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
         malloc_trim()  # Return the memory that the imports and the first parse used temporarily.
-        self._restarting.start(self.rollouts.run)
-        self._restarting.start(self._acme.run)
-        self._restarting.start(self._acme.poll_renewal_info)
-        for task in self._host_orders.tasks:
+        deploys = DeployRunner(self, self._cluster)
+        acme_tasks = (self._acme.run, self._acme.poll_renewal_info, *self._host_orders.tasks)
+        for task in (self.rollouts.run, deploys.run, *acme_tasks):
             self._restarting.start(task)
         self._restarting.start(self._isolation.run)
         self._restarting.start(lambda: self._address_cache.persist_loop(self._resolver))
@@ -259,6 +260,7 @@ class Controller:
             WaitForRollout.handled_by(self.rollouts.wait_applied),
             GetCertificate.handled_by(self._acme.share_certificate_with_peer),
             *self._host_orders.copies.rpc_handlers(),
+            GetDeployReports.handled_by(functools.partial(local_deploy_reports, self)),
             GetSummary.handled_by(admin.overview.summary),
             GetFigures.handled_by(admin.figures.own_figures),
             GetHistory.handled_by(admin.figures.own_history),

@@ -19,8 +19,9 @@ from lb.registry.validate import WEIGHT_MAX
 from lb.support.host_port import join_host_port
 from lb.support.json_types import JsonDict
 
-KEYS = ("upstream", "port", "network", "weight", "backup", "host")
-INHERITED_KEYS = ("network", "weight", "backup")  # A named set takes these from the default set.
+KEYS = ("upstream", "port", "network", "weight", "backup", "release", "host")
+# A named set takes these from the default set.
+INHERITED_KEYS = ("network", "weight", "backup", "release")
 LABEL_SETS_MAX = 32
 HOSTS_MAX = 16  # In one label.
 PORT_MAX = 65_535
@@ -56,6 +57,7 @@ class LabelledBackend:
         addresses: The addresses at which it may be reachable, best first. If there are several,
             nothing says which network Accord can reach.
         host: The runtime host name that it serves, or "".
+        release: The value of the backend's label `release`, by which `lb deploy` selects it, or "".
     """
 
     prefix: str
@@ -64,6 +66,7 @@ class LabelledBackend:
     weight: int
     backup: bool
     host: str = ""
+    release: str = ""
 
 
 def parse_backends(
@@ -124,7 +127,7 @@ def _label_prefixes(labels: Mapping[str, str]) -> list[str]:
 def _parse_label_set(
     prefix: str, labels: Mapping[str, str], details: JsonDict, owner: JsonDict | None, policy: AddressPolicy
 ) -> LabelledBackend:
-    upstream, port_label, network, weight_label, backup_label, _ = (
+    upstream, port_label, network, weight_label, backup_label, release_label, _ = (
         f"lb.{key}" if key in INHERITED_KEYS and prefix + key not in labels else prefix + key for key in KEYS
     )
     if not labels.get(upstream):
@@ -141,7 +144,9 @@ def _parse_label_set(
         else _only_port(details, port_label)
     )
     addresses = _addresses(_network_details(details, owner), port, network, labels.get(network), policy)
-    return LabelledBackend(prefix, labels[upstream], addresses, weight, backup == "true")
+    return LabelledBackend(
+        prefix, labels[upstream], addresses, weight, backup == "true", release=labels.get(release_label, "")
+    )
 
 
 def _host_names(labels: Mapping[str, str], label: str) -> list[str]:

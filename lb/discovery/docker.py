@@ -47,6 +47,7 @@ class ContainerBackend:
     weight: int
     backup: bool
     host: str = ""
+    release: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,7 +306,7 @@ def _plan_backend(
     current = registered.get((upstream, name), "")
     address = current if current in backend.addresses else backend.addresses[0]
     plan.wanted[upstream, name] = ContainerBackend(
-        container.name, upstream, address, backend.weight, backend.backup, backend.host
+        container.name, upstream, address, backend.weight, backend.backup, backend.host, backend.release
     )
     if len(backend.addresses) > 1:
         plan.warnings.append(

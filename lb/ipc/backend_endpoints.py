@@ -7,8 +7,9 @@ endpoint depends on who registered the backend; see `dial_policy`.
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from lb.ipc.dial_policy import is_endpoint_allowed
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 SRV: Final = "srv://"  # The prefix of a service that is discovered through DNS SRV records.
 KUBERNETES: Final = "kubernetes://"  # The prefix of a Kubernetes service.
 ADDRESS_CACHE_SIZE = 32_768
+SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
 Resolved = Mapping[str, tuple[str, ...]]  # Endpoint addresses, by backend address.
 Weights = Mapping[str, Mapping[str, float]]  # Relative endpoint weights, by backend address.
@@ -181,3 +183,16 @@ def backend_addresses(upstream: schema.Upstream, entry: UpstreamEntry | None) ->
     if entry is not None:
         return (backend.address for backend in entry.backends.values())
     return (backend.address for backend in upstream.backends or ())
+
+
+def endpoint_weight_multiplier(counts: Collection[int]) -> int:
+    """Return the weight multiplier that lets each backend's weight divide among its endpoints."""
+    scale = math.lcm(*(count for count in counts if count))
+    return min(scale, SCALE_MAX)
+
+
+def endpoint_weight(weight: int, count: float, scale: int) -> int:
+    """Return one of `count` endpoints' scaled weight. It is within 0.1% if the scale was capped."""
+    if weight == 0 or count == 0:
+        return 0
+    return max(1, round(weight * scale / count))

@@ -7,7 +7,7 @@ parts, so that only changes are sent and each part is quick to decode:
 - `config`: a `model.WorkerConfig`. Its long lists are decoded item by item; see `_separated_list`.
 - `upstream/<name>/<k>`: up to 500 backends each.
 - `health`: the results of active health checks.
-- `ejections`, `blocks` and `purges`: present only while they are not empty.
+- `ejections`, `blocks`, `deploys` and `purges`: present only while they are not empty.
 - `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
 - `hosts/<shard>`: runtime host names.
 - `tickets`: the secrets for TLS session tickets.
@@ -22,9 +22,8 @@ Snapshots have no compression or checksums, because they never leave the machine
 
 from __future__ import annotations
 
-import math
 import struct
-from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from operator import is_not
@@ -37,14 +36,18 @@ from lb.balance.outlier import Ejected, Ejection
 from lb.errors import InternalError
 from lb.http.runtime_hosts import NO_HOST_RULES, HostRules
 from lb.ipc.backend_endpoints import (
+    SCALE_MAX,
     BackendSettingsRow,
     Resolved,
     Weights,
     allowed_endpoints,
     backend_hostname,
     backend_rows,
+    endpoint_weight,
+    endpoint_weight_multiplier,
     needs_resolving,
 )
+from lb.ipc.deploy_plans import DeployPlan, decode_deploy_plans, deploy_plans
 from lb.ipc.purge_history import PurgeHistory, decode_purges
 from lb.ipc.runtime_hosts import HOSTS, HostParts, decode_hosts
 from lb.ipc.worker_config import (
@@ -83,6 +86,7 @@ CONFIG = "config"
 HEALTH = "health"
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
+DEPLOYS = "deploys"
 PURGES = "purges"
 TICKETS = "tickets"
 UPSTREAM = "upstream/"
@@ -94,7 +98,6 @@ STABLE_PARTS = (CONFIG, f"{CONTROL}config", f"{CONTROL}certificates")  # See `sp
 PART_BACKENDS_MAX = 500
 BATCH_ITEMS_MAX = 25  # Routes, upstreams or certificates that a worker decodes in one step.
 ITEM_SEPARATOR = b",\t"  # See `_separated_list`.
-SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
 T = TypeVar("T")
 HealthStatuses = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
@@ -246,6 +249,8 @@ class SnapshotBuilder:
             parts[EJECTIONS] = self._cached_part(EJECTIONS, sources.ejections, dumps_to_keep)
         if sources.registry.blocks:
             parts[BLOCKS] = self._cached_part(BLOCKS, sources.registry.blocks, _encode_blocks)
+        if plans := deploy_plans(sources.registry):
+            parts[DEPLOYS] = dumps_to_keep(plans)
         self._purges.update(sources.registry.purges, monotonic())
         if self._purges.body:
             parts[PURGES] = self._purges.body
@@ -413,19 +418,6 @@ def _encode_upstream(
     return parts
 
 
-def endpoint_weight_multiplier(counts: Collection[int]) -> int:
-    """Return the weight multiplier that lets each backend's weight divide among its endpoints."""
-    scale = math.lcm(*(count for count in counts if count))
-    return min(scale, SCALE_MAX)
-
-
-def endpoint_weight(weight: int, count: float, scale: int) -> int:
-    """Return one of `count` endpoints' scaled weight. It is within 0.1% if the scale was capped."""
-    if weight == 0 or count == 0:
-        return 0
-    return max(1, round(weight * scale / count))
-
-
 # Serialising snapshots
 
 
@@ -533,6 +525,7 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
     EJECTIONS: decode_ejections,
     BLOCKS: orjson.loads,  # Expiry time by client.
     PURGES: decode_purges,
+    DEPLOYS: decode_deploy_plans,
 }
 
 
@@ -554,6 +547,7 @@ class SnapshotDelta:
     sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `config`.
     blocks: dict[str, float] | None = None
     purges: list[list[Any]] | None = None
+    deploys: dict[str, DeployPlan] | None = None
     tickets: TicketSecrets | None = None
     hosts: dict[int, dict[str, str]] | None = field(default=None, repr=False)  # See `RuntimeHosts.shards`.
 
@@ -685,6 +679,7 @@ class SnapshotAssembler:
             sources=self._parts_by_digest(PLUGIN) if CONFIG in changed else None,
             blocks=self._parts.get(BLOCKS, {}) if BLOCKS in changed else None,
             purges=self._parts.get(PURGES, []) if PURGES in changed else None,
+            deploys=self._parts.get(DEPLOYS, {}) if DEPLOYS in changed else None,
             tickets=self._parts.get(TICKETS) if TICKETS in changed else None,
             hosts=dict(self._hosts) if any(name.startswith(HOSTS) for name in changed) else None,
         )

@@ -4,7 +4,14 @@ from dataclasses import field
 from typing import Generic, Literal, TypeVar
 
 from lb.ipc.message import Message
-from lb.ipc.worker_reports import ClientTraffic, RequestChanges, RequestList, TimedRecord, WorkerCacheState
+from lb.ipc.worker_reports import (
+    ClientTraffic,
+    DeployCounters,
+    RequestChanges,
+    RequestList,
+    TimedRecord,
+    WorkerCacheState,
+)
 
 Row = TypeVar("Row")
 Selection = Literal["failed", "slow", "tail"]
@@ -124,6 +131,12 @@ class ClientsQuery(WorkerQuery[ClientTraffic]):
     """List the top clients."""
 
 
+class DeploysQuery(WorkerQuery[DeployCounters]):
+    """Report on deploys. `replaced` has the keys of each one's draining backends, by upstream."""
+
+    replaced: dict[str, list[str]]
+
+
 class SimulatedRequest(Message):
     """A request for `lb explain`, and its route. `head` has LF between its lines."""
 
@@ -144,5 +157,5 @@ class CacheQuery(WorkerQuery[WorkerCacheState]):
 
 EjectionReport = OutlierDetected | EndpointRecovered
 FromWorker = WorkerHello | SnapshotApplied | EjectionReport | UnusableCertificate | QueryResult
-Query = RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery
+Query = DeploysQuery | RequestsQuery | RequestListQuery | ClientsQuery | CacheQuery
 FromController = PutPart | RemovePart | CommitSnapshot | AbortRequests | ReadRelayRules | Query

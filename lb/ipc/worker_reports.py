@@ -10,6 +10,10 @@ PATHS_MAX: Final = 50  # The length of a list of paths.
 TAILS_MAX: Final = 8  # Concurrent tails on a worker.
 TAIL_REQUESTS_MAX: Final = 200  # Buffered for a tail between two polls, and returned by one poll.
 TAIL_LEASE_S: Final = 5.0  # A worker ends a tail that has not been polled for this long.
+# The logarithmic histograms of a deploy, which cover 0.25 ms to 4 minutes.
+LATENCY_MIN_S: Final = 0.00025
+LATENCY_BUCKETS_PER_DOUBLING: Final = 8
+LATENCY_BUCKETS: Final = 160
 
 
 class Attempt(TypedDict):
@@ -140,3 +144,12 @@ class RequestChanges(TypedDict):
     headers: dict[str, list[str]]
     target: str
     host: str
+
+
+class DeployCounters(TypedDict):
+    """One worker's view of a deploy. `in_flight` counts the requests to the backends that it replaced."""
+
+    upstream: str
+    step: list[int]  # The ID of the deploy and the number of the step, or empty if nothing is counted.
+    counters: list[int]  # The fields of `StepCounts` in order, then the old and the new latency histogram.
+    in_flight: int

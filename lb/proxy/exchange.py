@@ -1009,6 +1009,8 @@ class Exchange(FilterExchange):
         """Count an "abandoned" error if the client left after a long wait for the backend."""
         if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
+            if self._upstream.deploy is not None and self._preferred is None:
+                self._key = self._upstream.deploy.record(self._key, self._endpoint, Fault.REQUEST, 0.0, now)
 
     def _backend_wait_s(self, now: float) -> float:
         """Return the seconds spent waiting for the backend, or 0 if the wait is not its fault."""
@@ -1120,6 +1122,8 @@ class Exchange(FilterExchange):
             self.hooks.record_attempt(endpoint.key, outcome, self._attempt_started, now)
         self._endpoint = None
         seconds = self.first_byte_s
+        if self._upstream.deploy is not None and self._preferred is None:  # Sticky clients are not counted.
+            self._key = self._upstream.deploy.record(self._key, endpoint, fault, seconds or 0.0, now)
         if fault is _SUCCESS:
             self._upstream.end_attempt(endpoint, seconds or 0.0, now)
         elif fault is _NEUTRAL:

@@ -8,7 +8,7 @@ applies the parts that changed. In-flight requests keep the route and plugins th
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 from typing import TYPE_CHECKING, Final
 
 from lb.balance import POLICIES
@@ -19,7 +19,9 @@ from lb.http.routing import MatchKind, Router
 from lb.http.runtime_hosts import RuntimeHosts
 from lb.http2.grpc import HEALTH_WATCH
 from lb.ipc.config_snapshot import SnapshotDelta
+from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_messages import RequestListQuery
+from lb.ipc.worker_reports import DeployCounters
 from lb.model import TCP, Endpoint, Health, Listener, Route, Upstream, WorkerConfig
 from lb.net.cidr import Networks
 from lb.plugin import Table
@@ -61,7 +63,7 @@ RouteKey = tuple[str, bytes | None, bytes, bytes]
 class ResolvedRoute:
     """A precomputed routing result, for a listener with only one route or a route cache entry."""
 
-    __slots__ = ("context", "hash_key", "ready_path", "trusts_proxies", "upstream")
+    __slots__ = ("context", "needs_key", "ready_path", "trusts_proxies", "upstream")
 
     def __init__(
         self,
@@ -74,7 +76,9 @@ class ResolvedRoute:
         self.trusts_proxies = trusts_proxies  # whether the listener has `trusted_proxies`
         self.context = context
         self.upstream = upstream
-        self.hash_key = hash_key_setting(upstream.policy) if upstream is not None else ""
+        self.needs_key = upstream is not None and (
+            upstream.deploy is not None or upstream.policy.balance == "hash"
+        )
         self.ready_path = (ready_path or "").encode()
 
 
@@ -127,6 +131,7 @@ class LiveConfig:
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         self._health: dict[str, dict[str, Health]] = {}
         self._ejected: dict[str, dict[str, Ejection]] = {}
+        self._deploys: dict[str, DeployPlan] = {}
         self._series_marked_at = NEVER
         self._sweeping = False
 
@@ -490,6 +495,33 @@ class LiveConfig:
         """Replace the runtime host names. See `RuntimeHosts.shards`."""
         self.runtime_hosts.shards = shards
         self.route_cache.clear()
+
+    def set_deploys(self, plans: dict[str, DeployPlan] | None) -> None:
+        """Apply the deploys, or the previous ones if `plans` is None. Call this after each `install`."""
+        previous, is_changed = self._deploys, False
+        if plans is not None:
+            self._deploys = plans
+        for name in previous.keys() | self._deploys.keys():
+            upstream = self.upstreams.get(name)
+            if upstream is not None and upstream.set_deploy(self._deploys.get(name)):
+                is_changed = True
+        if is_changed:
+            self._reset_route_cache()
+
+    def deploy_counters(self, name: str, replaced: list[str]) -> DeployCounters:
+        """Return this worker's view of the deploy of an upstream."""
+        row: DeployCounters = {"upstream": name, "step": [], "counters": [], "in_flight": 0}
+        upstream = self.upstreams.get(name)
+        if upstream is None:
+            return row
+        row["in_flight"] = upstream.count_draining_requests(frozenset(replaced))
+        deploy = upstream.deploy
+        if deploy is not None:
+            row["step"] = [deploy.plan.id, deploy.plan.step]
+            row["counters"] = [
+                count for column in astuple(deploy.counts) for count in column
+            ] + deploy.latencies
+        return row
 
     def set_blocklist(self, until: Mapping[str, float]) -> None:
         """Replace the block list, and disconnect the clients that are on it."""

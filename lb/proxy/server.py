@@ -330,7 +330,7 @@ class ProxyServer(AdmissionServer):
         if direct is not None and head.normalised and target != direct.ready_path:
             context, upstream = direct.context, direct.upstream
             info = self._client_info(client, fields) if direct.trusts_proxies else client.info
-            key = self._hash_key(direct.hash_key, info, target, fields) if direct.hash_key else b""
+            key = self._balancer_key(upstream, info, target, fields) if direct.needs_key else b""
             client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
             _start_exchange(exchange, context.chain, key, None)
         elif head.normalised or not self._serve_acme_challenge(client, head, started):
@@ -367,8 +367,7 @@ class ProxyServer(AdmissionServer):
             # Only the global and listener plugins run.
             upstream, reply, chain = None, MAINTENANCE_REPLY, self._no_route_context(client).chain
         elif upstream is not None:
-            source = hash_key_setting(upstream.policy)
-            key = self._hash_key(source, info, path, fields) if source else b""
+            key = self._balancer_key(upstream, info, path, fields)
         elif route is None or route.files is None:
             reply = _local_reply_for(match)
         if reply is None and not values.was_queried:
@@ -393,6 +392,20 @@ class ProxyServer(AdmissionServer):
             tls = client.listener.tls
             fields.trust_identity_headers(drop_client_cert=tls is not None and tls.sets_client_cert)
         return forwarded_client(fields.block, client.info, trust)
+
+    def _balancer_key(
+        self, upstream: LiveUpstream | None, info: ClientInfo, target: bytes, fields: RequestFields
+    ) -> bytes:
+        """Return the key for hash load balancing, which also has the client's group during a deploy."""
+        assert upstream is not None, "internal error: the route has no upstream"
+        source, deploy = hash_key_setting(upstream.policy), upstream.deploy
+        key = self._hash_key(source, info, target, fields) if source else b""
+        if deploy is None:
+            return key
+        if deploy.plan.split_by == "request":
+            return deploy.key_for(self.worker.rng.randbytes(4), key)
+        client = self._hash_key(deploy.plan.split_by, info, target, fields) or _client_address_hash_key(info)
+        return deploy.key_for(client, key)
 
     def _hash_key(self, source: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:
         """Return the request's value for `source`, which is a `split_by` or `hash_key` setting."""

@@ -382,6 +382,8 @@ class Worker:
                 return server.config.recent_requests_json(request_id)
             case link.RequestListQuery():
                 return server.config.request_list_json(query)
+            case link.DeploysQuery(replaced):
+                return orjson.dumps([server.config.deploy_counters(*each) for each in replaced.items()])
             case link.ClientsQuery():
                 return server.config.top_clients_json()
             case link.CacheQuery(request):
@@ -407,6 +409,7 @@ class Worker:
         )
         if change.hosts is not None:
             self._server.config.set_runtime_hosts(change.hosts)
+        self._server.config.set_deploys(change.deploys)
         self._rules.refresh()
         if change.tickets is not None:
             self._server.worker.ticket_secrets = change.tickets

@@ -396,6 +396,7 @@ class RefusalCode(StrEnum):
     PRECONDITION_FAILED = "precondition-failed"
     KEY_REUSED = "key-reused"
     INVALID = "invalid"
+    CONFLICT = "conflict"
     UPSTREAM_IN_USE = "upstream-in-use"
     TOO_MANY = "registry-full"
     ROLLOUT_IN_PROGRESS = "rollout-in-progress"

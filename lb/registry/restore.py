@@ -19,6 +19,7 @@ import dataclasses
 from typing import Any
 
 from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError, Restore
+from lb.registry.deploy_changes import without_undecided_backends
 from lb.registry.host_backends import check_saved_host_backends, names_tied_to_backends
 from lb.registry.host_commands import (
     HOSTS_PER_COMMAND_MAX,
@@ -87,7 +88,7 @@ def plan_restore(
     Raises:
         RefusalError: The backup is invalid or exceeds a limit.
     """
-    content = _parse_backup(command.content, registry.feature_level)
+    content = without_undecided_backends(_parse_backup(command.content, registry.feature_level))
     revision = revision_above_any_issued(content, command.at, registry.revision)
     stamp = ChangeStamp(command.by, revision + 1, command.at)
     tables: dict[str, Any] = {

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from lb.model import ElectionAlgorithm
 from lb.registry.client_blocks import BLOCKS, Block
+from lb.registry.deploys import DEPLOYS, Deploy
 from lb.registry.hosts import HostTable
 from lb.registry.idempotency import IdempotencyCache
 from lb.registry.maintenance import MAINTENANCE, Maintenance
@@ -29,7 +30,7 @@ from lb.registry.values import (
 from lb.support.fast_dataclass import dataclass, replace
 from lb.support.json_types import JsonDict
 
-TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, MAINTENANCE, PURGES, PRIMARIES)
+TABLES: tuple[Table[Any], ...] = (SPLITS, BLOCKS, MAINTENANCE, DEPLOYS, PURGES, PRIMARIES)
 RESTORED_TABLES = tuple(table for table in TABLES if not table.is_history)
 CHUNK_DEPTH = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 
@@ -69,6 +70,7 @@ class Registry:
     splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
     blocks: Mapping[str, Block] = field(default_factory=dict)  # By client; may include expired ones.
     maintenance: Mapping[str, Maintenance] = field(default_factory=dict)  # By site.
+    deploys: Mapping[str, Deploy] = field(default_factory=dict)  # By upstream.
     purges: Annotated[Mapping[str, Purge], "key"] = field(default_factory=dict)
     primaries: Mapping[str, Primary] = field(default_factory=dict)  # By upstream.
 

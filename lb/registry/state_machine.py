@@ -42,6 +42,8 @@ from lb.registry.commands import (
     UpstreamCommand,
     command_digest,
 )
+from lb.registry.deploy_changes import is_from_failed_deploy, plan_deploy_change
+from lb.registry.deploys import DEPLOYS, DeployCommand
 from lb.registry.host_backends import (
     ExpireHosts,
     apply_expire_hosts,
@@ -125,6 +127,8 @@ def _apply_with_handler(registry: Registry, command: Command, term: int) -> tupl
             return _write_table(registry, command)
         case HostCommand():
             return apply_host_command_with_backends(registry, command)
+        case DeployCommand():
+            return _change_deploy(registry, command, term)
         case AcquireLock() | ReleaseLock() | EndLocks():
             return apply_lock_command(registry, command, term)
         case ProposeRollout() | VoteOnRollout() | EndRollout() | ExpireRollout():
@@ -146,6 +150,18 @@ def _write_table(registry: Registry, command: TableCommand) -> tuple[Registry, R
     return replace(registry, **changes), Reply(Outcome.CHANGED, revision, etag=revision)
 
 
+def _change_deploy(registry: Registry, command: DeployCommand, term: int) -> tuple[Registry, Reply]:
+    name, revision = command.upstream, registry.revision + 1
+    if name not in registry.upstreams:
+        raise _unknown_upstream_error(command)
+    edit = UpstreamEdit(name, registry.upstreams[name], registry.lease_generation)
+    deploy = plan_deploy_change(registry, command, edit, term)
+    deploys = DEPLOYS.write(registry.deploys, {name: deploy}, None)
+    after, reply = _commit_edits(registry, command, [edit])
+    reply = Reply(Outcome.CHANGED, revision, etag=revision, changes=reply.changes)
+    return replace(after, revision=revision, deploys=deploys), reply
+
+
 def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
     stamp = ChangeStamp(command.by, registry.revision + 1, command.at)
     upstream = registry.upstreams.get(command.upstream)
@@ -155,6 +171,7 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
     match command:
         case PutBackend():
             _put_backend(edit, command, stamp)
+            _drain_if_from_failed_deploy(registry, edit, command)
         case PatchBackend():
             _check_if_match(command, edit.before, command.key)
             _patch_or_remove_backend(edit, command.key, command.fields, command.at, command.duration_s)
@@ -209,6 +226,13 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
         entry = timed_changes.make_permanent(entry, ("weight", "backup"))
     edit.put(key, _with_new_or_no_lease(edit, entry, fields.ttl or 0.0))
     edit.backend_key = key
+
+
+def _drain_if_from_failed_deploy(registry: Registry, edit: UpstreamEdit, command: PutBackend) -> None:
+    added = _require_backend(edit, command.key)
+    has_default_state = command.key not in edit.before.backends and command.fields.state is None
+    if has_default_state and is_from_failed_deploy(registry.deploys.get(edit.name), added):
+        edit.put(command.key, replace(added, state=State.DRAINING))
 
 
 def _with_new_or_no_lease(edit: UpstreamEdit, entry: BackendEntry, ttl: float) -> BackendEntry:
@@ -360,7 +384,7 @@ def _commit_edits(
 ) -> tuple[Registry, Reply]:
     """Validate the drafts and commit them in one revision. `removed` lists removed upstreams."""
     check_size_limits(registry, edits, removed)
-    if not isinstance(command, ExpireLeases | EndOverrides):  # These have their own guards.
+    if not isinstance(command, ExpireLeases | EndOverrides | DeployCommand):  # These have their own guards.
         for edit in () if command.force else edits:
             for part in edit.by_host() if isinstance(command, BackendCommand) else [edit]:
                 check_active_min(part, command.active_min)
@@ -481,8 +505,11 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
     upstreams = {n: entry for n, entry in registry.upstreams.items() if n != command.upstream}
     revision = registry.revision + 1
     changes = tuple(BackendChange(key, "removed") for key in upstream.backends)
+    deploys = DEPLOYS.write(registry.deploys, {command.upstream: None}, None)
     return (
-        update_expiries(replace(registry, revision=revision, upstreams=upstreams), command.at),
+        update_expiries(
+            replace(registry, revision=revision, upstreams=upstreams, deploys=deploys), command.at
+        ),
         Reply(Outcome.CHANGED, revision, changes=changes),
     )
 

@@ -271,6 +271,10 @@ FAMILIES: dict[str, MetricFamily] = {
         "route site", "Always 1, for each route of a site. Join on the route label to group a metric by site."
     ),
     "lb_site_maintenance": _gauge("site", "1 while the site is in maintenance mode."),
+    "lb_deploy_stage": _gauge("upstream stage", "1 for the stage of the upstream's latest deploy."),
+    "lb_deploy_clients_ratio": _gauge(
+        "upstream", "Share of the clients that the upstream's latest deploy sends to the new version."
+    ),
     "lb_runtime_hosts": _gauge("site state", "Host names that were added at runtime, by state."),
     "lb_runtime_hosts_failing_renewal": _gauge(
         "", "Runtime host names whose certificate is still valid, but whose last renewal failed."

@@ -43,7 +43,7 @@ def tokens() -> list[Token]:
             name=role,
             token=text,
             role=role,
-            upstreams=["app"] if role == "register" else [],
+            upstreams=["app"] if role in ("register", "deploy") else [],
             sites=["x"] if role == "register" else [],
         )
         for role, text in TOKENS.items()

@@ -51,9 +51,9 @@ def operations() -> str:
 
 def dials(role: str, endpoint: str) -> bool:
     """Whether an instance connects to a backend that this role added."""
-    if Permission.REGISTER not in ROLE_PERMISSIONS[role]:
+    if not {Permission.REGISTER, Permission.DEPLOY} & ROLE_PERMISSIONS[role]:
         return False
-    networks = () if role == "register" else None
+    networks = () if role in ("register", "deploy") else None
     row = BackendSettingsRow("a", endpoint, 1, "active", False, from_file=False, networks=networks)
     return bool(allowed_endpoints(row, {}, {ADMIN}))
 
@@ -69,6 +69,7 @@ def roles() -> str:
     needs = {
         "Read status, traffic, events and config": Permission.READ,
         "Register backends with a TTL": Permission.REGISTER,
+        "Run deploys": Permission.DEPLOY,
         "Change backends and splits, use locks, block clients, purge the cache": Permission.WRITE,
         "Reload, stop, roll out configs, manage the cluster": Permission.ADMIN,
     }

@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, expect
 
 from admin.dashboard_harness import CHROMIUM, WAIT_TIMEOUT_MS, View, chromium, view_of
 from e2e.conftest import config_of
-from e2e.harness import Backend, Daemon
+from e2e.harness import Backend, Daemon, under_load
 
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 
@@ -191,3 +191,26 @@ def test_host_names_are_searched_and_added(browser: Browser, tmp_path: Path) -> 
         assert daemon.ask(fields={"Host": "shop.example.org"}).status == 204
         view.tab.set_viewport_size({"width": 390, "height": 900})
         assert not view.is_wider_than_the_screen()
+
+
+def test_a_deploy_shows_both_versions_and_can_be_aborted(browser: Browser, tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        old, new = (stack.enter_context(contextlib.closing(Backend(name))) for name in "ab")
+        daemon = Daemon(
+            tmp_path, config_of([old], 'health = { path = "/healthz", interval = "200ms" }'), workers=1
+        )
+        stack.callback(daemon.end)
+        daemon.start()
+        view = stack.enter_context(view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/"))
+        stack.enter_context(under_load(daemon.port, clients=1))
+        body = {"addresses": [new.address], "steps": list(range(50, 59)), "step_time": "8s", "by": "request"}
+        daemon.admin("/v1/deploys/app", "POST", body=body)
+
+        view.expect_text('#deploys [data-title="Old version"]', "failed, p90")
+        view.expect_text('#deploys [data-title="New version"]', "failed, p90")
+        view.tab.screenshot(path=tmp_path / "deploy.png")
+        view.click("Abort")
+        view.click("Abort now")
+
+        view.expect_text("#deploys", "was aborted: an operator requested it")
+        assert view.errors == []

@@ -34,7 +34,7 @@ from lb.registry import Actor, BackendFields, PutBackend
 LEASED = f"{APP}/backends/127.0.0.1:9100"
 DENIED = {"unauthorized", "insufficient-role"}
 
-# Allowed roles: r = read, g = register, w = write, a = admin, - = any token, * = anyone.
+# Allowed roles: r = read, g = register, d = deploy, w = write, a = admin, - = any token, * = anyone.
 MAY = {
     "GET /": "*",
     "POST /v1/session": "*",
@@ -77,6 +77,10 @@ MAY = {
     "PUT /v1/locks/{name}": "wa",
     "DELETE /v1/locks/{name}": "wa",
     "POST /v1/locks/{name}/break": "a",
+    "GET /v1/deploys/{upstream}": "rdwa",
+    "POST /v1/deploys/{upstream}": "dwa",
+    "POST /v1/deploys/{upstream}/promote": "dwa",
+    "POST /v1/deploys/{upstream}/abort": "dwa",
     "GET /v1/splits": "rwa",
     "PATCH /v1/splits": "wa",
     "PUT /v1/splits/{name}": "wa",
@@ -111,7 +115,7 @@ MAY = {
     "POST /v1/stop": "a",
     "POST /v1/upgrade": "a",
 }
-LETTERS = {"read": "r", "register": "g", "write": "w", "admin": "a"}
+LETTERS = {"read": "r", "register": "g", "deploy": "d", "write": "w", "admin": "a"}
 ASKED = [(row.method, row.path) for row in all_operations() if row.path != FILES]
 
 

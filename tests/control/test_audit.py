@@ -58,6 +58,14 @@ from lb.registry import (
 )
 from lb.registry.codec import encode_command
 from lb.registry.commands import COMMANDS
+from lb.registry.deploys import (
+    AbortDeploy,
+    AdvanceDeploy,
+    DeploySettings,
+    DeployStage,
+    PromoteDeploy,
+    StartDeploy,
+)
 from lb.registry.host_backends import VACANT_S, ExpireHosts
 from lb.registry.host_commands import SavedHost
 from lb.registry.maintenance import SetMaintenance
@@ -152,6 +160,21 @@ def _without_backends(log: Log) -> dict[str, str]:
     return lines
 
 
+def _of_deploys(log: Log) -> dict[str, str]:
+    """Apply the writes of an aborted deploy and of a promoted one."""
+    start = StartDeploy(**common(settings=DeploySettings(1, ("d:1",)), force=True))
+    lines = {"start-deploy": log.write(start), "abort-deploy": log.write(AbortDeploy(**common(reason="no")))}
+    log.write(start)
+    revision = log.machine.registry.revision
+    lines["advance-deploy"] = log.write(
+        AdvanceDeploy(**common(term=1, revision=revision, to=DeployStage.SHIFTING))
+    )
+    lines["promote-deploy"] = log.write(PromoteDeploy(**common()))
+    assert "was aborted: no; d:1 removed" in lines["abort-deploy"]
+    assert f"app: deploy {revision} sends 10% of the clients" in lines["advance-deploy"]
+    return lines
+
+
 def test_every_kind_of_write_has_a_message() -> None:
     log = Log(knows_app=False)
     backends = (FileBackend("a:1", None, 1, False),)
@@ -179,7 +202,7 @@ def test_every_kind_of_write_has_a_message() -> None:
     lines["move-member"] = log.write(MoveMember(by=OPS, at=AT, member=7, address="10.0.0.4:9901"))
     lines["remove-upstream"] = log.write(RemoveUpstream(**common(force=True)))
     lines["restore"] = log.write(Restore(by=OPS, at=AT, content=saved))
-    lines |= _without_backends(log)
+    lines |= _without_backends(log) | _of_deploys(log)
     lines["bump-revision"] = log.write(BumpRevision(by=OPS, at=AT))
     lines["set-election"] = log.write(SetElection(algorithm="paxos", by=OPS, at=AT))
     lines["migrate-registry"] = log.write(MigrateRegistry(to="etcd://10.0.0.9", by=OPS, at=AT))

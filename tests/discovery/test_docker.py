@@ -328,6 +328,12 @@ def published(*bindings: tuple[str, str]) -> dict[str, Any]:
     return {"80/tcp": [{"HostIp": address, "HostPort": port} for address, port in bindings]}
 
 
+def test_release_label() -> None:
+    backend = backend_of(web({"lb.release": "2.4", "lb.port": "8000"}))
+
+    assert backend == LabelledBackend("lb.", "app", ("172.17.0.2:8000",), 1, backup=False, release="2.4")
+
+
 def test_weight_and_backup_labels() -> None:
     backend = backend_of(web({"lb.weight": "3", "lb.backup": "True", "lb.port": "8000"}))
 

@@ -72,7 +72,7 @@ def test_suggested_commands_work_in_the_starting_directory(start: list[Command],
     tried = [
         line.strip()
         for line in each.said.splitlines()
-        if line.startswith("    ") and (" demo" in line or "explain" in line)
+        if line.startswith("    ") and (" demo" in line or "explain" in line) and " deploy " not in line
     ]
 
     assert len(tried) == 4
@@ -86,6 +86,23 @@ def test_suggested_commands_work_in_the_starting_directory(start: list[Command],
             check=False,
         )
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.long
+def test_the_suggested_bad_release_is_rolled_back_and_the_good_one_is_kept(
+    start: list[Command], tmp_path: Path
+) -> None:
+    each, proxy, _ = demo(start, tmp_path)
+    bad, good = (line.strip() for line in each.said.splitlines() if " deploy demo " in line)
+
+    for line, exit_code in ((bad, 9), (good, 0)):
+        env = {**os.environ, "PYTHONPATH": str(ROOT)}
+        done = subprocess.run(
+            line, shell=True, cwd=tmp_path, env=env, capture_output=True, check=False, timeout=300
+        )
+        assert done.returncode == exit_code, done.stderr
+
+    assert ask(proxy).text == "d\n"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

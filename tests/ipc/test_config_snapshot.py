@@ -11,8 +11,8 @@ import pytest
 
 from lb.config.schema import Config
 from lb.errors import InternalError
+from lb.ipc import backend_endpoints
 from lb.ipc import backend_endpoints as endpoints
-from lb.ipc import config_snapshot
 from lb.ipc.config_snapshot import (
     BATCH_ITEMS_MAX,
     ConfigSnapshot,
@@ -221,19 +221,19 @@ def test_endpoints_of_a_backend() -> None:
     ("counts", "weights"), [((1, 1), (1, 1)), ((1, 2), (2, 1)), ((2, 3), (3, 2)), ((0, 4), (4, 1))]
 )
 def test_a_weight_is_shared_evenly_by_integers(counts: tuple[int, ...], weights: tuple[int, ...]) -> None:
-    scale = config_snapshot.endpoint_weight_multiplier(counts)
-    assert tuple(config_snapshot.endpoint_weight(1, count or 1, scale) for count in counts) == weights
+    scale = backend_endpoints.endpoint_weight_multiplier(counts)
+    assert tuple(backend_endpoints.endpoint_weight(1, count or 1, scale) for count in counts) == weights
 
 
 def test_weight_scale_is_bounded_and_preserves_ratios() -> None:
-    scale = config_snapshot.endpoint_weight_multiplier(range(1, 65))
-    assert scale == config_snapshot.SCALE_MAX
+    scale = backend_endpoints.endpoint_weight_multiplier(range(1, 65))
+    assert scale == backend_endpoints.SCALE_MAX
     shares = [
-        64 * config_snapshot.endpoint_weight(1, 64, scale),
-        config_snapshot.endpoint_weight(1, 1, scale),
+        64 * backend_endpoints.endpoint_weight(1, 64, scale),
+        backend_endpoints.endpoint_weight(1, 1, scale),
     ]
     assert abs(shares[0] / shares[1] - 1) < 0.01
-    assert config_snapshot.endpoint_weight(0, 3, scale) == 0
+    assert backend_endpoints.endpoint_weight(0, 3, scale) == 0
 
 
 # Composition

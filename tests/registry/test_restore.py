@@ -39,6 +39,7 @@ from lb.registry import (
     encode_member_context,
     to_dict,
 )
+from lb.registry.deploys import AbortDeploy, DeploySettings, StartDeploy
 from lb.registry.idempotency import RESULTS_MAX, UNUSED_MAX, IdempotencyCache, RecordedResult
 from lb.registry.maintenance import SetMaintenance
 from lb.registry.primaries import SetPrimary
@@ -200,6 +201,8 @@ def full() -> Registry:
         PurgeCache(tags=("a",), by=BY, at=2_000.0),
         PutHosts(site="s", names=("shop.example.org",), by=BY, at=2_000.0),
         put("10.0.9.9:80", BackendFields(labels={"host": "blog.example.org"}), site="s"),
+        StartDeploy(settings=DeploySettings(1, ("10.0.0.9:80",)), upstream="app", by=BY, at=2_000.0),
+        AbortDeploy(reason="no", upstream="app", by=BY, at=2_000.0),
         AcquireLock(lock="x", owner="o", ttl=30.0, by=BY, at=2_000.0, idempotency_key="l"),
         MigrateRegistry(to="etcd://there", by=BY, at=2_000.0),
     )

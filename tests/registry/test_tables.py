@@ -117,6 +117,8 @@ def test_restore_replaces_the_rows_and_stamps_those_that_differ() -> None:
 def test_every_table_with_a_command_is_part_of_the_registry() -> None:
     written = {cls.table.name for cls in COMMANDS.values() if issubclass(cls, TableCommand)}
 
+    written.add("deploys")  # Its commands also change backends, so they are not table commands.
+
     assert written == {table.name for table in TABLES}
     assert written <= {each.name for each in fields(Registry)}
 

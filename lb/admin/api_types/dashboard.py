@@ -11,6 +11,7 @@ from lb.admin.api_types.registry import (
     BackendSummary,
     CheckOutcome,
     Coverage,
+    DeploySummary,
     Revision,
     UnixTime,
     UpstreamSummary,
@@ -160,6 +161,7 @@ class Overview(InstanceSummary, Revision):
     routes: list[RouteRow]
     cache: CacheOverview
     upstreams: list[UpstreamRow]
+    deploys: list[DeploySummary]
 
 
 class MemberSummary(TrafficRates, Percentiles):

@@ -9,6 +9,7 @@ from lb.admin.api_types.registry import (
     Change,
     ChangeStamp,
     Coverage,
+    DeploySummary,
     HostSummary,
     Latency,
     LockHolder,
@@ -181,6 +182,7 @@ class Status(InstanceSummary):
     alarms: list[Alarm]
     recent_changes: list[Change]
     hosts: HostSummary
+    deploys: Annotated[list[DeploySummary], "The deploys that are running, or ended in the last hour."]
 
 
 class Refusal(TypedDict):

@@ -451,3 +451,44 @@ class Event(Revision, total=False):
     until: UnixTime | None
     purged: PurgeScope
     rollout: RolloutRef
+
+
+class VersionFigures(TypedDict):
+    """One version's first attempts in a step. `groups` counts the groups of clients that sent any."""
+
+    requests: int
+    failures: int
+    groups: int
+    p50_ms: float | None
+    p90_ms: float | None
+
+
+class DeployStep(TypedDict):
+    """Both versions in one step. `verdict` is `passed`, `unknown`, `broken`, `failing` or `slow`."""
+
+    percentage: int
+    old: VersionFigures
+    new: VersionFigures
+    verdict: str
+
+
+class DeploySummary(TypedDict):
+    """The state of a deploy. `percentage` is the share of the clients that use the new version."""
+
+    id: int
+    upstream: str
+    stage: Annotated[str, "`waiting`, `shifting`, `draining`, `succeeded`, `rolled-back` or `aborted`."]
+    percentage: int
+    summary: str
+
+
+class Deploy(DeploySummary):
+    """A deploy. `results` has the steps that have ended, and `current` has the one in progress."""
+
+    steps: list[int]
+    by: str
+    changed: ChangeStamp
+    results: list[DeployStep]
+    current: DeployStep | None
+    problems: Annotated[list[str], "Unhealthy new backends, and members that did not report."]
+    cached_routes: Annotated[list[str], "The routes to purge after a deploy that failed."]

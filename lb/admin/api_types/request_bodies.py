@@ -137,3 +137,15 @@ class Token(TypedDict, total=False):
     """An API token. It can be sent in the Authorization header instead."""
 
     token: str
+
+
+class DeployRequest(TypedDict, total=False):
+    """The new backends of a deploy, as `addresses` or as `label` and `expect`, and its steps."""
+
+    addresses: list[str]
+    label: Annotated[str, "`KEY=VALUE`. Backends that register with this label are the new version."]
+    expect: Count
+    steps: Annotated[list[int], "Increasing percentages. An empty list switches without steps."]
+    step_time: Duration
+    health_timeout: Duration
+    by: Annotated[str, "`client_ip`, `cookie:NAME`, `header:NAME` or `request`."]

@@ -5,6 +5,7 @@ import { afterActions } from "./actions.js";
 import { drawAlarms } from "./alarms.js";
 import { followChanges, placeChanges } from "./changes.js";
 import { followClients, placeClients } from "./clients.js";
+import { drawDeploys, placeDeploys } from "./deploys.js";
 import { closeEvents, followEvents } from "./events.js";
 import { alarm, drawCluster, followInstances, isHealthy, placeCluster } from "./cluster.js";
 import { followHosts, placeHosts } from "./hosts.js";
@@ -106,6 +107,7 @@ function draw(overview, view) {
   showError(isHealthy(cluster) ? "" : `${alarm(cluster)}.`);
   drawInstances(overview, view);
   if (view === "upstreams") drawUpstreams(overview.upstreams);
+  if (view === "overview") drawDeploys(overview.deploys);
   drawTables(overview);
 }
 
@@ -186,6 +188,7 @@ placeCluster();
 placeChanges();
 placeClients();
 placeRequests();
+placeDeploys();
 placeHosts(look);
 byId("workers").append(workers.element);
 byId("instance").addEventListener("change", look);

@@ -25,6 +25,7 @@ from lb.balance.health import eligible_endpoints
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, record_failure_is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import slow_start_weights
+from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.relay_rules import UNRESTRICTED, RelayRule
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import (
@@ -41,6 +42,7 @@ from lb.model import (
 )
 from lb.net.backend_tls import backend_context
 from lb.net.tls import HTTP2
+from lb.proxy.backends.deploy import LiveDeploy, make_upstream_balancer
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import EndpointWaiter, LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
@@ -127,6 +129,7 @@ class LiveUpstream:
         self.active = 0
         self.in_plugins = 0  # requests with plugin hooks, which may not be in `active` yet
         self.panicking = False
+        self.deploy: LiveDeploy | None = None
         self._loop = loop
         self._deadlines = deadlines
         self._meters = meters
@@ -260,6 +263,19 @@ class LiveUpstream:
 
     def _endpoints_with_relays(self) -> list[LiveEndpoint]:
         return [live for live in (*self._endpoints.values(), *self._draining) if live.relays]
+
+    def set_deploy(self, plan: DeployPlan | None) -> bool:
+        """Start, advance or end a deploy. Return whether anything changed."""
+        if plan == (None if self.deploy is None else self.deploy.plan):
+            return False
+        now = monotonic()
+        self.deploy = None if plan is None else LiveDeploy(plan, self.deploy, now)
+        self._rebuild_balancer(now)
+        return True
+
+    def count_draining_requests(self, keys: Container[str]) -> int:
+        """Return the number of in-flight requests to the draining backends with these keys."""
+        return sum(live.active_requests for live in self._draining if live.key in keys)
 
     def schedule_backend_abort(self, key: str) -> None:
         """Abort the in-flight requests of a draining backend at the next tick."""
@@ -656,7 +672,9 @@ class LiveUpstream:
         if usable:
             self.newly_unavailable.update(previous.difference(usable))
         self._usable, self._preferred_index = usable, None
-        self.balancer = make_balancer(self.policy.balance, usable, self._rng, self.balancer, self.balancers)
+        self.balancer = make_upstream_balancer(
+            self.policy.balance, usable, self._rng, self.balancer, self.balancers, self.deploy
+        )
         if self._queue:
             self._loop.call_soon(self._dispatch_queued)  # The change may have added capacity.
 
@@ -671,6 +689,14 @@ class LiveUpstream:
 
     def _eligible_endpoints(self, previous: set[LiveEndpoint]) -> tuple[list[LiveEndpoint], bool]:
         policy = self.policy
+        if self.deploy is not None:
+            return self.deploy.eligible_by_version(
+                self._endpoints.values(),
+                policy.panic_threshold,
+                self._ejected,
+                previous,
+                can_wait=policy.limits.wait_for_backend,
+            )
         with_health = [(live, live.health) for live in self._endpoints.values()]
         if policy.close_unhealthy and not policy.panic_threshold:
             # The check decides which server may take writes, so a new endpoint must pass it first.

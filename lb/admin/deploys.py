@@ -1,0 +1,197 @@
+"""`/v1/deploys`: start, watch, promote and abort deploys."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from aiohttp import web
+
+from lb.admin import api_types as api
+from lb.admin.access import CALLER
+from lb.admin.controller_api import ControllerApi
+from lb.admin.deploy_reports import view_deploys
+from lb.admin.middleware import (
+    JsonResponse,
+    parse_config_value_or_400,
+    parse_seconds,
+    read_json_body,
+    reject_unknown_fields,
+    respond,
+)
+from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.problem_details import ApiProblem
+from lb.admin.read_endpoints import deploy_summary_dict, require_upstream, upstream_entry
+from lb.admin.register_token import insufficient_role_error
+from lb.admin.write_endpoints import WriteHandlers, parse_address
+from lb.config.addresses import parse_listen_address
+from lb.config.http_types import RequestHashKey
+from lb.config.schema import Config
+from lb.ipc.backend_endpoints import needs_resolving
+from lb.ipc.dial_policy import endpoint_ip, is_endpoint_allowed
+from lb.ipc.worker_config import has_health_check
+from lb.registry import BackendEntry, ChangeStamp, to_full_dict
+from lb.registry.deploys import AbortDeploy, DeploySettings, DeployStage, PromoteDeploy, StartDeploy
+from lb.support.host_port import split_host_port
+
+PATH: Final = "/v1/deploys/{upstream}"
+FIELDS: Final = ("addresses", "label", "expect", "steps", "step_time", "health_timeout", "by")
+
+
+class DeployHandlers:
+    """Handlers for `/v1/deploys`."""
+
+    def __init__(self, instance: ControllerApi, writes: WriteHandlers) -> None:
+        self._instance = instance
+        self._writes = writes
+
+    @Operation("GET", PATH, Permission.FOLLOW_DEPLOY)
+    async def show(self, request: web.Request) -> JsonResponse[api.Deploy]:
+        """Get an upstream's latest deploy, with the figures of both versions from all instances."""
+        instance, name = self._instance, request.match_info["upstream"]
+        deploy = instance.store.registry.deploys.get(require_upstream(instance, name))
+        if deploy is None:
+            raise ApiProblem("not-found", f"upstream {name} has no deploy", "start one with `lb deploy`")
+        view = (await view_deploys(instance, {name: deploy}))[name] if deploy.is_undecided else None
+        splits = instance.store.registry.splits
+        return respond(
+            {
+                **deploy_summary_dict(name, deploy),
+                "steps": list(deploy.settings.steps),
+                "by": deploy.settings.split_by,
+                "changed": to_full_dict(deploy.changed),
+                "results": [to_full_dict(each) for each in deploy.results],
+                "current": to_full_dict(view.step_result()) if view else None,
+                "problems": view.problems if view else [],
+                "cached_routes": [
+                    key
+                    for key, route in instance.config.route.items()
+                    if route.cache
+                    and name in (dict(splits[key].shares) if key in splits else route.upstream_names())
+                ]
+                if deploy.step and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
+                else [],
+            }
+        )
+
+    @Operation("POST", PATH, Permission.DEPLOY, body="DeployRequest", params="force note wait key")
+    async def start(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Start to replace an upstream's backends. The revision in the response is the deploy's ID."""
+        settings = _parse_settings(reject_unknown_fields(await read_json_body(request), *FIELDS))
+        caller = request[CALLER]
+        networks = caller.networks if caller.role == "deploy" else None
+        command = StartDeploy(
+            settings=settings, networks=networks, **self._writes.common_command_fields(request)
+        )
+        self._check_can_deploy(command)
+        self._check_addresses(command)
+        return await self._writes.write(request, command)
+
+    @Operation("POST", PATH + "/promote", Permission.DEPLOY, params="note wait key")
+    async def promote(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Skip the remaining steps of a deploy, and drain the old backends."""
+        reject_unknown_fields(await read_json_body(request))
+        return await self._writes.write(request, PromoteDeploy(**self._writes.common_command_fields(request)))
+
+    @Operation("POST", PATH + "/abort", Permission.DEPLOY, params="force note wait key")
+    async def abort(self, request: web.Request) -> JsonResponse[api.WriteResult]:
+        """Abort a deploy, and return all clients to the old backends."""
+        reject_unknown_fields(await read_json_body(request))
+        common = self._writes.common_command_fields(request)
+        return await self._writes.write(request, AbortDeploy(reason="an operator requested it", **common))
+
+    def _check_can_deploy(self, command: StartDeploy) -> None:
+        """Raise ApiProblem for the reasons that depend on the config, which the registry cannot see."""
+        instance, name, addresses = self._instance, command.upstream, command.settings.addresses
+        configured = instance.config.upstream.get(name)
+        if configured is None:
+            raise ApiProblem(
+                "not-found", f'the config has no upstream "{name[:80]}"', "see `lb upstream list`"
+            )
+        if configured.primary:
+            raise ApiProblem(
+                "conflict",
+                f"upstream {name} has a primary, so its backends cannot share the traffic",
+                "add the new backend, and remove the old one after a failover",
+            )
+        if name in instance.snapshot.host_rules.divided:
+            raise ApiProblem(
+                "conflict",
+                f"upstream {name} has own_backends for each host name, and a deploy would replace them all",
+                "start the new container for the name, and then stop the old one",
+            )
+        if not has_health_check(configured.health):
+            raise ApiProblem(
+                "conflict",
+                f"upstream {name} has no health check, so a deploy cannot tell when a backend is ready",
+                'add health.path = "/healthz" to the upstream',
+            )
+        if command.settings.steps and name in instance.config.upstreams_by_use()[0]:
+            raise ApiProblem(
+                "conflict", f"upstream {name} gets TCP connections, which cannot be judged", "use --now"
+            )
+        present = [
+            each.address for each in upstream_entry(instance, name).backends.values() if not each.backup
+        ]
+        if discovered := next(filter(needs_resolving, (*present, *addresses)), None):
+            raise ApiProblem(
+                "conflict",
+                f"{discovered} is resolved through DNS or Kubernetes, which a deploy cannot control",
+                "use IP addresses or `lb docker`, or use two upstreams and `lb split`",
+            )
+
+    def _check_addresses(self, command: StartDeploy) -> None:
+        """Raise ApiProblem if Accord must not send requests to one of the new addresses."""
+        instance, name = self._instance, command.upstream
+        for address in command.settings.addresses:
+            if command.networks is not None and not is_endpoint_allowed(address, command.networks):
+                raise insufficient_role_error(
+                    f"{address} is outside this token's allowed networks",
+                    "add the address to the token's `networks`",
+                )
+            if not command.force and _is_own_listener(instance.config, address):
+                raise ApiProblem(
+                    "conflict",
+                    f"{address} is a listener of this instance, so requests could loop",
+                    "use the application's address, or retry with --force",
+                )
+            denial = instance.barred_endpoints(
+                name, BackendEntry(address, ChangeStamp(command.by, 0, command.at))
+            )
+            if denial.all:
+                raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
+
+
+def _is_own_listener(config: Config, address: str) -> bool:
+    """Whether a backend is this instance. It would pass its health checks while the old backends serve."""
+    same, ip = {address}, endpoint_ip(address)
+    if ip is not None and ip.is_loopback:
+        port = split_host_port(address)[1]
+        same |= {str(parse_listen_address(f"{host}:{port}")) for host in ("", "0.0.0.0", "[::]")}
+    return any(same.intersection(each.address) for each in config.listener.values())
+
+
+def _parse_settings(body: Mapping[str, Any]) -> DeploySettings:
+    addresses, steps, label = body.get("addresses", []), body.get("steps", [10, 50]), body.get("label")
+    if not isinstance(addresses, list) or not isinstance(steps, list):
+        raise ApiProblem("bad-request", '"addresses" and "steps" must be lists')
+    if (label is None) == ("expect" in body) or not (
+        label is None or (isinstance(label, str) and "=" in label)
+    ):
+        raise ApiProblem("bad-request", "a label must have the form KEY=VALUE, and goes together with expect")
+    if not all(type(each) is int and 0 < each < 1 << 31 for each in (*steps, body.get("expect", 1))):
+        raise ApiProblem("bad-request", '"expect" and each step must be positive integers')
+    key, _, value = (label or "").partition("=")
+    step_time = parse_seconds(body.get("step_time"), "step_time")
+    health_timeout = parse_seconds(body.get("health_timeout"), "health_timeout")
+    return DeploySettings(
+        expect=body.get("expect", len(addresses)),
+        addresses=tuple(map(parse_address, addresses)),
+        label=(key, value) if label else None,
+        steps=(*steps, 100) if steps and steps[-1] != 100 else tuple(steps),
+        step_time_s=60.0 if step_time is None else step_time,
+        health_timeout_s=120.0 if health_timeout is None else health_timeout,
+        split_by=parse_config_value_or_400(
+            RequestHashKey(("client_ip", "request")), body.get("by", "client_ip"), "by"
+        ),
+    )

@@ -1,0 +1,86 @@
+// Running and recent deploys, with the figures of both versions side by side.
+
+import { openDialog } from "./actions.js";
+import { Table, button, byId, count, millis, wordCell } from "./page.js";
+import { ask } from "./session.js";
+
+const DETAILED_MAX = 10; // The figures of a running deploy cost a call to every member.
+const TONES = { waiting: "", shifting: "", draining: "", succeeded: "good", "rolled-back": "bad", aborted: "warn" };
+
+const details = new Map(); // The latest response for each deploy, by its ID.
+let isFetching = false;
+
+const deploys = new Table("Deploys", [
+  { title: "Deploy of", className: "name", show: (each) => each.upstream },
+  { title: "Stage", className: "reason", fill: wordCell((each) => [each.stage, TONES[each.stage], `Deploy ${each.id} ${each.summary}`]) },
+  { title: "Old version", className: "reason", show: (each) => describe(each, "old") },
+  { title: "New version", className: "reason", show: (each) => describe(each, "new") },
+  {
+    title: "",
+    className: "acts needs-write",
+    fill(cell, deploy) {
+      const promote = button("Promote", "", () => confirmPromote(deploy().upstream));
+      const abort = button("Abort", "", () => confirmAbort(deploy().upstream));
+      cell.append(promote, abort);
+      return ({ stage }) => {
+        promote.hidden = stage !== "shifting";
+        abort.hidden = !isUndecided(stage);
+      };
+    },
+  },
+], (each) => each.id);
+
+const isUndecided = (stage) => stage === "waiting" || stage === "shifting";
+const pathOf = (upstream) => `/v1/deploys/${encodeURIComponent(upstream)}`;
+
+function describe({ id }, version) {
+  const detail = details.get(id);
+  const figures = (detail?.current ?? detail?.results.at(-1))?.[version];
+  if (!figures?.requests) return null;
+  return `${count(figures.failures)} of ${count(figures.requests)} failed, p90 ${millis(figures.p90_ms)}`;
+}
+
+export function placeDeploys() {
+  byId("deploy-table").append(deploys.element);
+}
+
+export function drawDeploys(summaries) {
+  byId("deploys").hidden = !summaries.length;
+  deploys.update(summaries);
+  if (!isFetching) fetchDetails(summaries);
+}
+
+// The next poll draws the responses, and reports an instance that has stopped responding.
+async function fetchDetails(summaries) {
+  for (const id of details.keys()) {
+    if (!summaries.some((each) => each.id === id)) details.delete(id);
+  }
+  const stale = summaries.filter(({ id, stage }) => isUndecided(stage) || details.get(id)?.stage !== stage);
+  isFetching = true;
+  await Promise.allSettled(stale.slice(0, DETAILED_MAX).map(async ({ upstream }) => {
+    const detail = await ask(pathOf(upstream));
+    details.set(detail.id, detail);
+  }));
+  isFetching = false;
+}
+
+function confirmPromote(upstream) {
+  openDialog({
+    title: `Promote the deploy of ${upstream}?`,
+    intro: "All clients move to the new version and the old backends drain, without further comparison.",
+    verb: "Promote now",
+    submit: () => [`${pathOf(upstream)}/promote`, "POST", {}],
+    done: () => ({ text: `The deploy of ${upstream} is promoted.` }),
+  });
+}
+
+function confirmAbort(upstream) {
+  openDialog({
+    title: `Abort the deploy of ${upstream}?`,
+    intro: "All clients return to the old version, and the new backends drain.",
+    verb: "Abort now",
+    className: "danger",
+    submit: () => [`${pathOf(upstream)}/abort`, "POST", {}],
+    done: () => ({ text: `The deploy of ${upstream} is aborted.` }),
+  });
+}

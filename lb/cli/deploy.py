@@ -1,0 +1,145 @@
+"""`lb deploy`: replace an upstream's backends in steps. The cluster does the work, and this only watches."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Any, Final
+
+import click
+
+from lb.admin import api_types as api
+from lb.cli.admin_client import UnreachableError, api_path, resolve_admin_client, send_write_request
+from lb.cli.completion import upstream_names
+from lb.cli.options import admin_options, note_option, output_option, query_param_option
+from lb.cli.output import echo_err, format_ms, print_result, print_table, show_progress
+from lb.errors import ExitCode, OperatorError, UsageError
+
+POLL_S: Final = 0.5
+RECONNECT_S: Final = 60.0
+EXIT_CODES: Final = {
+    "succeeded": ExitCode.OK,
+    "rolled-back": ExitCode.ROLLED_BACK,
+    "aborted": ExitCode.ABORTED,
+}
+
+
+@click.command()
+@admin_options
+@output_option
+@note_option
+@query_param_option(
+    "--force", is_flag=True, help="Start or abort even if too few active backends would remain."
+)
+@click.option("--label", metavar="KEY=VALUE", help="Deploy the backends that will register with this label.")
+@click.option("--expect", type=int, metavar="COUNT", help="Number of backends with the label to wait for.")
+@click.option(
+    "--steps", metavar="PERCENT,...", help="Percentages of the clients before 100%. Defaults to 10,50."
+)
+@click.option("--step-time", metavar="DURATION", help="Duration of each step. Defaults to 1m.")
+@click.option("--health-timeout", metavar="DURATION", help="How long to wait for health. Defaults to 2m.")
+@click.option(
+    "--by", metavar="KEY", help="Divide traffic by client_ip (default), cookie:NAME, header:NAME or request."
+)
+@click.option("--now", is_flag=True, help="Switch as soon as the new backends are healthy, without steps.")
+@click.option("--detach", is_flag=True, help="Do not wait for the deploy to end.")
+@click.option("--promote", is_flag=True, help="Skip the remaining steps of the running deploy.")
+@click.option("--abort", is_flag=True, help="Abort the running deploy.")
+@click.argument("upstream", shell_complete=upstream_names)
+@click.argument("addresses", metavar="[ADDRESS]...", nargs=-1)
+def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: Any) -> None:
+    """Replace an upstream's backends in steps, and roll back if the new ones are worse.
+
+    This changes backends. To change the config of all instances, use `lb rollout`. Without new
+    backends, the command follows the latest deploy. A deploy continues if the command is interrupted.
+
+    \b
+    Examples:
+      lb deploy app 10.0.0.21:8000 10.0.0.22:8000
+      lb deploy app --label release=2.4 --expect 3
+      lb deploy app --abort
+    """
+    path, body, deploy_id = api_path("v1", "deploys", upstream), _request_body(options), 0
+    if bool(body) + promote + abort > 1:
+        raise UsageError(
+            "--promote and --abort apply to the running deploy", "use one, without other settings"
+        )
+    if body:
+        deploy_id = send_write_request(api.WriteResult, "POST", path, body).data["revision"]
+    elif promote or abort:
+        send_write_request(api.WriteResult, "POST", f"{path}/{'promote' if promote else 'abort'}", {})
+    data = resolve_admin_client().get(api.Deploy, path)
+    if detach or abort:
+        print_result(data, _headline(data))
+        return
+    data = _follow(path, deploy_id or data["id"])
+    print_result(data, lambda: _print_outcome(data), status=EXIT_CODES[data["stage"]])
+
+
+def _request_body(options: dict[str, Any]) -> dict[str, object]:
+    now, steps = options.pop("now"), options.pop("steps")
+    body = {name: value for name, value in options.items() if value not in (None, ())}
+    if now:
+        if steps is not None or body.keys() & {"step_time", "by"}:
+            raise UsageError("--now has no steps", "remove --now, or --steps, --step-time and --by")
+        body["steps"] = []
+    elif steps is not None:
+        try:
+            body["steps"] = [int(each.removesuffix("%")) for each in steps.split(",")]
+        except ValueError:
+            raise UsageError(f'"{steps}" is not a list of percentages', "for example --steps 10,50") from None
+    return body
+
+
+def _follow(path: str, deploy_id: int) -> api.Deploy:
+    """Print the progress of a deploy until it ends, and return its final state."""
+    client, shown, seen_at, is_terminal = resolve_admin_client(), "", time.monotonic(), sys.stderr.isatty()
+    while True:
+        try:
+            data = client.get(api.Deploy, path)
+        except UnreachableError as error:
+            if time.monotonic() - seen_at > RECONNECT_S:
+                error.hint = (
+                    "the deploy continues; follow it through another instance with `lb deploy UPSTREAM`"
+                )
+                raise
+        else:
+            seen_at = time.monotonic()
+            if data["id"] > deploy_id:
+                raise OperatorError(
+                    f"deploy {deploy_id} has ended, and another has started", "see `lb events`"
+                )
+            if is_terminal:
+                show_progress("")
+            if _headline(data) != shown:
+                echo_err(shown := _headline(data))
+            if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
+                return data
+            if is_terminal and (step := data["current"]):
+                show_progress(f"  old: {_counts(step['old'])}; new: {_counts(step['new'])}")
+        time.sleep(POLL_S)
+
+
+def _headline(data: api.Deploy) -> str:
+    return f"deploy {data['id']} of {data['upstream']} {data['summary']}"
+
+
+def _counts(figures: api.VersionFigures) -> str:
+    return f"{figures['failures']} of {figures['requests']} failed"
+
+
+def _print_outcome(data: api.Deploy) -> None:
+    rows = [
+        (f"{step['percentage']}%", version, str(each["groups"]), _counts(each), format_ms(each["p90_ms"]))
+        for step in data["results"]
+        for version, each in (("old", step["old"]), ("new", step["new"]))
+        if each["requests"]
+    ]
+    if rows:
+        print_table(("STEP", "VERSION", "GROUPS", "REQUESTS", "P90"), rows)
+    is_judged = any(step["verdict"] == "passed" for step in data["results"])
+    if data["stage"] == "succeeded" and data["steps"] and not is_judged:
+        advice = "" if data["by"] == "request" else "; if there are only a few clients, use --by request"
+        echo_err(f"could not judge the new version, because no step had enough traffic{advice}")
+    for route in data["cached_routes"]:
+        echo_err(f"responses of the new version may be cached; run `lb cache purge --route {route}`")

@@ -1,0 +1,142 @@
+"""The leader's task that advances deploys. It keeps only timers, which a new leader restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+from time import monotonic
+from typing import Final
+
+from lb.admin.controller_api import ControllerApi
+from lb.admin.deploy_reports import DeployView, view_deploys
+from lb.balance.verdict import Verdict
+from lb.cluster.member import ClusterMember
+from lb.cluster.registry_store import PROPOSAL_ERRORS
+from lb.registry import Actor
+from lb.registry.deploys import AdvanceDeploy, DeployStage, StepResult
+from lb.support.wall_clock import wall_time
+
+log = logging.getLogger(__name__)
+
+TICK_S: Final = 0.5
+CHECK_INTERVAL_MAX_S: Final = 5.0  # More frequent verdicts would cause more false rollbacks.
+CHECKS_PER_STEP: Final = 12
+IDLE_WAIT_S: Final = 3_600.0
+REASON_LENGTH_MAX: Final = 1_000
+REASONS: Final = {
+    Verdict.BROKEN: "clients that succeeded on the old version fail on the new one",
+    Verdict.FAILING: "the new version fails more requests than the old one",
+    Verdict.SLOW: "the new version is slower than the old one",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StageChange:
+    """The next stage of a deploy, with the result of the step that ends."""
+
+    to: DeployStage
+    result: StepResult | None = None
+    reason: str = ""
+
+
+def decide_stage_change(view: DeployView, elapsed_s: float) -> StageChange | None:
+    """Return what happens to a deploy that has been in its stage or step for `elapsed_s`, if anything."""
+    if len(view.reports) <= len(view.missing):
+        return None
+    if view.deploy.stage is DeployStage.DRAINING:
+        is_drained = not view.missing and not any(each.in_flight for each in view.reports.values())
+        return StageChange(DeployStage.SUCCEEDED) if is_drained else None
+    if not any(each.is_configured for each in view.reports.values()):
+        reason = "the config no longer has the upstream, or gives it primary or own_backends"
+        return StageChange(DeployStage.ABORTED, reason=reason)
+    if view.deploy.stage is DeployStage.WAITING:
+        return _decide_while_waiting(view, elapsed_s)
+    return _decide_while_shifting(view, elapsed_s)
+
+
+def _decide_while_waiting(view: DeployView, elapsed_s: float) -> StageChange | None:
+    settings = view.deploy.settings
+    if view.problems:
+        if elapsed_s < settings.health_timeout_s:
+            return None
+        reason = f"the new backends did not become healthy in time: {'; '.join(view.problems)}"
+        return StageChange(DeployStage.ABORTED, reason=reason)
+    if not settings.steps or not any(each.has_healthy_old for each in view.reports.values()):
+        return StageChange(DeployStage.DRAINING)
+    has_baseline = elapsed_s >= settings.step_time_s / 2
+    return StageChange(DeployStage.SHIFTING, view.step_result()) if has_baseline else None
+
+
+def _decide_while_shifting(view: DeployView, elapsed_s: float) -> StageChange | None:
+    deploy, reports = view.deploy, [each for each in view.reports.values() if each.is_configured]
+    is_step_over = elapsed_s >= deploy.settings.step_time_s
+    result = view.step_result(is_step_over=is_step_over)
+    can_return = any(each.has_healthy_old for each in reports)
+    mostly_unhealthy = sum(2 * each.healthy_new < deploy.settings.expect for each in reports)
+    if 2 * mostly_unhealthy > len(reports) and (can_return or not any(each.healthy_new for each in reports)):
+        reason = f"most new backends are unhealthy or gone: {'; '.join(view.problems)}"
+        return StageChange(DeployStage.ROLLED_BACK, result, reason)
+    if can_return and Verdict(result.verdict).requires_rollback:
+        return StageChange(DeployStage.ROLLED_BACK, result, REASONS[Verdict(result.verdict)])
+    if not is_step_over:
+        return None
+    is_last = deploy.step == len(deploy.settings.steps)
+    return StageChange(DeployStage.DRAINING if is_last else DeployStage.SHIFTING, result)
+
+
+class DeployRunner:
+    """Runs on every member, but acts only on the leader."""
+
+    def __init__(self, instance: ControllerApi, member: ClusterMember) -> None:
+        self._instance = instance
+        self._member = member
+        self._rows: object = None  # The table in which `_has_running` last looked.
+        self._was_running = False
+        # The start of the current stage and the time of the next check, by term and deploy revision.
+        self._timers: dict[tuple[int, str, int], tuple[float, float]] = {}
+
+    async def run(self) -> None:
+        """Check the running deploys until cancelled."""
+        while True:
+            await self._member.wait_until(self._has_running, IDLE_WAIT_S)
+            await asyncio.sleep(TICK_S)
+            try:
+                await self._check_deploys()
+            except PROPOSAL_ERRORS as error:
+                log.debug("deploy step postponed: %s", error.message)
+
+    def _has_running(self) -> bool:
+        rows = self._member.registry.deploys
+        if rows is not self._rows:
+            self._rows, self._was_running = rows, any(each.is_running for each in rows.values())
+        return self._was_running
+
+    async def _check_deploys(self) -> None:
+        replica = self._member.replica
+        if replica is None or not replica.is_ready_leader:
+            return
+        term, now = replica.term, monotonic()
+        running = {name: each for name, each in replica.registry.deploys.items() if each.is_running}
+        keys = {name: (term, name, each.changed.revision) for name, each in running.items()}
+        self._timers = {key: self._timers.get(key, (now, now)) for key in keys.values()}
+        due = {name: each for name, each in running.items() if self._timers[keys[name]][1] <= now}
+        if not due:
+            return
+        for name, view in (await view_deploys(self._instance, due)).items():
+            deploy, (since, due_at) = view.deploy, self._timers[keys[name]]
+            if deploy.stage is DeployStage.SHIFTING:
+                interval = min(CHECK_INTERVAL_MAX_S, deploy.settings.step_time_s / CHECKS_PER_STEP)
+                self._timers[keys[name]] = since, max(due_at + interval, now)
+            if (change := decide_stage_change(view, now - since)) is not None:
+                command = AdvanceDeploy(
+                    upstream=name,
+                    by=Actor(member=self._instance.name, source="deploy"),
+                    at=wall_time(),
+                    term=term,
+                    revision=deploy.changed.revision,
+                    to=change.to,
+                    result=change.result,
+                    reason=change.reason[:REASON_LENGTH_MAX],
+                )
+                await replica.propose(command, term)

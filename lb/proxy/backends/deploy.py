@@ -1,0 +1,116 @@
+"""One worker's part in a deploy: it assigns clients to groups, and counts how each group fares."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Mapping, Sequence
+from hashlib import blake2b
+from math import log2
+
+from lb.balance import Balancer, make_balancer
+from lb.balance.failure_attribution import Fault
+from lb.balance.health import eligible_endpoints
+from lb.balance.two_versions import FIRST_ATTEMPT, RETRY, TwoVersions
+from lb.balance.verdict import StepCounts
+from lb.ipc.deploy_plans import DeployPlan
+from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S
+from lb.model import Health
+from lb.proxy.backends.endpoint import LiveEndpoint
+
+
+class LiveDeploy:
+    """The current step of a deploy. `before` is the upstream's previous one, and `now` is monotonic."""
+
+    def __init__(self, plan: DeployPlan, before: LiveDeploy | None, now: float) -> None:
+        self.plan: DeployPlan = plan
+        self.new_keys = frozenset(plan.new_keys)
+        self.counts: StepCounts = StepCounts()
+        self.latencies: list[int] = [0] * (2 * LATENCY_BUCKETS)  # The old version's histogram comes first.
+        self._second_half_at: float = now + plan.step_time_s / 2
+        self._salt = b"%d" % plan.id
+        if before is None or before.plan.id != plan.id:
+            return
+        if before.plan.step == plan.step:
+            self.counts, self.latencies = before.counts, before.latencies
+            self._second_half_at = before._second_half_at
+        else:
+            self.counts = before.counts.for_next_step(before.plan.new_groups)
+
+    def key_for(self, client: bytes, hash_key: bytes) -> bytes:
+        """Return a request's key for the `TwoVersions` balancer."""
+        return FIRST_ATTEMPT + blake2b(client, digest_size=1, key=self._salt).digest() + hash_key
+
+    def eligible_by_version(
+        self,
+        endpoints: Collection[LiveEndpoint],
+        panic: float,
+        ejected: Collection[LiveEndpoint],
+        previous: Collection[LiveEndpoint],
+        *,
+        can_wait: bool,
+    ) -> tuple[list[LiveEndpoint], bool]:
+        """Apply `eligible_endpoints` to each version, but omit one that is down while the other is up."""
+        old = [live for live in endpoints if live.key not in self.new_keys]
+        new = [live for live in endpoints if live.key in self.new_keys]
+        is_old_up = any(live.can_serve and live.full_weight for live in old)
+        is_new_up = any(
+            live.can_serve and live.full_weight and live.health is not Health.CHECKING for live in new
+        )
+        if is_new_up and not is_old_up:
+            old = []
+        elif not is_new_up or not self.plan.new_groups:
+            new = []
+        usable_old, old_panics = eligible_endpoints(
+            [(live, live.health) for live in old], panic, ejected, previous, can_wait=can_wait
+        )
+        usable_new, new_panics = eligible_endpoints(
+            [(live, live.health) for live in new], panic, ejected, previous, can_wait=can_wait
+        )
+        return usable_old + usable_new, old_panics or new_panics
+
+    def record(
+        self, key: bytes, endpoint: LiveEndpoint, fault: Fault, first_byte_s: float, now: float
+    ) -> bytes:
+        """Count an attempt if it is the request's first, and return the key for any further one."""
+        if key[:1] != FIRST_ATTEMPT or fault is Fault.NEUTRAL:
+            return key
+        group, is_new = key[1], endpoint.key in self.new_keys
+        if is_new == (group < self.plan.new_groups):  # Otherwise the group did not choose the version.
+            self.counts.requests[group] += 1
+            if fault is Fault.SUCCESS:
+                self._record_latency(group, LATENCY_BUCKETS if is_new else 0, first_byte_s, now)
+            else:
+                self.counts.failures[group] += 1
+        return RETRY + key[1:]
+
+    def _record_latency(self, group: int, offset: int, seconds: float, now: float) -> None:
+        bucket = int(LATENCY_BUCKETS_PER_DOUBLING * log2(max(seconds / LATENCY_MIN_S, 1.0)))
+        self.latencies[offset + min(bucket, LATENCY_BUCKETS - 1)] += 1
+        if self.plan.slow_s and now >= self._second_half_at:
+            self.counts.timed[group] += 1
+            self.counts.slow[group] += seconds > self.plan.slow_s
+
+
+def make_upstream_balancer(
+    policy: str,
+    usable: Sequence[LiveEndpoint],
+    rng: random.Random,
+    before: Balancer[LiveEndpoint],
+    plugins: Mapping[str, type[Balancer[LiveEndpoint]]],
+    deploy: LiveDeploy | None,
+) -> Balancer[LiveEndpoint]:
+    """Like `make_balancer`, but give each version its own balancer during a deploy."""
+    old_before = before.old if isinstance(before, TwoVersions) else before
+    if deploy is None:
+        return make_balancer(policy, usable, rng, old_before, plugins)
+    new_before = before.new if isinstance(before, TwoVersions) else None
+    old = [live for live in usable if live.key not in deploy.new_keys]
+    new = [live for live in usable if live.key in deploy.new_keys]
+    both: TwoVersions[LiveEndpoint] = TwoVersions((), rng)
+    both.set_versions(
+        make_balancer(policy, old, rng, old_before, plugins),
+        make_balancer(policy, new, rng, new_before, plugins),
+        deploy.new_keys,
+        deploy.plan.new_groups,
+    )
+    return both

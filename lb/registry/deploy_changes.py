@@ -1,0 +1,172 @@
+"""The effect of each deploy command on the deploy and on its upstream's backends."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from dataclasses import replace
+
+from lb.model import State
+from lb.registry.commands import InvalidCommandError, RefusalCode, RefusalError
+from lb.registry.deploys import (
+    DEPLOYS,
+    RUNNING_MAX,
+    AbortDeploy,
+    AdvanceDeploy,
+    Deploy,
+    DeployCommand,
+    DeployStage,
+    StartDeploy,
+    check_deploy,
+)
+from lb.registry.state import Registry
+from lb.registry.timed_changes import make_permanent
+from lb.registry.upstream_edit import UpstreamEdit
+from lb.registry.validate import are_valid_networks, check_address
+from lb.registry.values import BackendEntry, ChangeStamp, UpstreamEntry
+
+
+def plan_deploy_change(registry: Registry, command: DeployCommand, edit: UpstreamEdit, term: int) -> Deploy:
+    """Stage the command's changes in `edit`, and return the deploy after it. Raises `RefusalError`."""
+    stamp = ChangeStamp(command.by, registry.revision + 1, command.at)
+    if isinstance(command, StartDeploy):
+        return _start(registry, command, edit, stamp)
+    deploy = registry.deploys.get(command.upstream)
+    if deploy is None or not deploy.is_running:
+        raise RefusalError(RefusalCode.NOT_FOUND, f"upstream {command.upstream} has no running deploy")
+    if isinstance(command, AdvanceDeploy):
+        if (command.term, command.revision) != (term, deploy.changed.revision):
+            raise RefusalError(RefusalCode.PRECONDITION_FAILED, "the deploy or the leader has changed")
+        results = deploy.results if command.result is None else (*deploy.results, command.result)
+        return _enter(
+            replace(deploy, results=results, reason=command.reason, changed=stamp), command.to, edit
+        )
+    if not deploy.is_undecided:
+        raise _conflict(
+            "the new backends have already taken over",
+            "to go back, deploy the old ones when this deploy has ended",
+        )
+    if isinstance(command, AbortDeploy):
+        if deploy.step and not command.force and not old_backends(edit.before, deploy):
+            raise RefusalError(
+                RefusalCode.WOULD_EMPTY,
+                f"{edit.name} has no old backend left to return to",
+                "add or enable one first, or retry with --force",
+            )
+        return _enter(replace(deploy, reason=command.reason, changed=stamp), DeployStage.ABORTED, edit)
+    if deploy.stage is DeployStage.WAITING:
+        raise _conflict("the new backends are not known to be healthy yet", "wait for the first step")
+    return _enter(replace(deploy, changed=stamp), DeployStage.DRAINING, edit)
+
+
+def new_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
+    """Return the backends of the new version."""
+    return [each for each in upstream.backends.values() if deploy.settings.selects(each)]
+
+
+def old_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
+    """Return the backends to replace: other primaries that are active, or will be after an override."""
+    return [
+        each
+        for each in upstream.backends.values()
+        if State.ACTIVE in (each.state, each.revert_to.get("state"))
+        and not each.backup
+        and not deploy.settings.selects(each)
+    ]
+
+
+def is_from_failed_deploy(deploy: Deploy | None, backend: BackendEntry) -> bool:
+    """Whether a backend has the label of a deploy that failed, as a restarted container of it does."""
+    return (
+        deploy is not None
+        and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
+        and deploy.settings.label is not None
+        and deploy.settings.selects(backend)
+    )
+
+
+def without_undecided_backends(backup: Registry) -> Registry:
+    """Return a backup without the backends that a deploy was still judging, which must get no traffic."""
+    upstreams = dict(backup.upstreams)
+    for name, deploy in backup.deploys.items():
+        if deploy.is_undecided and name in upstreams:
+            kept = dict(upstreams[name].backends)
+            for backend in new_backends(upstreams[name], deploy):
+                if backend.key in deploy.reused:
+                    kept[backend.key] = _drained(backend)
+                else:
+                    del kept[backend.key]
+            upstreams[name] = replace(upstreams[name], backends=kept)
+    return replace(backup, upstreams=upstreams)
+
+
+def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: ChangeStamp) -> Deploy:
+    settings = command.settings
+    deploy = Deploy(stamp.revision, settings, changed=stamp)
+    check_deploy(edit.name, deploy)
+    if not are_valid_networks(command.networks or ()):
+        raise InvalidCommandError("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")
+    running = [name for name, each in DEPLOYS.rows(registry).items() if each.is_running]
+    if edit.name in running:
+        raise _conflict(
+            f"a deploy of {edit.name} is already running", f"follow it with `lb deploy {edit.name}`"
+        )
+    if len(running) >= RUNNING_MAX:
+        raise RefusalError(RefusalCode.TOO_MANY, f"at most {RUNNING_MAX} deploys can run concurrently")
+    reused = new_backends(edit.before, deploy)
+    for backend in reused:
+        if backend.state is not State.DRAINING or backend.backup or "state" in backend.revert_to:
+            raise _conflict(
+                f"upstream {edit.name} already has the backend {backend.key}",
+                "deploy other backends, or first drain or remove this one",
+            )
+    old = len(old_backends(edit.before, deploy))
+    if not command.force and settings.expect < command.active_min * old:
+        raise RefusalError(
+            RefusalCode.WOULD_EMPTY,
+            f"replacing {old} backends with {settings.expect} is below active_min = {command.active_min:.4g}",
+            "deploy more backends, or retry with --force",
+        )
+    for backend in reused:
+        edit.put(backend.key, replace(backend, state=State.ACTIVE))
+    present = {each.address for each in reused}
+    for address in (each for each in settings.addresses if each not in present):
+        check_address(address)
+        if edit.get(address) is not None:
+            raise InvalidCommandError(f"{address} is already the key of another backend")
+        edit.put(address, BackendEntry(address, stamp, networks=command.networks))
+    return replace(deploy, reused=tuple(each.key for each in reused))
+
+
+def _enter(deploy: Deploy, stage: DeployStage, edit: UpstreamEdit) -> Deploy:
+    after = replace(deploy, stage=stage)
+    if stage is DeployStage.SHIFTING:
+        return replace(after, step=deploy.step + 1)
+    if stage is DeployStage.DRAINING:
+        if not any(each.is_active for each in new_backends(edit.before, deploy)):
+            raise RefusalError(RefusalCode.WOULD_EMPTY, f"{edit.name} has no active new backend")
+        old = old_backends(edit.before, deploy)
+        for backend in old:
+            edit.put(backend.key, _drained(backend))
+        return replace(after, replaced=tuple(each.key for each in old))
+    if stage is DeployStage.SUCCEEDED:
+        replaced = map(edit.get, deploy.replaced)  # An operator may have enabled one again.
+        _retire(edit, (each for each in replaced if each is not None and each.state is State.DRAINING))
+    else:
+        _retire(edit, new_backends(edit.before, deploy), kept=frozenset(deploy.reused))
+    return after
+
+
+def _retire(edit: UpstreamEdit, backends: Iterable[BackendEntry], kept: Container[str] = ()) -> None:
+    """Remove backends, but only drain those in `kept` and those that an agent or the config file lists."""
+    listed = edit.last_applied.declared if edit.last_applied else {}
+    for backend in backends:
+        stays = backend.ttl or backend.key in listed or backend.key in kept
+        edit.put(backend.key, _drained(backend) if stays else None)
+
+
+def _drained(backend: BackendEntry) -> BackendEntry:
+    return make_permanent(replace(backend, state=State.DRAINING), ("state",))
+
+
+def _conflict(detail: str, hint: str) -> RefusalError:
+    return RefusalError(RefusalCode.CONFLICT, detail, hint)

@@ -1,0 +1,230 @@
+"""Deploys, which replace an upstream's backends in steps. `deploy_changes` applies their commands."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from enum import StrEnum
+from typing import ClassVar
+
+from lb.registry.commands import InvalidCommandError, RegistryView, Reply, UpstreamCommand
+from lb.registry.table import Row, Table
+from lb.registry.validate import EDITS_MAX, LABEL_LENGTH_MAX, is_valid_name, is_valid_text
+from lb.registry.values import UPSTREAMS_MAX, BackendEntry
+from lb.support.fast_dataclass import dataclass
+
+STEPS_MAX = 10
+RUNNING_MAX = 100  # Deploys that can run concurrently.
+DURATION_MAX_S = 86_400
+
+
+class DeployStage(StrEnum):
+    """The stage of a deploy. The last three are final."""
+
+    WAITING = "waiting"  # The new backends are checked, and get no traffic.
+    SHIFTING = "shifting"
+    DRAINING = "draining"  # The new backends have taken over.
+    SUCCEEDED = "succeeded"
+    ROLLED_BACK = "rolled-back"
+    ABORTED = "aborted"
+
+
+@dataclass(frozen=True, slots=True)
+class DeploySettings:
+    """
+    What to deploy, and how. Either `addresses` or `label` selects the new backends.
+
+    Attributes:
+        expect: How many new backends must become healthy.
+        steps: Percentages of the clients, ending with 100. Without steps, the deploy switches
+            as soon as the new backends are healthy.
+        split_by: What identifies a client, as in a route's `split_by`.
+    """
+
+    expect: int
+    addresses: tuple[str, ...] = ()
+    label: tuple[str, str] | None = None
+    steps: tuple[int, ...] = (10, 50, 100)
+    step_time_s: float = 60.0
+    health_timeout_s: float = 120.0
+    split_by: str = "client_ip"
+
+    def selects(self, backend: BackendEntry) -> bool:
+        """Whether a backend belongs to the new version."""
+        if self.label is None:
+            return backend.address in self.addresses
+        return backend.labels.get(self.label[0]) == self.label[1]
+
+
+@dataclass(frozen=True, slots=True)
+class VersionFigures:
+    """One version's first attempts in a step. `groups` counts the groups of clients that sent any."""
+
+    requests: int = 0
+    failures: int = 0
+    groups: int = 0
+    p50_ms: float | None = None
+    p90_ms: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    """The figures of both versions in one step. The baseline has the percentage 0."""
+
+    percentage: int
+    old: VersionFigures
+    new: VersionFigures
+    verdict: str
+
+
+@dataclass(frozen=True, slots=True)
+class Deploy(Row):
+    """
+    The latest deploy of an upstream.
+
+    Attributes:
+        id: The revision at which it started.
+        step: The number of the current step, or 0 before the first.
+        reused: The keys of the new backends that were in the upstream before, but drained.
+        replaced: The keys of the old backends, once they are draining.
+        reason: Why it ended early. It always comes from a command; see `state_hash`.
+    """
+
+    id: int
+    settings: DeploySettings
+    stage: DeployStage = DeployStage.WAITING
+    step: int = 0
+    results: tuple[StepResult, ...] = ()
+    reused: tuple[str, ...] = ()
+    replaced: tuple[str, ...] = ()
+    reason: str = ""
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the old backends can still take over again."""
+        return self.stage in (DeployStage.WAITING, DeployStage.SHIFTING)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the deploy has not reached a final stage."""
+        return self.is_undecided or self.stage is DeployStage.DRAINING
+
+    @property
+    def percentage(self) -> int:
+        """The percentage of the clients that use the new version."""
+        if self.stage is DeployStage.SHIFTING:
+            return self.settings.steps[self.step - 1]
+        return 100 if self.stage in (DeployStage.DRAINING, DeployStage.SUCCEEDED) else 0
+
+    @property
+    def summary(self) -> str:
+        """The state, as a clause that follows the name of the deploy."""
+        text = {
+            DeployStage.WAITING: "is waiting for healthy backends and a baseline",
+            DeployStage.SHIFTING: f"sends {self.percentage}% of the clients to the new backends",
+            DeployStage.DRAINING: "is draining the old backends",
+            DeployStage.SUCCEEDED: "succeeded",
+            DeployStage.ROLLED_BACK: "was rolled back",
+            DeployStage.ABORTED: "was aborted" if self.reason else "was aborted by a restore",
+        }[self.stage]
+        return f"{text}: {self.reason}" if self.reason else text
+
+
+def check_deploy(upstream: str, deploy: Deploy) -> None:
+    """Raise `RefusalError` if a deploy is invalid."""
+    settings, steps = deploy.settings, deploy.settings.steps
+    if not is_valid_name(upstream) or bool(settings.addresses) == (settings.label is not None):
+        raise InvalidCommandError("a deploy needs an upstream, and either addresses or a label")
+    name, value = settings.label or ("unused", "")
+    if not is_valid_name(name) or not all(
+        is_valid_text(text, LABEL_LENGTH_MAX) for text in (value, settings.split_by)
+    ):
+        raise InvalidCommandError("the label or the client attribute of the deploy is invalid")
+    if type(settings.expect) is not int or not 1 <= settings.expect <= EDITS_MAX:
+        raise InvalidCommandError(f"a deploy must expect from 1 to {EDITS_MAX} new backends")
+    if len(set(settings.addresses)) < len(settings.addresses):
+        raise InvalidCommandError("an address is listed twice")
+    if (
+        len(steps) > STEPS_MAX
+        or not all(type(step) is int and 1 <= step <= 100 for step in steps)
+        or list(steps) != sorted(set(steps))
+        or not (deploy.stage is DeployStage.SHIFTING) <= deploy.step <= len(steps)
+    ):
+        raise InvalidCommandError(f"a deploy can have {STEPS_MAX} steps, which must increase from 1% to 100%")
+    if not all(
+        1 <= seconds <= DURATION_MAX_S for seconds in (settings.step_time_s, settings.health_timeout_s)
+    ):
+        raise InvalidCommandError("the step time and the health timeout must be from 1 second to 1 day")
+
+
+def _abort_running(
+    current: Mapping[str, Deploy], saved: Mapping[str, Deploy], at: float
+) -> dict[str, Deploy]:
+    """End all deploys at a restore, because it replaces the backends that they compare."""
+    return {
+        upstream: replace(deploy, stage=DeployStage.ABORTED, reason="") if deploy.is_running else deploy
+        for upstream, deploy in {**saved, **current}.items()
+    }
+
+
+DEPLOYS = Table(
+    name="deploys",
+    row_name="deploy",
+    row_type=Deploy,
+    rows_max=UPSTREAMS_MAX,
+    check_row=check_deploy,
+    describe_row=lambda upstream, deploy: f"{upstream}: deploy {deploy.id} {deploy.summary}",
+    restore=_abort_running,
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeployCommand(UpstreamCommand):
+    """Base class of the commands that change a deploy and its backends in one revision."""
+
+    def describe(self, reply: Reply, registry: RegistryView) -> str:
+        text = DEPLOYS.describe_row(self.upstream, DEPLOYS.rows(registry)[self.upstream])
+        return f"{text}; {self.describe_backends(reply, registry)}" if reply.changes else text
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartDeploy(DeployCommand):
+    """Start a deploy, and add its backends without traffic. `networks` is as in `PutBackend`."""
+
+    kind: ClassVar[str] = "start-deploy"
+
+    settings: DeploySettings
+    networks: tuple[str, ...] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AdvanceDeploy(DeployCommand):
+    """
+    Move a deploy to the stage `to`, or to its next step if that is SHIFTING.
+
+    It has an effect only if the leader of `term` proposed it, and the deploy is still at `revision`.
+    """
+
+    kind: ClassVar[str] = "advance-deploy"
+
+    term: int
+    revision: int
+    to: DeployStage
+    result: StepResult | None = None
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PromoteDeploy(DeployCommand):
+    """Skip the remaining steps of a deploy, and drain the old backends."""
+
+    kind: ClassVar[str] = "promote-deploy"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AbortDeploy(DeployCommand):
+    """Return all clients to the old backends."""
+
+    kind: ClassVar[str] = "abort-deploy"
+
+    reason: str

@@ -1,0 +1,113 @@
+"""What deploy commands do to the backends, and what other writes do to a deploy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from lb.model import State
+from lb.registry import BackendFields, Command, RefusalCode, Registry, Restore, apply, to_dict
+from lb.registry.deploys import (
+    AbortDeploy,
+    AdvanceDeploy,
+    DeploySettings,
+    DeployStage,
+    PromoteDeploy,
+    StartDeploy,
+)
+from registry.harness import BASE, BY, A, B, C, apply_accepted, patch, put, with_backends
+
+TERM = 3
+ABORT = AbortDeploy(reason="no", **BASE)
+DRAINED = BackendFields(state=State.DRAINING)
+TO_SUCCESS = (DeployStage.SHIFTING, DeployStage.DRAINING, DeployStage.SUCCEEDED)
+
+
+def start(*addresses: str, **settings: Any) -> StartDeploy:
+    return StartDeploy(settings=DeploySettings(len(addresses) or 1, addresses, **settings), **BASE)
+
+
+def release(version: str) -> BackendFields:
+    return BackendFields(ttl=15.0, labels={"release": version})
+
+
+def advance(registry: Registry, *stages: DeployStage) -> Registry:
+    for stage in stages:
+        revision = registry.deploys["app"].changed.revision
+        registry, reply = apply(registry, AdvanceDeploy(term=TERM, revision=revision, to=stage, **BASE), TERM)
+        assert reply.refusal is None
+    return registry
+
+
+def states(registry: Registry) -> dict[str, str]:
+    return {key: each.state.value for key, each in registry.upstreams["app"].backends.items()}
+
+
+def test_success_removes_old_backends_but_keeps_listed_and_leased_ones_drained() -> None:
+    added, spare = "10.0.0.4:80", "10.0.0.5:80"
+    before = (put(B, release("1")), put(added), put(spare, BackendFields(backup=True)))
+
+    after = advance(apply_accepted(with_backends(A), *before, start(C)), *TO_SUCCESS)
+
+    assert states(after) == {A: "draining", B: "draining", spare: "active", C: "active"}
+
+
+def test_the_previous_version_can_be_deployed_again_by_address() -> None:
+    released = advance(apply_accepted(with_backends(A), start(B)), *TO_SUCCESS)
+
+    assert states(advance(apply_accepted(released, start(A)), *TO_SUCCESS)) == {A: "active"}
+
+
+def test_a_failed_label_starts_drained_until_it_is_deployed_again() -> None:
+    again = start(label=("release", "2"))
+    failed = advance(apply_accepted(with_backends(A), again, put(B, release("2"))), DeployStage.ROLLED_BACK)
+
+    restarted = apply_accepted(failed, put(C, release("2")))
+    assert states(restarted) == {A: "active", B: "draining", C: "draining"}
+
+    retried = advance(apply_accepted(restarted, again), *TO_SUCCESS)
+    assert states(retried) == {A: "draining", B: "active", C: "active"}
+
+
+def test_abort_and_restore_leave_the_upstream_as_it_was() -> None:
+    before = apply_accepted(with_backends(A), put(B, DRAINED))
+    running = advance(apply_accepted(before, start(B, C)), DeployStage.SHIFTING)
+    restores = [Restore(content=to_dict(each), by=BY, at=2_000.0) for each in (before, running)]
+
+    for command in (ABORT, *restores):
+        after = apply_accepted(running, command)
+        assert states(after) == states(before)
+        assert after.deploys["app"].stage is DeployStage.ABORTED
+
+
+@pytest.mark.parametrize(
+    ("earlier", "command", "code"),
+    [
+        ([], start(A), RefusalCode.CONFLICT),
+        ([put(B, BackendFields(state=State.DRAINING, backup=True))], start(B), RefusalCode.CONFLICT),
+        ([put(B), patch(B, DRAINED, duration_s=60.0)], start(B), RefusalCode.CONFLICT),
+        ([put(B, release("2"))], start(label=("release", "2")), RefusalCode.CONFLICT),
+        ([start(B)], start(C), RefusalCode.CONFLICT),
+        ([start(B)], PromoteDeploy(**BASE), RefusalCode.CONFLICT),
+        ([], ABORT, RefusalCode.NOT_FOUND),
+        (
+            [start(B)],
+            AdvanceDeploy(term=TERM - 1, revision=2, to=DeployStage.DRAINING, **BASE),
+            RefusalCode.PRECONDITION_FAILED,
+        ),
+        (
+            [start(B)],
+            AdvanceDeploy(term=TERM, revision=1, to=DeployStage.DRAINING, **BASE),
+            RefusalCode.PRECONDITION_FAILED,
+        ),
+    ],
+)
+def test_a_refusal_changes_nothing(earlier: list[Command], command: Command, code: RefusalCode) -> None:
+    before = apply_accepted(with_backends(A), *earlier)
+
+    after, reply = apply(before, command, TERM)
+
+    assert reply.refusal is not None
+    assert reply.refusal.code is code
+    assert (after.upstreams, after.deploys) == (before.upstreams, before.deploys)
