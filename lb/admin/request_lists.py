@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from heapq import nlargest
 from ipaddress import ip_network
@@ -14,6 +14,7 @@ from aiohttp import web
 from pydantic import Field
 
 from lb.admin import api_types as api
+from lb.admin.cluster_figures import ALL_INSTANCES
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_seconds, respond
 from lb.admin.operation_decorator import Operation, Permission
@@ -26,7 +27,6 @@ from lb.net.ip import unmap_ipv4_network
 
 ROWS_MAX: Final = 100
 FOLLOWER_CHARS_MAX: Final = 64
-ALL_MEMBERS: Final = "*"
 _STATUS: Final = re.compile(r"[1-9](?:[0-9]{2}|xx)")
 
 
@@ -49,8 +49,9 @@ class ListRequests(Call[MemberRequests], method="list_requests"):
 class RequestListHandlers:
     """The handler for `GET /v1/requests`, and the peer call behind it."""
 
-    def __init__(self, instance: ControllerApi) -> None:
+    def __init__(self, instance: ControllerApi, select_member: Callable[[web.Request], str]) -> None:
         self._instance = instance
+        self._select_member = select_member
 
     @Operation(
         "GET",
@@ -61,7 +62,7 @@ class RequestListHandlers:
     async def list(self, request: web.Request) -> JsonResponse[api.Requests]:
         """List recent failed or slow requests, or follow all requests."""
         instance = self._instance
-        call = _parse_call(request.query, instance)
+        call = _parse_call(request.query, self._select_member(request))
         if call.member == instance.name:
             replies = Replies({instance.name: await self.local_requests(call)}, {})
         else:
@@ -74,7 +75,9 @@ class RequestListHandlers:
                 "paths": merged["paths"],
                 "matched": merged["matched"],
                 "refused": sorted(name for name, each in lists.items() if each["refused"]),
-                "unreachable": [name for name in replies.unresponsive if call.member in (ALL_MEMBERS, name)],
+                "unreachable": [
+                    name for name in replies.unresponsive if call.member in (ALL_INSTANCES, name)
+                ],
             }
         )
 
@@ -82,7 +85,7 @@ class RequestListHandlers:
         """Peer call: return this instance's matching requests."""
         name, limit = self._instance.name, _row_limit(call.selection)
         query = RequestListQuery(call.selection, call.wanted, limit, call.follower)
-        lists = await self._instance.query_workers(query) if call.member in (ALL_MEMBERS, name) else []
+        lists = await self._instance.query_workers(query) if call.member in (ALL_INSTANCES, name) else []
         merged = merge_request_lists(lists, limit)
         merged["matched"] = {f"{name}/{buffer}": count for buffer, count in merged["matched"].items()}
         return MemberRequests(merged)
@@ -110,7 +113,7 @@ def _row_limit(selection: Selection) -> int:
     return TAIL_REQUESTS_MAX if selection == "tail" else ROWS_MAX
 
 
-def _parse_call(query: Mapping[str, str], instance: ControllerApi) -> ListRequests:
+def _parse_call(query: Mapping[str, str], member: str) -> ListRequests:
     selection, follower = query.get("select", "failed"), query.get("follower", "")
     if selection not in get_args(Selection):
         raise ApiProblem(
@@ -121,12 +124,6 @@ def _parse_call(query: Mapping[str, str], instance: ControllerApi) -> ListReques
             "bad-request",
             f"?select=tail and a ?follower of up to {FOLLOWER_CHARS_MAX} characters must be used together",
             "send the same random follower with each poll",
-        )
-    member = query.get("instance") or instance.name
-    names = {instance.name, *(each.name for each in instance.cluster.status().members)}
-    if member != ALL_MEMBERS and member not in names:
-        raise ApiProblem(
-            "not-found", f'there is no member "{member[:80]}"', f"the members are {', '.join(sorted(names))}"
         )
     wanted = RequestFilter(
         site=query.get("site", ""),

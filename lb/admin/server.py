@@ -98,7 +98,7 @@ class AdminServer(Server):
         self.figures = ClusterFigures(instance, self._recent, self._history)
         self.overview = OverviewHandlers(instance, self.figures, self.alarms)
         self.requests = RecentRequestHandlers(instance)
-        self.request_lists = RequestListHandlers(instance)
+        self.request_lists = RequestListHandlers(instance, self.figures.selection)
         self.clients = ClientHandlers(instance)
         self._samplers: RestartingTasks | None = None
         # The caller must subscribe this to applied log entries.

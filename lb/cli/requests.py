@@ -11,7 +11,7 @@ import click
 from lb.admin import api_types as api
 from lb.cli.admin_client import AdminClient, UnreachableError, resolve_admin_client
 from lb.cli.explain import timing_phases
-from lb.cli.options import admin_options, combine_options, output_option
+from lb.cli.options import ALL_INSTANCES, admin_options, combine_options, output_option
 from lb.cli.output import echo, echo_err, format_ms, print_result, print_table, wants_json
 from lb.cli.param_types import DURATION, to_api_duration
 from lb.ipc.worker_reports import SLOW_S, SLOW_WINDOW_S, TAIL_LEASE_S, TAILS_MAX
@@ -96,7 +96,7 @@ def tail(as_json: bool, **filters: str | float | None) -> None:
 
 def _to_query(filters: Filters) -> dict[str, str]:
     given = {name: value for name, value in filters.items() if value}
-    return {"instance": "*"} | {
+    return {"instance": ALL_INSTANCES} | {
         name: to_api_duration(value) if isinstance(value, float) else value for name, value in given.items()
     }
 

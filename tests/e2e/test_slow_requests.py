@@ -4,24 +4,58 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import signal
 import socket
 import socketserver
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from e2e.cluster_harness import Cluster
 from e2e.conftest import MakeGroup, Shared, config_of
 from e2e.fork_server import fork_server
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 from e2e.programs import lb
+from e2e.test_plugins import write_plugin
 from lb.ipc.worker_reports import TAIL_REQUESTS_MAX
 
 DELAY_S = 0.4
 EVENT_STREAM = b"Content-Type: text/event-stream\r\n"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/troubleshooting.md"
+PLUGIN = f"""
+import asyncio
+
+from lb.plugin import Plugin
+
+
+class Lookup(Plugin[None]):
+    name = "lookup"
+
+    async def on_request(self, req):
+        await asyncio.sleep({DELAY_S})
+"""
+FIVE_ROUTES = """
+[plugins]
+dirs = ["plugins"]
+[listener.web]
+address = "127.0.0.1:{{port}}"
+[route]
+report = {{ path = "/report", upstream = "app" }}
+login = {{ path = "/login", upstream = "app", plugins = ["lookup"] }}
+shop = {{ path = "/shop", upstream = "shop" }}
+images = {{ path = "/images", upstream = "images" }}
+checkout = {{ path = "/checkout", upstream = "checkout" }}
+[upstream]
+app = {{ backends = ["{fast}"] }}
+shop = {{ backends = ["{fast}", "{distant}", "{slow}"], balance = "round_robin" }}
+images = {{ backends = ["{distant}"] }}
+checkout = {{ backends = ["{slow}"], limits = {{ requests_per_backend = 1, queue = 3 }} }}
+"""
 
 
 def take_time(seconds: float) -> None:
@@ -35,6 +69,7 @@ class SlowBackend(Backend):
     """A backend that delays its response to `/report`, and the body of `/download` and `/events`."""
 
     delay_s = 0.0  # Delays every response.
+    distant_port = 0  # Delays all requests through the instance with this port, like a slow network.
 
     def answer(self, handler: socketserver.StreamRequestHandler) -> bool:
         head = b""
@@ -44,7 +79,8 @@ class SlowBackend(Backend):
             return False
         method, path = head.split()[:2]
         handler.rfile.read(method == b"POST")
-        take_time(DELAY_S if path.startswith(b"/report") else self.delay_s)
+        is_distant = b":%d\r\n" % self.distant_port in head
+        take_time(DELAY_S if is_distant or path.startswith(b"/report") else self.delay_s)
         fields = EVENT_STREAM if path == b"/events" else b""
         response = b"HTTP/1.1 200 OK\r\n%bContent-Length: 2\r\n\r\nok" % fields
         if path in (b"/download", b"/events"):
@@ -179,3 +215,49 @@ def test_tail_follows_all_members_and_names_a_missing_one(
     assert cluster["b"].ask("/report").status == 200
     assert "/report" in lb(cluster["a"], "slow", "--instance", "b").out
     assert "/report" not in lb(cluster["a"], "slow", "--instance", "a").out
+
+
+def send(cluster: Cluster, path: str, count: int) -> None:
+    """Send `count` concurrent requests to each instance."""
+    with ThreadPoolExecutor(3 * count) as pool:
+        statuses = set(pool.map(lambda each: each.ask(path).status, [*cluster] * count))
+    assert statuses <= {200, 503}
+
+
+@pytest.mark.long
+def test_guide_finds_five_causes_of_slowness(group: MakeGroup, request: pytest.FixtureRequest) -> None:
+    section = GUIDE.read_text().partition("## The site is slow")[2].partition("\n## ")[0]
+    assert re.findall(r"^\d\. `lb (.*?)`", section, re.MULTILINE) == ["status", "slow", "explain ID"]
+    fast, distant, slow = backends = [SlowBackend(name) for name in ("fast", "distant", "slow")]
+    for each in backends:
+        request.addfinalizer(each.close)
+    cluster = group(FIVE_ROUTES.format(fast=fast.address, distant=distant.address, slow=slow.address))
+    for instance in cluster:
+        write_plugin(instance, "lookup", PLUGIN)
+    cluster.start()
+
+    def find(path: str, count: int, command: str, pattern: str) -> re.Match[str]:
+        """Send traffic until a command on instance a prints `pattern`."""
+        outputs = []
+
+        def search() -> re.Match[str] | None:
+            send(cluster, path, count)
+            outputs.append(lb(cluster["a"], command).out)
+            return re.search(pattern, outputs[-1], re.MULTILINE)
+
+        return until(search, lambda: f"{pattern} in:\n{outputs[-1]}")
+
+    find("/report/2026", 6, "slow", r"^PATH .*\n/report/\* +report ")
+
+    row = find("/login", 4, "slow", r" [bc] .* plugins \(lookup\) .*/login +(\w+)$")
+    assert re.search(r" \d{3,}\.\d ms  plugins \(lookup\)", lb(cluster["a"], "explain", row[1]).out)
+
+    slow.delay_s = DELAY_S
+    find("/shop", 9, "status", rf"shop: .*\n +{slow.address} .*median response time")
+
+    find("/checkout", 6, "status", "upstream checkout: its queue is full")
+    assert re.search(r" queue .*/checkout", lb(cluster["a"], "slow").out)
+
+    distant.distant_port = cluster["c"].port
+    find("/images", 6, "status", "instance c is slow")
+    assert re.search(r" c .* backend .*/images ", lb(cluster["a"], "slow").out)
