@@ -28,7 +28,11 @@ WINDOW_S: Final = 30.0  # Each backend gets a request from each member within th
 # The requests of each view, with the seconds between them.
 VIEWS: Final[Mapping[str, Mapping[str, float]]] = {
     "closed": {},
-    "overview": {"/v1/overview?limit=0&instance=*": 1, "/v1/requests": 1, "/v1/traffic?instance=*": 10},
+    "overview": {
+        "/v1/overview?limit=0&instance=*": 1,
+        "/v1/requests?instance=*": 1,
+        "/v1/traffic?instance=*": 10,
+    },
     "upstreams": {"/v1/overview?limit=400&instance=*": 1},
 }
 CONFIG: Final = """

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
 
@@ -13,6 +14,7 @@ import click
 import pytest
 from admin_harness import AdminHarness
 
+from admin.dashboard_fixture import exchange
 from cli.harness import run
 from lb.cli import admin_client
 from lb.cli.output import echo, echo_text, print_table
@@ -30,7 +32,7 @@ TYPED = {
     **dict.fromkeys(("reload", "upstream list", "cluster status", "cluster ok-to-stop"), ""),
     **dict.fromkeys(("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""),
     **dict.fromkeys(("rollout status", "rollout history", "rollout confirm"), ""),
-    **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list"), ""),
+    **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list", "slow", "tail"), ""),
     **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "disable", "remove")},
     "backend set": f"{BACKEND} --weight 2",
     "backend force": f"up {BACKEND}",
@@ -90,6 +92,10 @@ def poisoned(plain: Any, name: str = "") -> Any:
             return plain
 
 
+def press_ctrl_c(_seconds: float) -> None:
+    raise KeyboardInterrupt
+
+
 def test_every_command_is_considered() -> None:
     assert isinstance(lb, click.Group)
     assert set(commands(lb)) == TYPED.keys() | OTHERS
@@ -103,6 +109,8 @@ def test_no_command_prints_untrusted_terminal_escapes(
     Path("evil.toml").write_text(f'[listener."{json.dumps(EVIL)[1:-1]}"]\nx = 1\n')
     assert admin_api.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
     assert admin_api.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
+    admin_api.instance.remembered.append(exchange(4, "/x", 502, "backend_reset"))
+    monkeypatch.setattr("lb.cli.requests.time", SimpleNamespace(sleep=press_ctrl_c))
     parse = admin_client._parse_json
     monkeypatch.setattr(admin_client, "_parse_json", lambda raw, address: poisoned(parse(raw, address)))
     repeated, wrong = 0, []
