@@ -1139,8 +1139,9 @@ class Exchange(FilterExchange):
         if hooks is not None:
             hooks.cancel_pending_hook()
         self._state = _DONE
-        if self._queue_entry is not None:
+        if self._queue_entry is not None or self._body is not None:
             self._leave_queue()
+            self._drop_body(outcome)
         if self._route.timeout:
             self.worker.deadlines.unwatch(self)
         if self._counted_active:
@@ -1148,7 +1149,6 @@ class Exchange(FilterExchange):
             if self._retrying:
                 self._upstream.budget.retrying -= 1
             del self._upstream
-        self._drop_body(outcome)
         if self.filters:
             self._close_filters()
         self._count_and_log(outcome, now)
