@@ -138,7 +138,8 @@ write_options = combine_options(
     query_param_option(
         "--force",
         is_flag=True,
-        help="Apply the change even if it leaves an upstream without an active backend.",
+        help="Apply the change even if it leaves an upstream without an active backend, or adds a backend"
+        " to a host name of another token.",
     ),
     query_param_option(
         "--idempotency-key",

@@ -95,6 +95,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
             (".command", {"provider": "command"}),
         )
     },
+    "site.runtime_hosts.own_backends": {"site": {"y": {"tls": False, "runtime_hosts": {"allow": "*"}}}},
     "site.runtime_hosts.points_to": {
         "site": {"y": {"upstream": "x", "runtime_hosts": {"allow": "*"}}},
         "listener": {"x": {"tls": PAIR}},

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import Daemon, HttpResponse, free_ports, until
+from lb.registry.host_backends import VACANT_S
 
 CONFIG = """
 [listener.web]
@@ -61,7 +62,7 @@ def apps() -> Iterator[list[str]]:
 @pytest.fixture(scope="module")
 def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     directory: Path = tmp_path_factory.mktemp("own-backends")
-    made = Daemon(directory, CONFIG, workers=1)
+    made = Daemon(directory, CONFIG, workers=1, token="0123456789abcdef" * 2)
     try:
         yield made.start()
     finally:
@@ -141,3 +142,15 @@ def test_forwarded_host_cannot_fill_the_cache_of_another_name(daemon: Daemon, ap
     assert get(daemon, "evil.waiting.test", **forwarded).text == apps[0]
     assert "Age" in get(daemon, "evil.waiting.test", **forwarded).headers
     assert get(daemon, "victim.waiting.test", **forwarded).text == apps[1]
+
+
+def test_leader_removes_a_name_that_has_expired(daemon: Daemon, apps: list[str]) -> None:
+    add(daemon, "old", "old.apps.test", apps[0])
+    daemon.admin("/v1/upstreams/apps/backends/old?force=true", "DELETE")
+    until(lambda: get(daemon, "old.apps.test").status == 503, daemon.log)
+    backup = daemon.admin("/v1/cluster/backup").json()
+    backup["temporary_hosts"]["old.apps.test"] -= VACANT_S
+
+    assert daemon.admin("/v1/cluster/restore", "POST", body=backup).status == 200
+
+    until(lambda: get(daemon, "old.apps.test").status == 404, daemon.log)
