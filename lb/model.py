@@ -579,7 +579,7 @@ class RuntimeHostConfig:
 
     sites: tuple[RuntimeSite, ...] = ()
     routed: tuple[str, ...] = ()  # The hosts of all routes.
-    reserved: tuple[str, ...] = ()  # The names of all listeners' certificates, and of `points_to`.
+    reserved: tuple[str, ...] = ()  # The names of all listeners' certificates, `points_to` and `admin.hosts`.
     acme_directory: str = ""  # Where the names' own certificates are stored.
 
 

@@ -24,12 +24,13 @@ from lb.cluster.registry_store import RefusedError
 from lb.ipc.worker_config import has_health_check
 from lb.model import AGENT_LABEL
 from lb.registry import BackendEntry
+from lb.registry.host_backends import serves_foreign_name
 
 CONCURRENT_RENEWALS_MAX = 32  # Per request. A follower sends each renewal to the leader as one call.
 
 
 class AgentHandlers:
-    """Handlers for `/v1/agents`. A register token sees only its own upstreams."""
+    """Handlers for `/v1/agents`. A register token sees only its own upstreams and host names."""
 
     def __init__(self, instance: ControllerApi) -> None:
         self._instance = instance
@@ -60,16 +61,19 @@ class AgentHandlers:
         return respond(self._agent_dict(request))
 
     def _backends(self, request: web.Request) -> dict[str, list[BackendEntry]]:
-        """Return the agent's leased backends in each upstream that the caller may register in."""
+        """Return the agent's leased backends that the caller may change, by upstream."""
         caller, agent = request[CALLER], request.match_info["agent"]
+        registry, is_scoped = self._instance.store.registry, caller.role == "register"
         return {
             name: [
                 backend
                 for backend in upstream.backends.values()
-                if backend.ttl and backend.labels.get(AGENT_LABEL) == agent
+                if backend.ttl
+                and backend.labels.get(AGENT_LABEL) == agent
+                and not (is_scoped and serves_foreign_name(registry, backend, caller.token))
             ]
-            for name, upstream in self._instance.store.registry.upstreams.items()
-            if caller.role != "register" or name in caller.upstreams
+            for name, upstream in registry.upstreams.items()
+            if not is_scoped or name in caller.upstreams
         }
 
     def _agent_dict(self, request: web.Request) -> api.Agent:

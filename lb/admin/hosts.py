@@ -27,7 +27,7 @@ from lb.admin.register_token import insufficient_role_error
 from lb.admin.tokens import Caller
 from lb.admin.write_endpoints import WriteHandlers
 from lb.http.runtime_hosts import HostRules
-from lb.registry import Host, HostTable, PutHosts, RemoveHosts, RetryHosts
+from lb.registry import Host, HostState, HostTable, PutHosts, RemoveHosts, RetryHosts
 from lb.registry.host_commands import SiteHostCommand, canonical_host_name
 from lb.registry.hosts import REPORTED_HOST_STATES, site_of_row
 from lb.support.wall_clock import wall_time
@@ -86,7 +86,7 @@ class HostHandlers:
             names = [*wanted.matching(hosts, rules, now)]
             first = nsmallest(limit + 1, (name for name in names if name > after))
             return {
-                "hosts": [host_dict(name, hosts[name], rules, now) for name in first[:limit]],
+                "hosts": [_host_for(wanted.caller, name, hosts[name], rules, now) for name in first[:limit]],
                 "total": len(names),
                 "next": first[limit - 1] if len(first) > limit else None,
                 "sites": [each for each in rules.sites if may_use_site(wanted.caller, each)],
@@ -103,7 +103,7 @@ class HostHandlers:
             raise ApiProblem(
                 "not-found", f"there is no runtime host {name[:80]}", "run `lb host list` to list the names"
             )
-        found = host_dict(name, host, self._instance.snapshot.host_rules, wall_time())
+        found = _host_for(request[CALLER], name, host, self._instance.snapshot.host_rules, wall_time())
         return respond(self._with_own_backends(found))
 
     @Operation("PUT", HOST, Permission.REGISTER, params="force_host note wait key", statuses="200 201")
@@ -185,6 +185,16 @@ class HostHandlers:
 
 def _may_see(caller: Caller, host: Host) -> bool:
     return caller.role != "register" or (host.site in caller.sites and host.owner == caller.token)
+
+
+def _host_for(caller: Caller, name: str, host: Host, rules: HostRules, now: float) -> api.Host:
+    """Return a name as the caller may see it. A `register` token must not be able to query private DNS."""
+    shown, failure = host_dict(name, host, rules, now), host.failure
+    has_dns_result = failure is not None and failure.state is HostState.WAITING_FOR_DNS
+    if caller.role == "register" and has_dns_result and rules.needs_certificate(name, host.site):
+        targets = " or ".join(rules.sites[host.site].points_to) or "this cluster"
+        shown["reason"] = f"the name does not point to {targets}"
+    return shown
 
 
 def _parse_limit(text: str) -> int:

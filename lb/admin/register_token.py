@@ -18,7 +18,8 @@ from lb.admin.read_endpoints import canonical_backend_key
 from lb.admin.tokens import Caller
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.registry import BackendEntry, BackendFields, Registry
+from lb.registry import BackendEntry, BackendFields, RefusalError, Registry
+from lb.registry.host_backends import check_backend_owner
 from lb.support.wall_clock import wall_time
 
 
@@ -42,18 +43,25 @@ def check_upstream_scope(request: web.Request, caller: Caller) -> None:
 
 
 def check_register_token_scope(request: web.Request, caller: Caller, registry: Registry) -> None:
-    """Reject another upstream, `?force`, or an existing backend without a lease."""
+    """Reject what `check_upstream_scope` does, and a backend without a lease or of another token's name."""
     check_upstream_scope(request, caller)
     entry = registry.upstreams.get(request.match_info["upstream"])
     text = request.match_info["backend"]
     backends = entry.backends if entry is not None else {}
     existing = backends.get(text) or backends.get(canonical_backend_key(text))
-    if existing is not None and existing.ttl is None:
+    if existing is None:
+        return
+    if existing.ttl is None:
         raise insufficient_role_error(
             f'"{text}" has no lease (ttl), and a token with the role "register" can only '
             "manage backends with a lease",
             "the backend was added by an operator or by the config file",
         )
+    try:
+        # The registry checks this too, but not for a renewal or for the replay of an idempotency key.
+        check_backend_owner(registry, existing, caller.token)
+    except RefusalError as error:
+        raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
 
 
 def check_register_ttl_and_weight(caller: Caller, fields: BackendFields) -> None:

@@ -30,6 +30,7 @@ def build_runtime_host_config(
     certified = {name: list(_certified_names(each, pairs)) for name, each in config.listener.items()}
     wildcards = {name: {host for _, host in each if host[0] == "*"} for name, each in certified.items()}
     reserved = [host for each in certified.values() for _, host in each]
+    reserved += config.admin.hosts  # Operators enter their tokens on a page with one of these names.
     sites = []
     for route, settings in accepting:
         secure = [name for name in route.listener if config.listener[name].tls]

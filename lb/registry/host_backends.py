@@ -39,6 +39,7 @@ from lb.registry.host_commands import (
 )
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit
+from lb.registry.values import BackendEntry
 from lb.support.fast_dataclass import dataclass, replace
 
 NAMES_WITH_BACKENDS_MAX: Final = 2_000  # Each has its own balancer in every worker.
@@ -77,6 +78,22 @@ def names_tied_to_backends(registry: Registry) -> set[str]:
     return names_with_backends(registry).union(registry.temporary_hosts)
 
 
+def serves_foreign_name(registry: Registry, backend: BackendEntry, token: str) -> bool:
+    """Whether a backend serves a name that was not added by the token with the name `token`."""
+    host = registry.hosts.get(backend.host) if backend.host else None
+    return host is not None and host.owner != token
+
+
+def check_backend_owner(registry: Registry, backend: BackendEntry, token: str) -> None:
+    """Raise `RefusalError` if `serves_foreign_name`."""
+    if serves_foreign_name(registry, backend, token):
+        raise RefusalError(
+            RefusalCode.HOST_TAKEN,
+            f"backend {backend.key} serves a host name that was added by another token",
+            "change it with that token, or with a token that has the write role",
+        )
+
+
 def claim_hosts(registry: Registry, command: BackendCommand, edit: UpstreamEdit) -> Registry:
     """
     Give the backends in `edit` the names that their labels request, or raise `RefusalError`.
@@ -84,13 +101,8 @@ def claim_hosts(registry: Registry, command: BackendCommand, edit: UpstreamEdit)
     Return the registry with the names that are new. Its revision is unchanged.
     """
     for key, _ in command.backend_edits() if command.own_only else ():
-        before = edit.before.backends.get(key)
-        if before and (host := registry.hosts.get(before.host)) and host.owner != command.token_name:
-            raise RefusalError(
-                RefusalCode.HOST_TAKEN,
-                f"backend {key} serves a host name that was added by another token",
-                "change it with that token, or with a token that has the write role",
-            )
+        if before := edit.before.backends.get(key):
+            check_backend_owner(registry, before, command.token_name)
     claimed: dict[str, None] = {}
     for key, requested in requested_hosts(command):
         name = requested if command.site else ""

@@ -22,7 +22,15 @@ from lb.registry.commands import (
     Reply,
 )
 from lb.registry.describe import CHANGES_LISTED_MAX, format_time, summarize_changes
-from lb.registry.hosts import HOSTS_MAX, Host, HostCertificate, HostFailure, HostState, HostTable
+from lb.registry.hosts import (
+    HOSTS_MAX,
+    SHARD_HOSTS_MAX,
+    Host,
+    HostCertificate,
+    HostFailure,
+    HostState,
+    HostTable,
+)
 from lb.registry.state import Registry
 from lb.registry.validate import HOST_LENGTH_MAX, is_valid_name, truncate_for_error
 from lb.support.fast_dataclass import dataclass, replace
@@ -315,7 +323,20 @@ def write_hosts(hosts: HostTable, command: HostCommand) -> HostTable:
     limit = 2 * HOSTS_MAX if isinstance(command, RestoreHosts) else HOSTS_MAX
     if len(after) > max(limit, len(hosts)):
         raise RefusalError(RefusalCode.TOO_MANY, f"the limit of {HOSTS_MAX:,} host names has been reached")
+    if isinstance(command, PutHosts):
+        _check_shard_sizes(hosts, after, command.names)
     return after
+
+
+def _check_shard_sizes(before: HostTable, after: HostTable, names: Iterable[str]) -> None:
+    for name in names:
+        if name not in before and len(after.shards[shard_of(name)]) > SHARD_HOSTS_MAX:
+            raise RefusalError(
+                RefusalCode.TOO_MANY,
+                f"{name} cannot be added, because at most {SHARD_HOSTS_MAX:,} host names can have the same"
+                " hash, which happens only if they were chosen for that",
+                "look for generated names with `lb host list`, and remove them",
+            )
 
 
 def apply_host_command(registry: Registry, command: HostCommand) -> tuple[Registry, Reply]:

@@ -19,6 +19,9 @@ from lb.support.host_shards import SHARDS, shard_of
 from lb.support.json_types import JsonDict
 
 HOSTS_MAX: Final = 100_000
+# A write costs as much as its shard, and a client can choose names that all fall into one. In a full
+# table, ordinary names put about 390 into each.
+SHARD_HOSTS_MAX: Final = 1_000
 # While a name's DNS points elsewhere, the pause between checks doubles from the first to the last value.
 DNS_CHECK_FIRST_S: Final = 10
 DNS_CHECK_LAST_S: Final = 600

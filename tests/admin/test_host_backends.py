@@ -82,3 +82,53 @@ def test_config_error(tmp_path: Path, extra: str, problem: str) -> None:
 
     with pytest.raises(ConfigErrors, match=problem):
         load(str(tmp_path / "lb.toml"), {})
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}-0123456789abcdef01234567"}
+
+
+def register_as(admin_api: AdminHarness, token: str, key: str) -> None:
+    """Register a backend for the token's own name, with the same label `agent` for every token."""
+    labels = {"host": f"{token}.example.org", "agent": "node"}
+    body = {"address": "10.0.0.1:80", "ttl": "15s", "labels": labels}
+    assert admin_api.ask("PUT", f"/v1/upstreams/app/backends/{key}", body, **bearer(token)).status == 201
+
+
+def renewed_keys(admin_api: AdminHarness) -> list[str]:
+    return [call[2] for call in admin_api.instance.cluster.called if call[0] == "renew"]
+
+
+def test_token_cannot_renew_a_backend_of_another_tokens_name(admin_api: AdminHarness) -> None:
+    configure(admin_api, CONFIG + TOKENS)
+    register_as(admin_api, "one", "blog")
+    path = "/v1/upstreams/app/backends/blog/renew"
+
+    assert [admin_api.ask("POST", path, **bearer(each)).status for each in ("two", "old")] == [409, 409]
+    assert not renewed_keys(admin_api)
+    assert admin_api.ask("POST", path, **bearer("one")).status == 200
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "/v1/agents/node"), ("POST", "/v1/agents/node/renew")])
+def test_agent_has_only_the_backends_of_its_tokens_names(
+    admin_api: AdminHarness, method: str, path: str
+) -> None:
+    configure(admin_api, CONFIG + TOKENS)
+    register_as(admin_api, "one", "blog")
+    register_as(admin_api, "two", "shop")
+
+    listed = admin_api.ask(method, path, **bearer("two")).plain["upstreams"]["app"]["backends"]
+
+    assert [each["name"] for each in listed] == ["shop"]
+    assert renewed_keys(admin_api) == (["shop"] if method == "POST" else [])
+
+
+def test_repeated_removal_does_not_abort_the_requests_of_another_token(admin_api: AdminHarness) -> None:
+    configure(admin_api, CONFIG + TOKENS)
+    path, headers = "/v1/upstreams/app/backends/web", bearer("two") | {"Idempotency-Key": "again"}
+    register_as(admin_api, "two", "web")
+    assert admin_api.ask("DELETE", path, **headers).status == 200
+    register_as(admin_api, "one", "web")
+
+    assert admin_api.ask("DELETE", path + "?now=true", **headers).status == 409
+    assert not admin_api.instance.cuts

@@ -88,6 +88,30 @@ def test_names_are_refused_with_a_reason(hosts: AdminHarness) -> None:
     assert not hosts.instance.store.registry.hosts
 
 
+def test_name_of_the_dashboard_is_refused(hosts: AdminHarness) -> None:
+    configure(hosts, CONFIG + '[admin]\nhosts = "LB.example.org"')
+
+    response = hosts.ask("PUT", "/v1/sites/customers/hosts/lb.example.org", {})
+
+    assert response.status == 422
+    assert "uses lb.example.org" in response.plain["detail"]
+
+
+def test_register_token_does_not_learn_how_a_name_resolves(hosts: AdminHarness) -> None:
+    name, reason = "db.example.org", "the name resolves to 10.1.2.3; point it to edge.example.org"
+    configure(hosts, CONFIG + TOKENS.replace('"plain"', '"customers"'))
+    hosts.ask("PUT", f"/v1/sites/customers/hosts/{name}", {}, Authorization=ONE)
+    failure = HostFailure(HostState.WAITING_FOR_DNS, 0, 1, 61, reason)
+    hosts.propose(RecordHostOrders(orders=(HostOrder(name, failure=failure),), by=BY, at=1.0))
+
+    shown = hosts.ask("GET", f"/v1/hosts/{name}", Authorization=ONE).plain
+    [listed] = hosts.ask("GET", "/v1/hosts", Authorization=ONE).plain["hosts"]
+
+    assert shown["reason"] == listed["reason"] == "the name does not point to edge.example.org"
+    configure(hosts, CONFIG)
+    assert hosts.ask("GET", f"/v1/hosts/{name}").plain["reason"] == reason
+
+
 def test_commands_add_show_move_and_remove_a_name(hosts: AdminHarness) -> None:
     waited = run(hosts, "host", "add", "customers", "Shop.example.org.", "--wait", "10ms")
     assert "still pending" in waited.output

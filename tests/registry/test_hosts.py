@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count, islice
 from typing import Any
 
 import pytest
@@ -34,6 +35,8 @@ from lb.registry import (
 )
 from lb.registry.commands import RefusalError
 from lb.registry.host_commands import storable_reason
+from lb.registry.hosts import SHARD_HOSTS_MAX
+from lb.support.host_shards import shard_of
 from registry.harness import BY, apply_accepted, json_round_trip, refusal_code_fast, run
 
 SHOP, BLOG = "shop.example.org", "blog.example.org"
@@ -130,6 +133,21 @@ def test_full_table_refuses_only_new_names(monkeypatch: pytest.MonkeyPatch) -> N
 
     assert refusal_code_fast(WITH_SHOP, PutHosts(**about(BLOG))) is RefusalCode.TOO_MANY
     assert run(WITH_SHOP, record(SHOP, certificate=ISSUED))[1].outcome is Outcome.CHANGED
+
+
+def test_chosen_names_cannot_fill_one_shard() -> None:
+    candidates = (f"n{each}.example" for each in count())
+    *names, last = islice((name for name in candidates if shard_of(name) == 0), SHARD_HOSTS_MAX + 1)
+    full = apply_accepted(WITH_SHOP, PutHosts(**about(*names)))
+
+    assert refusal_code_fast(full, PutHosts(**about(BLOG, last))) is RefusalCode.TOO_MANY
+    apply_accepted(
+        full,
+        PutHosts(**about(BLOG, names[0])),
+        record(names[0], certificate=ISSUED),
+        RemoveHosts(**about(names[0])),
+        PutHosts(**about(last)),
+    )
 
 
 def test_name_with_a_failed_renewal_is_ready_until_its_certificate_expires() -> None:
