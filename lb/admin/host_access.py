@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from lb.admin.controller_api import ControllerApi
 from lb.admin.host_status import UNCOVERED
+from lb.admin.operation_decorator import Permission, role_allows
 from lb.admin.problem_details import ApiProblem
 from lb.admin.register_token import insufficient_role_error
 from lb.admin.tokens import Caller
@@ -22,9 +23,14 @@ from lb.registry.host_backends import requested_hosts
 from lb.registry.host_commands import check_site_and_names
 
 
+def may_see_all_hosts(caller: Caller) -> bool:
+    """Whether the caller may see every site and name, rather than only its own."""
+    return role_allows(caller.role, Permission.READ)
+
+
 def may_use_site(caller: Caller, site: str) -> bool:
-    """Whether the caller's token may change names of this site."""
-    return caller.role != "register" or site in caller.sites
+    """Whether this site is within the scope of the caller's token."""
+    return may_see_all_hosts(caller) or site in caller.sites
 
 
 def check_site_scope(caller: Caller, site: str) -> None:

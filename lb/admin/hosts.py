@@ -17,7 +17,13 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.access import CALLER
 from lb.admin.controller_api import ControllerApi, run_in_thread
-from lb.admin.host_access import check_site_accepts, check_site_scope, check_valid_names, may_use_site
+from lb.admin.host_access import (
+    check_site_accepts,
+    check_site_scope,
+    check_valid_names,
+    may_see_all_hosts,
+    may_use_site,
+)
 from lb.admin.host_status import host_dict, host_state
 from lb.admin.middleware import JsonResponse, query_flag, read_json_body, reject_unknown_fields, respond
 from lb.admin.operation_decorator import Operation, Permission
@@ -49,7 +55,7 @@ class _Filter:
 
     def matching(self, hosts: HostTable, rules: HostRules, now: float) -> Iterator[str]:
         """Yield the matching names. Rows are decoded only if necessary, because that is slow."""
-        needs_row = self.state or self.caller.role == "register"
+        needs_row = self.state or not may_see_all_hosts(self.caller)
         for shard in hosts.shards:
             for name, row in shard.items():
                 if self.find not in name or (self.site and self.site != site_of_row(row)):
@@ -184,14 +190,14 @@ class HostHandlers:
 
 
 def _may_see(caller: Caller, host: Host) -> bool:
-    return caller.role != "register" or (host.site in caller.sites and host.owner == caller.token)
+    return may_see_all_hosts(caller) or (host.site in caller.sites and host.owner == caller.token)
 
 
 def _host_for(caller: Caller, name: str, host: Host, rules: HostRules, now: float) -> api.Host:
     """Return a name as the caller may see it. A `register` token must not be able to query private DNS."""
     shown, failure = host_dict(name, host, rules, now), host.failure
     has_dns_result = failure is not None and failure.state is HostState.WAITING_FOR_DNS
-    if caller.role == "register" and has_dns_result and rules.needs_certificate(name, host.site):
+    if not may_see_all_hosts(caller) and has_dns_result and rules.needs_certificate(name, host.site):
         targets = " or ".join(rules.sites[host.site].points_to) or "this cluster"
         shown["reason"] = f"the name does not point to {targets}"
     return shown

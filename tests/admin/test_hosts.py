@@ -112,6 +112,16 @@ def test_register_token_does_not_learn_how_a_name_resolves(hosts: AdminHarness) 
     assert hosts.ask("GET", f"/v1/hosts/{name}").plain["reason"] == reason
 
 
+def test_deploy_token_sees_no_names(hosts: AdminHarness) -> None:
+    hosts.ask("PUT", SHOP, {})
+    configure(hosts, CONFIG + TOKENS.replace('"register", sites = "plain"', '"deploy", upstreams = "plain"'))
+
+    listed = hosts.ask("GET", "/v1/hosts", Authorization=ONE).plain
+
+    assert (listed["hosts"], listed["total"], listed["sites"]) == ([], 0, [])
+    assert hosts.ask("GET", "/v1/hosts/shop.example.org", Authorization=ONE).status == 404
+
+
 def test_commands_add_show_move_and_remove_a_name(hosts: AdminHarness) -> None:
     waited = run(hosts, "host", "add", "customers", "Shop.example.org.", "--wait", "10ms")
     assert "still pending" in waited.output
