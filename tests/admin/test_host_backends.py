@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from admin_harness import AdminHarness
@@ -84,7 +85,7 @@ def test_config_error(tmp_path: Path, extra: str, problem: str) -> None:
         load(str(tmp_path / "lb.toml"), {})
 
 
-def bearer(token: str) -> dict[str, str]:
+def bearer(token: str) -> dict[str, Any]:
     return {"Authorization": f"Bearer {token}-0123456789abcdef01234567"}
 
 
@@ -125,7 +126,8 @@ def test_agent_has_only_the_backends_of_its_tokens_names(
 
 def test_repeated_removal_does_not_abort_the_requests_of_another_token(admin_api: AdminHarness) -> None:
     configure(admin_api, CONFIG + TOKENS)
-    path, headers = "/v1/upstreams/app/backends/web", bearer("two") | {"Idempotency-Key": "again"}
+    path, headers = "/v1/upstreams/app/backends/web", bearer("two")
+    headers["Idempotency-Key"] = "again"
     register_as(admin_api, "two", "web")
     assert admin_api.ask("DELETE", path, **headers).status == 200
     register_as(admin_api, "one", "web")
