@@ -34,6 +34,10 @@ from lb.cluster.transport.security import cert_fingerprint, cert_names, describe
 from lb.errors import AccordError, InternalError
 
 QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
+# Large responses are refused while more than this is buffered. A burst of calls from the admin API
+# would otherwise fill the buffer, and close the connection that consensus needs.
+BACKLOG_BYTES_MAX: Final = 3 << 20
+LARGE_RESPONSE_BYTES: Final = 16 << 10
 CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
 METHOD_CHARS_MAX: Final = 64
 
@@ -327,6 +331,9 @@ class PeerConnection(asyncio.Protocol):
                     f"the response is too large ({len(body)} bytes) to send to another cluster member",
                 ),
             )
+        elif len(body) >= LARGE_RESPONSE_BYTES and self.queued_bytes > BACKLOG_BYTES_MAX:
+            detail = "too many large responses are waiting to be sent between cluster members"
+            self.send_call_error(call_id, CallRefused("busy", detail, "try again"))
         elif self.queued_bytes + len(body) > QUEUE_BYTES_MAX:
             self.close(Refusal("slow-reader", "the peer is not reading the responses to its calls"))
         elif self.state is ConnectionState.OPEN:

@@ -287,6 +287,26 @@ async def test_oversized_response_is_rejected() -> None:
         assert refused.value.code == "too-large"
 
 
+async def test_burst_of_large_responses_does_not_close_the_connection() -> None:
+    a, b = make_instances(2, with_secret)
+
+    async def large(claim: PeerIdentity, params: JsonDict) -> JsonDict:
+        return {"x": "y" * 300_000}
+
+    b.methods = {"large": large}
+    async with instances(a, b):
+        a.connect_to(b)
+        await until(lambda: a.reaches(b))
+        calls = [a.call(2, "large", {}, WAIT_TIMEOUT_S) for _ in range(64)]
+        results = await asyncio.gather(
+            *calls, a.call(2, "status", {}, WAIT_TIMEOUT_S), return_exceptions=True
+        )
+
+        assert {getattr(each, "code", "") for each in results if isinstance(each, Exception)} == {"busy"}
+        assert results[-1] == {"name": "b", "caller": "a"}
+        assert await a.call(2, "large", {}, WAIT_TIMEOUT_S)
+
+
 @pytest.mark.parametrize(("there", "back"), [(True, True), (True, False), (False, True)])
 async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool) -> None:
     """Traffic stops without an error, as with SIGSTOP or an unplugged cable."""
