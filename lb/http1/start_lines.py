@@ -26,6 +26,8 @@ _IN_METHOD = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]*")
 _IN_TARGET = re.compile(rb"[!\"$-~\x80-\xff]*")
 # A lenient pattern that extracts the method and target of a rejected request for the log.
 _LENIENT_REQUEST_LINE = re.compile(rb"([A-Z]+) (.+?)(?: HTTP/[0-9.]*)?")
+# The user name and password of a URL, in a target or in a whole request line.
+_USERINFO: Final = re.compile(rb"(^(?:[A-Z]+ )?|://)[^/? ]*@")
 _LOGGED_BYTES_MAX: Final = 256  # Bytes of a rejected request line that are logged.
 _ENCODED: Final = [chr(byte) if byte < 0x80 else f"%{byte:02X}" for byte in range(256)]
 _STATUS_LINE_PREFIX: Final = b"HTTP/1."
@@ -48,9 +50,14 @@ def parse_request_line(head: bytes) -> tuple[bytes, bytes, int, int]:
 
 def request_line_for_log(data: bytes) -> tuple[bytes, bytes]:
     """Return a rejected request's method and target for the log, or b"" and its first line."""
-    line = data[:_LOGGED_BYTES_MAX].partition(b"\n")[0].rstrip(b"\r")
+    line = mask_userinfo(data.partition(b"\n")[0])[:_LOGGED_BYTES_MAX].rstrip(b"\r")
     match = _LENIENT_REQUEST_LINE.fullmatch(line)
     return (match[1], match[2]) if match else (b"", line)
+
+
+def mask_userinfo(target: bytes) -> bytes:
+    """Replace the user name and password in a rejected request's target with `***`, for the log."""
+    return _USERINFO.sub(rb"\1***@", target, count=1) if b"@" in target else target
 
 
 def encode_non_ascii(target: bytes) -> bytes:

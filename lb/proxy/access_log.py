@@ -59,6 +59,8 @@ class AccessLogWriter:
         if (settings, node) == self._settings:
             return
         self.flush()
+        if Redaction(settings.redact).query and not Redaction(self._settings[0].redact).query:
+            self.recent.forget_batches()  # Their lines have the query strings.
         writer = self._writer
         if writer is not None and writer.target != settings.output:
             writer.close(wait=0.0)

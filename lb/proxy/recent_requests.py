@@ -48,6 +48,11 @@ class RecentRequests:
         while self._count - len(self._batches[0]) >= RECENT_MAX:
             self._count -= len(self._batches.popleft())
 
+    def forget_batches(self) -> None:
+        """Drop all batches. The failed requests remain."""
+        self._batches.clear()
+        self._count = 0
+
     def by_id_json(self, request_id: bytes, formatter: JsonFormat) -> bytes:
         """Return a JSON list of the requests with this ID."""
         needle = b'"id":"%b"' % request_id

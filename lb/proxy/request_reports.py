@@ -11,10 +11,12 @@ from lb.ipc.worker_messages import RequestListQuery
 from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.request_monitor import RequestMatcher, RequestMonitor
 from lb.proxy.worker_state import WorkerState
+from lb.telemetry.fast_json_log import SAFE_BYTES
 from lb.telemetry.request_record import Record
 from lb.telemetry.request_timing import Delays, divide_duration
 
-FIELD_CHARS_MAX: Final = 512  # In a list, which must fit into one message between members.
+FIELD_BYTES_MAX: Final = 512  # In a list, which must fit into one message between members.
+ESCAPE_BYTES_MAX: Final = 6  # JSON writes a control character as `\u0001`.
 
 
 def find_requests(log: AccessLogWriter, monitor: RequestMonitor, request_id: str) -> bytes:
@@ -43,11 +45,31 @@ def list_requests(log: AccessLogWriter, worker: WorkerState, query: RequestListQ
         report["paths"] = monitor.slow_paths(matcher.matches)
     else:
         records = [each for each in worker.failed if matcher.matches(each)]
-    entries = _entries(log, nlargest(query.limit, records, key=lambda each: each.ended))
-    for entry in entries:
-        for name in ("id", "method", "host", "path", "query"):
-            entry[name] = entry[name][:FIELD_CHARS_MAX]
+    newest = nlargest(query.limit, records, key=lambda each: each.ended)
+    entries = _entries(log, [_shorten(each) for each in newest])
     return orjson.dumps([report | {"requests": entries, "refused": False}])
+
+
+def _shorten(record: Record) -> Record:
+    """Return a copy whose client data is short enough for a list, and cheap to format."""
+    short = record.copy()
+    short.request_id, short.method, short.host = (
+        _cut(record.request_id),
+        _cut(record.method),
+        _cut(record.host),
+    )
+    path, separator, query = record.target.partition(b"?")
+    short.target = _cut(path) + separator + _cut(query)
+    return short
+
+
+def _cut(value: bytes) -> bytes:
+    """Return a prefix that takes at most `FIELD_BYTES_MAX` in JSON."""
+    value = value[:FIELD_BYTES_MAX]
+    escaped = len(value.translate(None, SAFE_BYTES))
+    if len(value) + escaped * (ESCAPE_BYTES_MAX - 1) <= FIELD_BYTES_MAX:
+        return value
+    return value[: FIELD_BYTES_MAX // ESCAPE_BYTES_MAX]
 
 
 def _entries(log: AccessLogWriter, records: list[Record]) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstrea
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import HeaderCookieQueryLookup
 from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
-from lb.http1.start_lines import request_line_for_log
+from lb.http1.start_lines import mask_userinfo, request_line_for_log
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener, Respond, Route
 from lb.net.ip import UNIX, client_network
@@ -478,6 +478,7 @@ class ProxyServer(AdmissionServer):
     ) -> None:
         context, info = self._no_route_context(client), info or client.info
         client.exchange = Exchange(self.worker, context, None, client, info, head, started)
+        client.exchange.target = mask_userinfo(head.target)
         client.exchange.respond(reply)
 
     def reject_bad_request(self, client: Client, reply: Reply, data: bytes) -> None:

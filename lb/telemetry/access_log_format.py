@@ -50,7 +50,7 @@ from lb.telemetry.json_template import (
 )
 from lb.telemetry.request_record import Record, TcpRecord
 
-TRUNCATE_LENGTHS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
+TRUNCATE_LENGTHS = (512, 128, 32, 8)  # field lengths in bytes, tried in turn until the line fits
 TRUNCATED_ATTEMPTS_MAX = 4
 TRUNCATED_HEADERS_MAX = 256  # request header lines that are kept for a shortened log line
 _HEADER_NAME: Final = re.compile(r"[!#$%&'+.^_`|~0-9A-Za-z-]+")  # A token without the wildcard "*".
@@ -58,7 +58,12 @@ MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", 
 # Unsafe ASCII characters and their escapes. The backslash must come first, because the other
 # escapes contain one.
 UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7f', *range(0x20))]
-_URL_HEADERS: Final = frozenset({"referer", "location", "content-location"})  # They contain query strings.
+# The names of headers whose values are URLs, and so may contain query strings.
+_URL_HEADER: Final = re.compile(r"referer|link|refresh|(?:.*[-_])?(?:location|redirect|url|uri|path)")
+_QUERY_OR_FRAGMENT: Final = re.compile(rb"[?#]")  # OAuth puts tokens into the fragment.
+# Most headers that end in "key" hold an API key. The cache's rule leaves them out, because a wrong
+# guess would stop it from caching. Here, a wrong guess costs only an entry in `access_log.reveal`.
+_KEY_HEADER: Final = re.compile(r".*(?<!idempotency)(?<!surrogate)(?<!cache)(?<!websocket)[-_]key")
 _SAFE: Final = charset(SAFE_BYTES)
 
 
@@ -115,9 +120,8 @@ class Redaction:
 
     def hides(self, header: str) -> bool:
         """Whether the whole value of the header with this lower-case name is hidden."""
-        return header in self.headers or (
-            header not in self._revealed and is_credential_header(header.encode())
-        )
+        is_credential = is_credential_header(header.encode()) or _KEY_HEADER.fullmatch(header) is not None
+        return header in self.headers or (is_credential and header not in self._revealed)
 
     def redact_target(self, target: bytes) -> tuple[bytes, bytes]:
         path, _, query = target.partition(b"?")
@@ -140,7 +144,7 @@ class HeaderReader:
         self.names.append(name.encode())
         if self._redaction.hides(name):
             self._hidden.append(index)
-        elif self._redaction.query and name in _URL_HEADERS:
+        elif self._redaction.query and _URL_HEADER.fullmatch(name):
             self._urls.append(index)
         return index
 
@@ -153,8 +157,8 @@ class HeaderReader:
             for index in self._hidden:
                 found[index] = found[index] and REDACTED
             for index in self._urls:
-                path, separator, _ = found[index].partition(b"?")
-                found[index] = path + separator + REDACTED if separator else path
+                if match := _QUERY_OR_FRAGMENT.search(found[index]):
+                    found[index] = found[index][: match.end()] + REDACTED
         return found
 
     def forget(self) -> None:

@@ -23,6 +23,7 @@ from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
 from e2e.programs import lb
 from e2e.test_plugins import write_plugin
 from lb.ipc.worker_reports import TAIL_REQUESTS_MAX
+from lb.proxy.request_reports import FIELD_BYTES_MAX
 
 DELAY_S = 0.4
 EVENT_STREAM = b"Content-Type: text/event-stream\r\n"
@@ -261,3 +262,37 @@ def test_guide_finds_five_causes_of_slowness(group: MakeGroup, request: pytest.F
     distant.distant_port = cluster["c"].port
     find("/images", 6, "status", "instance c is slow")
     assert re.search(r" c .* backend .*/images ", lb(cluster["a"], "slow").out)
+
+
+def failure_of(daemon: Daemon, line: bytes) -> Any:
+    """Send a request line that is rejected, and return its entry in the list of failed requests."""
+
+    def failures() -> list[Any]:
+        return list(daemon.admin("/v1/requests").json()["requests"])
+
+    known = {each["id"] for each in failures()}
+    with socket.create_connection(("127.0.0.1", daemon.port), WAIT_TIMEOUT_S) as client:
+        client.sendall(line + b" HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        return until(lambda: [each for each in failures() if each["id"] not in known], "the failure")[0]
+
+
+@pytest.mark.parametrize(
+    ("line", "path"),
+    [
+        (b"GET http://me:hunter2@a/x@y", "http://***@a/x@y"),
+        (b"GET ftp://me:hun@ter2@a/", "ftp://***@a/"),
+        (b"GET http://me:" + b"hunter2" * 99 + b"@a/#", "http://***@a/#"),
+        (b"CONNECT me:hunter2@a:443", "***@a:443"),
+        (b"GET /@me#", "/@me#"),
+    ],
+    ids=["http", "ftp", "long", "connect", "path"],
+)
+def test_password_in_a_target_is_masked(shared: Shared, backend: SlowBackend, line: bytes, path: str) -> None:
+    assert failure_of(shared(config_of([backend])), line)["path"] == path
+
+
+def test_escapes_do_not_inflate_a_list(shared: Shared, backend: SlowBackend) -> None:
+    request = failure_of(shared(config_of([backend])), b"GET /" + b"\x01" * 200)
+
+    assert request["path"].startswith("/\x01")
+    assert len(json.dumps(request["path"])) <= FIELD_BYTES_MAX + len('""')

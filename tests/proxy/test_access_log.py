@@ -492,3 +492,14 @@ def test_formatting_error_does_not_recur_at_every_flush(tmp_path: Path, meters: 
     log.append(record())
     log.close()
     assert (tmp_path / "log").read_text().count("\n") == 1
+
+
+def test_a_reload_that_redacts_queries_covers_earlier_requests(tmp_path: Path, meters: MetricsWriter) -> None:
+    log = open_log(meters, tmp_path / "access.log")
+    log.append(record(target=b"/a?token=hunter2"))
+    assert b"hunter2" in log.recent_requests_json("5f1c9d")
+
+    log.configure(AccessLog(output=str(tmp_path / "access.log"), redact=("query",)), "a")
+
+    assert b"hunter2" not in log.recent_requests_json("5f1c9d")
+    log.close()

@@ -143,10 +143,12 @@ In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
 In the text formats, control characters, double quotes and backslashes are escaped in the same way.
 
 `access_log.redact` lists the values to replace with `***`: `"query"`, and header names.
-Redacting `"query"` also hides the query string of the `Referer`, `Location` and `Content-Location` headers.
+Redacting `"query"` also hides the query string and fragment of headers that hold a URL, like `Referer`.
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
 Their names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
+Names that end in `-key` count too, except for idempotency, surrogate, cache and WebSocket keys.
+A request whose target has a user name or password is rejected, and logged with `***` in their place.
 A token in a query string is hidden only by redacting `"query"`.
 
 A line for a pipe, syslog or journald is limited to 4,096 bytes.

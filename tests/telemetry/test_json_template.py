@@ -128,3 +128,34 @@ def test_a_json_template_that_could_be_invalid_is_rejected(template: str) -> Non
 def test_an_invalid_field_is_rejected(field: str) -> None:
     with pytest.raises(OperatorError, match=r"not a (field|valid header name)"):
         parse_field(field)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "logged"),
+    [
+        ("ocp-apim-subscription-key", "s", "***"),
+        ("x_admin_key", "s", "***"),
+        ("idempotency-key", "7", "7"),
+        ("x-cache-key", "7", "7"),
+        ("x-original-uri", "/a?s", "/a?***"),
+        ("hx-current-url", "http://x/a?s", "http://x/a?***"),
+        ("location", "/in#access_token=s", "/in#***"),
+        ("x-note", "why?", "why?"),
+    ],
+)
+def test_keys_and_the_queries_of_urls_are_hidden_in_any_header(name: str, value: str, logged: str) -> None:
+    settings = AccessLog(fields=(f"header:{name}",), redact=("query",))
+    head = f"GET / HTTP/1.1\r\n{name}: {value}\r\n\r\n".encode()
+
+    assert entry(settings, raw_headers=head) == {"headers": {name: logged}}
+
+
+def test_a_client_cannot_get_its_line_dropped_by_filling_every_logged_header() -> None:
+    names = [f"x-{number}" for number in range(30)]
+    settings = AccessLog(fields=("default", *(f"header:{name}" for name in names)))
+    head = b"GET / HTTP/1.1" + b"".join(b"\r\n%b: %b" % (name.encode(), b"\xff" * 99) for name in names)
+
+    line = make_log_formatter(settings, "lb-1", 0).truncated_line(record(raw_headers=head), 4096)
+
+    assert len(line) <= 4096
+    assert json.loads(line)["client"] == "192.0.2.7"
