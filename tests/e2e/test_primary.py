@@ -6,12 +6,14 @@ import contextlib
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from dns_server import DnsServer
+from store_servers import Etcd
 
-from e2e.cluster_harness import Cluster, suspended
+from e2e.cluster_harness import Cluster, Instance, suspended
 from e2e.conftest import Make, MakeGroup, Shared
 from e2e.databases import Databases, connect, databases, write, write_once, writing
 from e2e.harness import Daemon, until
@@ -101,6 +103,18 @@ def test_draining_the_primary_replaces_it(shared: Shared, db: Databases) -> None
         assert write(sock) == "a"
         assert lb(one, "backend", "drain", "app", db.a.address).status == 0
         assert (write_once(one), write(sock)) == ("b", "")
+
+
+def test_runtime_split_cannot_add_a_second_writer(shared: Shared, db: Databases) -> None:
+    more = f'[route.db]\nlistener = "tcp"\nupstream = "app"\n[upstream.other]\nbackends = "{db.c.address}"\n'
+    one = shared(db.config("") + more)
+    assert lb(one, "split", "set", "db", "other=100%").status == 0
+    assert write_once(one) == "c"
+
+    one.write(db.config(ELECT) + more)
+    assert lb(one, "reload").status == 0
+    assert write_once(one) == "a"
+    assert "would send writes to two backends" in lb(one, "split", "set", "db", "other=100%").err
 
 
 def test_reload_adds_and_removes_the_setting(shared: Shared, db: Databases) -> None:
@@ -283,4 +297,26 @@ def test_old_primary_that_claims_the_role_again_gets_no_writes(group: MakeGroup,
         db.a.passes = True
         until(lambda: all("two-primaries" in alarms(each) for each in others), "the alarm")
         await_writes(db, cluster, "b", but=lost)
+    assert db.sequence() == "ab"
+
+
+@pytest.mark.long
+def test_instances_on_an_external_store_agree(tmp_path: Path, db: Databases) -> None:
+    store, pair = Etcd(tmp_path), [Instance(tmp_path / name, name, workers=1) for name in "ab"]
+
+    def await_both(name: str) -> None:
+        until(lambda: {write_once(each) for each in pair} == {name}, f"writes to {name}")
+
+    db.only_pass(db.a)
+    with contextlib.ExitStack() as stack:
+        store.start()
+        stack.callback(store.kill)
+        for each in pair:
+            each.configure(db.config(FOLLOW + STOP), {}, more=f'store = "{store.url}"')
+            stack.callback(each.end)
+            each.start()
+        await_both("a")
+        with writing(*pair):
+            db.only_pass(db.b)
+            await_both("b")
     assert db.sequence() == "ab"

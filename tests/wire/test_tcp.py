@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from lb.ipc.relay_rules import RelayRule
 from lb.model import (
     Drain,
     Endpoint,
@@ -377,6 +378,25 @@ def test_connect_timeout_moves_on_to_the_next_backend() -> None:
                 "backend_connect_timeout",
                 "ok",
             ]
+
+
+def test_connection_attempt_follows_a_change_of_the_primary() -> None:
+    limits = UpstreamLimits(wait_for_backend=True, queue_timeout=60.0)
+    policy = replace(APP, has_primary=True, limits=limits, timeouts=UpstreamTimeouts(connect=60.0))
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, greeting(b"b") as origin:
+        stuck = Endpoint("stuck", f"127.0.0.1:{full.getsockname()[1]}")
+        with socket.create_connection(full.getsockname()), tcp_proxy(stuck, origin, upstream=policy) as proxy:
+            upstream = proxy.server.config.upstreams["app"]
+            proxy.call(lambda: upstream.set_rule(RelayRule(stuck.address, open=True)))
+            with proxy.connect() as client:
+                until(lambda: proxy.call(lambda: upstream.connection_count), "the attempt")
+                proxy.call(lambda: upstream.set_rule(RelayRule(origin.address, open=False)))
+                assert proxy.call(lambda: upstream.connection_count) == 0
+
+                proxy.call(lambda: upstream.set_rule(RelayRule(origin.address, open=True)))
+                assert receive(client, 1) == b"b"
+
+            assert [each["outcome"] for each in logged(proxy)[0]["tries"]] == ["ok"]
 
 
 def test_queued_connection_times_out() -> None:
