@@ -126,7 +126,7 @@ def test_rejected_action_is_shown_and_can_be_forced(
         assert not view.is_wider_than_the_screen()
 
         view.click(f"Edit {first}")
-        view.tab.get_by_label("State").select_option("disabled")
+        view.tab.get_by_role("dialog").get_by_label("State").select_option("disabled")
         view.click("Save")
         view.expect_text("dialog .trouble", "would be left without an active backend")
         view.click("Apply anyway")

@@ -112,6 +112,26 @@ def test_traffic_is_summed_until_an_instance_is_selected(view: View, fake: Sampl
     until(lambda: selections("/v1/overview")[-1] == selections("/v1/traffic")[-1] == "lb-3", "both follow")
 
 
+def test_upstream_shows_its_primary_and_replicas(view: View, fake: SampleAdmin) -> None:
+    overview = dashboard_fixture.overview()
+    upstream = overview["upstreams"][0]
+    upstream["primary"] = {
+        "mode": "follow",
+        "address": "10.0.0.6:5432",
+        "since": None,
+        "open": True,
+        "alone": True,
+        "candidates": [],
+    }
+    upstream["backends"][0]["role"] = "replica"
+    fake.says("GET /v1/overview", overview)
+
+    view.open("upstreams")
+
+    view.expect_text("#view-upstreams", "primary 10.0.0.6:5432, chosen without a quorum")
+    view.expect_text("#view-upstreams", "replica")
+
+
 def test_banner_names_down_backends_and_slowdowns(view: View, fake: SampleAdmin) -> None:
     overview = dashboard_fixture.overview()
     overview["upstreams"][0]["down"] = "1 of 4 backends down: web-2 (refused)"

@@ -50,6 +50,7 @@ async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path
     controller._admins = SimpleNamespace(current=AdminEndpoints())
     controller._overrides = BackendOverrides(lambda: None)
     controller._isolation = SimpleNamespace(reason="")
+    controller._rules = SimpleNamespace(update=list, departed={})
     registry = Registry("x", upstreams={"app": UpstreamEntry(0)})
     controller._cluster = SimpleNamespace(registry=registry, connected_instances=1)
     controller._sources_to_publish()
