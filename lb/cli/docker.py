@@ -54,7 +54,8 @@ DOCKER_CONNECTIONS_MAX = 16
 EVENT_BYTES_MAX = 32 << 20  # An event contains all labels of its container, whose size Docker does not limit.
 INVALID_JSON_ERRORS = (ValueError, LookupError, TypeError, AttributeError)  # From unexpected responses.
 DOCKER_ERRORS = (aiohttp.ClientError, OSError, HttpProcessingError, *INVALID_JSON_ERRORS)
-REFUSAL_STATUSES = (400, 403, 404, 409)  # These concern one backend, so another instance would agree.
+# These concern one backend, so they must not delay the others, and another instance would agree.
+REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 
 
 @click.command()

@@ -153,7 +153,11 @@ def _host_names(labels: Mapping[str, str], label: str) -> list[str]:
     """Return the comma-separated names in a label, or `[""]` if it is not set."""
     if label not in labels:
         return [""]
-    names = list(dict.fromkeys(canonical_host_name(each.strip()) for each in labels[label].split(",")))
+    # An unset variable in a Compose file, as in "example.org,${ALIAS}", leaves an empty entry.
+    entries = filter(None, map(str.strip, labels[label].split(",")))
+    names = list(dict.fromkeys(map(canonical_host_name, entries)))
+    if not names:
+        raise LabelError(f"the label {label} is empty", "set it to the name that the container serves")
     if len(names) > HOSTS_MAX:
         raise LabelError(f"the label {label} has {len(names)} names", f"use at most {HOSTS_MAX}")
     try:

@@ -464,7 +464,7 @@ def plan_with_own_backends(labels: dict[str, str]) -> RegistrationPlan:
 
 def test_each_host_name_of_a_container_gets_a_backend() -> None:
     console = {"lb.ui.upstream": "app", "lb.ui.port": "81", "lb.ui.host": "ui.example.org"}
-    plan = plan_with_own_backends({"lb.host": "Example.org., www.example.org"} | console)
+    plan = plan_with_own_backends({"lb.host": "Example.org.,, www.example.org, "} | console)
 
     assert {each.host: each.address for each in plan.wanted.values()} == {
         "example.org": "172.17.0.2:80",
@@ -479,7 +479,8 @@ def test_each_host_name_of_a_container_gets_a_backend() -> None:
     [
         ({}, "lb.host is missing"),
         ({"lb.host": "*.example.org"}, "wildcard"),
-        ({"lb.host": ""}, "not a valid"),
+        ({"lb.host": ""}, "lb.host is empty"),
+        ({"lb.host": " , "}, "lb.host is empty"),
     ],
 )
 def test_own_backends_require_a_valid_host_label(labels: dict[str, str], problem: str) -> None:

@@ -31,12 +31,18 @@ role = "admin"
 name = "hosts"
 token = "{AGENT_TOKEN}"
 role = "register"
-upstreams = ["app"]
+upstreams = ["app", "apps"]
+sites = ["apps"]
 networks = ["127.0.0.1"]
 weight_max = 5
 [listener.web]
 address = "127.0.0.1:{{port}}"
+upstream = "app"
 [upstream.app]
+[site.apps]
+runtime_hosts.allow = "*.apps.example.com"
+runtime_hosts.own_backends = true
+tls = false
 """
 BACKENDS = "/v1/upstreams/app/backends"
 
@@ -320,6 +326,23 @@ def test_a_backend_loses_its_old_address_if_the_new_one_is_refused(
 
     agent.wait_for_log("cannot register container web")
     wait_for_ports(instance, agent, set())
+
+
+def test_a_refused_host_name_does_not_delay_other_backends(
+    instance: Daemon, docker: ReplayedDocker, start_agent: StartAgent
+) -> None:
+    names = "foreign.example.org,blog.apps.example.com"
+    docker.play(step_with_labels({"lb.upstream": "apps", "lb.host": names}))
+
+    agent = start_agent()
+
+    agent.wait_for_log("for blog.apps.example.com")
+    assert instance.admin("/v1/hosts/blog.apps.example.com").json()["backends"]
+    assert "cannot register container web: foreign.example.org cannot be added" in agent.log()
+    assert "cannot update the backends" not in agent.log()
+    assert agent.stop() == 0
+    for backend in instance.admin("/v1/upstreams/apps").json()["backends"]:
+        instance.admin(f"/v1/upstreams/apps/backends/{backend['name']}", "DELETE")
 
 
 def test_large_labels_of_another_container_do_not_stop_the_agent(
