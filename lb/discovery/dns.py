@@ -144,9 +144,11 @@ class DnsClient:
     Looks up a hostname, or an SRV name prefixed with `srv://`.
 
     `servers` are `ip` or `ip:port`. If there are none, the system's DNS servers are used.
+    IPv6 addresses are looked up only if this machine can reach them, or with `always_ipv6`.
     """
 
-    def __init__(self, servers: Sequence[str] = (), hosts: str = HOSTS) -> None:
+    def __init__(self, servers: Sequence[str] = (), hosts: str = HOSTS, *, always_ipv6: bool = False) -> None:
+        self._always_ipv6 = always_ipv6
         self._servers = tuple(servers)
         self._hosts = hosts
         self._hosts_cache: tuple[FileStamps, dict[str, list[str]]] = ((), {})
@@ -175,6 +177,9 @@ class DnsClient:
             return await self._resolve_srv(name.removeprefix(SRV))
         return await self._resolve_host(name)
 
+    def _address_types(self) -> tuple[str, ...]:
+        return tuple(IP_VERSIONS) if self._always_ipv6 else _address_record_types()
+
     async def _resolve_host(self, host: str) -> DnsAnswer:
         if listed := self._lookup_hosts_file(host):
             return listed
@@ -182,7 +187,7 @@ class DnsClient:
         if resolver is None:
             return await _system_lookup(host)
         slots = _semaphores_by_record_type(TARGET_QUERIES_MAX)
-        queries = [self._get_or_start_query(resolver, host, kind, slots) for kind in _address_record_types()]
+        queries = [self._get_or_start_query(resolver, host, kind, slots) for kind in self._address_types()]
         await _wait_for_queries(queries, lambda: any(each.has_fresh_records for each in queries))
         if not any(each.has_fresh_records for each in queries):
             raise _error_for_failed_queries(queries)
@@ -236,7 +241,7 @@ class DnsClient:
             for record in records[TARGETS_MAX:]
         ]
         records = records[:TARGETS_MAX]
-        rdtypes, slots = _address_record_types(), _semaphores_by_record_type(TARGET_QUERIES_MAX)
+        rdtypes, slots = self._address_types(), _semaphores_by_record_type(TARGET_QUERIES_MAX)
         hosts: dict[str, DnsAnswer] = {}
         host_queries: dict[str, list[_Query]] = {}
         for host in map(_srv_target, records):

@@ -123,7 +123,7 @@ class Cluster:
     async def lookup(self, name: str) -> DnsAnswer:
         if name not in self.addresses:
             raise NoSuchNameError(0, "the name does not exist")
-        return DnsAnswer((self.addresses[name],), 1.0)
+        return DnsAnswer(tuple(self.addresses[name].split()), 1.0)
 
     async def until(self, condition: Callable[[], object]) -> None:
         await async_until(condition, WAIT_S, 0.01)
@@ -326,6 +326,22 @@ async def test_order_waits_for_dns_and_is_placed_daily_regardless(tmp_path: Path
 
         cluster.offset_s = DAY + 2
         await cluster.reach(HostState.READY, "cdn.example")
+
+
+async def test_name_with_an_old_aaaa_record_waits_for_dns_after_one_failure(tmp_path: Path) -> None:
+    async with running(tmp_path, points_to=("edge.example", "2001:db8::1")) as cluster:
+        cluster.addresses[SHOP] = f"{EDGE} 2001:db8::99"
+        cluster.errors = {SHOP: CaRefusedError("404 from the previous provider")}
+        cluster.send(PutHosts, SHOP)
+        await cluster.reach(HostState.FAILED, SHOP)
+
+        cluster.offset_s = 62
+        await cluster.reach(HostState.WAITING_FOR_DNS, SHOP)
+        assert "AAAA record is 2001:db8::99; remove that record" in cluster.failure(SHOP).reason
+        assert cluster.ordered == [SHOP]
+
+        cluster.addresses[SHOP], cluster.errors, cluster.offset_s = f"{EDGE} 2001:db8::1", {}, 80
+        await cluster.reach(HostState.READY, SHOP)
 
 
 async def test_failing_names_back_off_and_leave_room_for_others(tmp_path: Path) -> None:

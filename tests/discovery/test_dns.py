@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from dns_server import DnsServer
 
+from lb.control.acme.host_dns import lookup_uncached
 from lb.discovery import dns as naming
 from lb.discovery.dns import TCP_TIMEOUT_S, DnsAnswer, DnsClient, LookupFailedError, NoSuchNameError
 
@@ -107,11 +108,24 @@ def test_one_record_type_is_enough() -> None:
         assert ask(server, "x.test").addresses == ("10.0.0.1",)
 
 
+def test_the_check_before_an_order_ignores_the_hosts_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "hosts").write_text("127.0.1.1 edge.test edge\n")
+    monkeypatch.setattr(DnsClient.__init__, "__defaults__", ((), str(tmp_path / "hosts")))
+    with DnsServer() as server:
+        server.records = {("edge.test.", "A"): ["192.0.2.1"]}
+        assert asyncio.run(DnsClient([server.address])("edge.test")).addresses == ("127.0.1.1",)
+        assert asyncio.run(lookup_uncached("edge.test", [server.address])).addresses == ("192.0.2.1",)
+
+
 def test_aaaa_is_skipped_without_an_ipv6_route(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: False)
     with DnsServer() as server:
         server.records = {("app.test.", "A"): ["10.0.0.1"], ("app.test.", "AAAA"): ["2001:db8::1"]}
         assert ask(server, "app.test").addresses == ("10.0.0.1",)
+        as_seen_by_a_ca = asyncio.run(lookup_uncached("app.test", [server.address]))
+        assert as_seen_by_a_ca.addresses == ("10.0.0.1", "2001:db8::1")
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple
@@ -26,21 +27,29 @@ class DnsCheck(NamedTuple):
 
 
 async def lookup_uncached(name: str, servers: Sequence[str]) -> DnsAnswer:
-    """Look up a name. A shared client would retain each response, and delay the lookups of backends."""
-    client = DnsClient(servers)
+    """
+    Look up a name as a CA would: with its IPv6 addresses, and without the hosts file.
+
+    The hosts file often maps the machine's own public name to a loopback address. A shared client
+    would retain each response, and delay the lookups of backends.
+    """
+    client = DnsClient(servers, os.devnull, always_ipv6=True)
     try:
         return await client(f"{name}.")
     finally:
         await client.close()
 
 
-async def check_dns(name: str, targets: Sequence[str], lookup: Lookup) -> DnsCheck:
+async def check_dns(name: str, targets: Sequence[str], lookup: Lookup, *, has_failed: bool) -> DnsCheck:
     """
     Look up a name, and compare its addresses with those of `targets`, if there are any.
 
     Addresses are compared, so both a CNAME and a copied A record pass. One common address is enough,
     because a DNS service may return a different subset each time. If a target cannot be resolved, the
     name passes: that fault is not the name's, and the CA has its own resolver.
+
+    CAs prefer IPv6, so a name whose order `has_failed` must also have no AAAA record or a correct one.
+    The first order is placed regardless, because some CAs use IPv4 if the IPv6 address is unreachable.
     """
     expected = await _addresses_of(targets, lookup)
     try:
@@ -51,6 +60,13 @@ async def check_dns(name: str, targets: Sequence[str], lookup: Lookup) -> DnsChe
         found, problem = NO_ADDRESS, f"the DNS lookup failed: {error.strerror}"
     if expected and expected.isdisjoint(found):
         return DnsCheck(found, f"{problem}; point it to {' or '.join(targets)}")
+    ipv6 = sorted(each for each in found if ":" in each)
+    if has_failed and expected and ipv6 and expected.isdisjoint(ipv6):
+        return DnsCheck(
+            found,
+            f"the order has failed, and the name's AAAA record is {', '.join(ipv6[:ADDRESSES_LISTED_MAX])};"
+            f" remove that record, or point it to {' or '.join(targets)}",
+        )
     return DnsCheck(found)
 
 

@@ -217,7 +217,8 @@ class HostOrders:
 
     async def _check(self, name: str, host: Host) -> DnsCheck | None:
         """Return the result of the DNS check if a certificate is to be ordered now. If not, record why."""
-        dns = await check_dns(name, self._policy.points_to[host.site], self._deps.lookup)
+        targets = self._policy.points_to[host.site]
+        dns = await check_dns(name, targets, self._deps.lookup, has_failed=schedule.has_failed(host))
         must_wait = dns.problem and schedule.needs_dns_check(host, self._wall())
         if must_wait and schedule.is_in_state(host, HostState.WAITING_FOR_DNS):
             return None

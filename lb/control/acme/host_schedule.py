@@ -44,12 +44,17 @@ def valid_certificate(host: Host, now: float) -> HostCertificate | None:
     return host.certificate if host.certificate and now < host.certificate.not_after else None
 
 
+def has_failed(host: Host) -> bool:
+    """Return whether an order for the name has failed since its last certificate. Outages do not count."""
+    return host.failure is not None and host.failure.count > 0
+
+
 def priority_of(host: Host, issuer: str, now: float, *, is_promising: bool) -> Priority:
     """Return how urgent a name is once it is due. A name is promising if its DNS seems to be right."""
-    issued, has_failed = valid_certificate(host, now), host.failure is not None and host.failure.count > 0
+    issued = valid_certificate(host, now)
     if issued is not None and (issued.issuer == issuer or needs_renewal(issued, now)):
-        return Priority.RENEWAL if is_promising and not has_failed else Priority.SUSPECT_RENEWAL
-    if has_failed:
+        return Priority.RENEWAL if is_promising and not has_failed(host) else Priority.SUSPECT_RENEWAL
+    if has_failed(host):
         return Priority.SUSPECT
     if not is_promising:
         return Priority.UNPROVEN
