@@ -279,7 +279,8 @@ async def test_certificate_is_ordered_again_only_if_no_member_has_it(tmp_path: P
         leader.orders.copies.on_unusable_file(SHOP)
         await cluster.until(lambda: leader.orders.copies._missing)
         holder.start()
-        await cluster.until(leader.path(SHOP).exists)
+        # Both must have finished, or a write in a thread could outlast the removal below.
+        await cluster.until(lambda: len(cluster.copies(SHOP)) == 3)
         assert cluster.ordered == [SHOP]
 
         first = cluster.registry.hosts[SHOP]
