@@ -48,7 +48,7 @@ EXIT_CODES: Final = {
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("addresses", metavar="[ADDRESS]...", nargs=-1)
 def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: Any) -> None:
-    """Replace an upstream's backends in steps, and roll back if the new ones are worse.
+    """Replace an upstream's backends in steps, with automatic rollback.
 
     This changes backends. To change the config of all instances, use `lb rollout`. Without new
     backends, the command follows the latest deploy. A deploy continues if the command is interrupted.

@@ -248,6 +248,7 @@ def overview() -> JsonDict:
         "cluster": group(),
         "revision": 31,
         "coverage": {"instances": ["lb-1", "lb-2", "lb-3"], "unresponsive": {}, "window_s": 34.0},
+        "deploys": [],
         "traffic": {
             **TRAFFIC,
             "recent_requests": 50_000,

@@ -202,6 +202,7 @@ def test_a_deploy_shows_both_versions_and_can_be_aborted(browser: Browser, tmp_p
         stack.callback(daemon.end)
         daemon.start()
         view = stack.enter_context(view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/"))
+        view.open("overview")
         stack.enter_context(under_load(daemon.port, clients=1))
         body = {"addresses": [new.address], "steps": list(range(50, 59)), "step_time": "8s", "by": "request"}
         daemon.admin("/v1/deploys/app", "POST", body=body)

@@ -91,7 +91,7 @@ def test_token_from_a_file_and_from_the_environment(workdir: ConfigDir) -> None:
         ('{ name = "o", token = "", role = "read" }', ['2:10 token "o" has neither token nor token_file']),
         (
             '{ name = "o", token = "x", role = "root" }',
-            ['2:44 "root" is not one of read, register, write, admin'],
+            ['2:44 "root" is not one of read, register, deploy, write, admin'],
         ),
         (
             '{ name = "o", token = "x", role = "register" }',

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -269,3 +270,27 @@ def test_a_deploy_token_is_limited_to_its_upstreams_and_networks(
     result = CliRunner().invoke(lb, ["deploy", "app", "--now", new.address], env=env)
     assert result.exit_code == ExitCode.OK, result.output
     assert serving(instance) == {"b"}
+
+
+@pytest.mark.long
+def test_a_broken_release_is_rolled_back_within_15_seconds_at_20_requests_per_second(
+    daemon: Make, backends: list[Backend]
+) -> None:
+    old, new = backends
+    new.status = "500 Broken"
+    instance = daemon(config_of([old], HEALTH)).start()
+    start(instance, addresses=[new.address], by="header:X-User")
+    entered_at: dict[str, float] = {}
+    began, sent = time.monotonic(), 0
+    deadline = began + 90
+
+    while "rolled-back" not in entered_at:
+        assert time.monotonic() < deadline, entered_at
+        instance.ask(fields={"X-User": str(sent % 300)})
+        if sent % 20 == 0:
+            deploy = instance.admin(PATH).json()
+            entered_at.setdefault(deploy["stage"], deploy["changed"]["at"])
+        sent += 1
+        time.sleep(max(0.0, began + sent / 20 - time.monotonic()))  # This sets the request rate.
+
+    assert entered_at["rolled-back"] - entered_at["shifting"] <= 15
