@@ -180,7 +180,8 @@ class HostHandlers:
         own_only, common = caller.role == "register", self._writes.common_command_fields(request)
         if own_only and common["force"]:
             raise insufficient_role_error(
-                'a token with the role "register" must not use ?force', "remove ?force from the request"
+                'a token with the role "register" must not use --force or ?force',
+                'omit it, or use a token with the role "write"',
             )
         names = tuple(dict.fromkeys(map(canonical_host_name, written)))
         check_valid_names(site, names)

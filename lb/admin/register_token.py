@@ -38,7 +38,8 @@ def check_upstream_scope(request: web.Request, caller: Caller) -> None:
         )
     if query_flag(request, "force"):
         raise insufficient_role_error(
-            f'a token with the role "{caller.role}" must not use ?force', "remove ?force from the request"
+            f'a token with the role "{caller.role}" must not use --force or ?force',
+            'omit it, or use a token with the role "write"',
         )
 
 

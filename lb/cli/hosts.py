@@ -159,13 +159,18 @@ def show(name: str) -> None:
 
 @host.command()
 @write_options
-@query_param_option("--force", is_flag=True, help="Order the certificate without checking DNS first.")
+@query_param_option(
+    "--force",
+    is_flag=True,
+    help="Order the certificate without checking DNS first. The token needs the role write or admin.",
+)
 @site_argument
 @click.argument("name")
 def retry(site: str, name: str) -> None:
     """Retry the certificate order of a host name now.
 
-    Use it after you have fixed the cause of a failure. It has no effect if no order has failed.
+    Use it after you have corrected the name's DNS records, or fixed the cause of a failed order. It
+    has no effect unless the name is waiting for its next attempt.
 
     \b
     Examples:
