@@ -27,7 +27,8 @@ from lb.errors import OperatorError
 SYSLOG_SOCKET: Final = "/dev/log"
 JOURNAL_SOCKET: Final = "/run/systemd/journal/socket"
 SYSLOG_PORT: Final = 514
-SOCKET_TIMEOUT_S = 10.0  # The limit for connecting, and for sending one message.
+SOCKET_TIMEOUT_S = 10.0  # The limit for connecting, and the interval for checking a stalled receiver.
+UNANSWERED_PACKETS_MAX: Final = 3  # After this many, a stalled TCP receiver counts as absent.
 RECONNECT_DELAY_S = 1.0  # After a failure, lines are dropped for this long.
 RESOLVE_INTERVAL_S: Final = 60.0  # UDP does not notice that a name has moved, so it is resolved again.
 INFO: Final = 6  # The severity of access log lines (RFC 5424, section 6.2.1).
@@ -193,14 +194,31 @@ class ReceiverSocket:
     def _send(self, sock: socket.socket, unsent: list[bytes]) -> None:
         """Send the messages, and remove each one from `unsent` once it has been sent."""
         if self._receiver.transport == "tcp":
-            sock.sendall(b"".join(unsent))
+            data = b"".join(unsent)
+            while data:
+                data = data[self._send_when_ready(sock, data) :]
             unsent.clear()
         while unsent:
-            sock.send(unsent[0])
+            self._send_when_ready(sock, unsent[0])
             # A closed UDP port is reported only after the datagram has been sent.
             if len(unsent) == 1 and (code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
                 raise OSError(code, os.strerror(code))
             del unsent[0]
+
+    def _send_when_ready(self, sock: socket.socket, data: bytes) -> int:
+        """
+        Send some of `data`, and return how many bytes were sent.
+
+        This waits for as long as the receiver exists. Giving up on one that is merely busy would
+        discard the whole queue, and could leave half a line in its log.
+        """
+        while True:
+            try:
+                return sock.send(data)
+            except TimeoutError as error:
+                # Only the kernel's own timeout, which ends the connection, has an error number.
+                if error.errno or (self._receiver.transport == "tcp" and _is_unreachable(sock)):
+                    raise
 
     def _connect(self) -> socket.socket:
         receiver = self._receiver
@@ -213,6 +231,12 @@ class ReceiverSocket:
         # UDP cannot try one address after another, and most syslog servers listen on IPv4.
         family, _, _, _, endpoint = min(found, key=lambda each: each[0] != socket.AF_INET)
         return _connect_datagram_socket(family, endpoint)
+
+
+def _is_unreachable(sock: socket.socket) -> bool:
+    """Whether the peer of a TCP connection has stopped acknowledging data and window probes."""
+    _, _, retransmits, probes = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)  # See tcp(7).
+    return max(retransmits, probes) >= UNANSWERED_PACKETS_MAX
 
 
 def _connect_datagram_socket(family: int, address: str | tuple[object, ...]) -> socket.socket:

@@ -7,8 +7,9 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -137,6 +138,44 @@ def test_a_stalled_receiver_does_not_block_the_caller(directory: Path) -> None:
         assert writer.dropped >= QUEUE_CHUNKS_MAX
         assert "not keeping up" in writer.problem
     writer.close()
+
+
+@pytest.mark.parametrize("transport", ["tcp", "unix"])
+def test_no_line_is_lost_while_a_receiver_pauses(
+    transport: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = 0
+
+    class ImpatientSocket(socket.socket):
+        """Has a small buffer, and counts the sends that time out."""
+
+        def send(self, *args: Any) -> int:
+            nonlocal timeouts
+            self.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
+            self.settimeout(0.01)
+            try:
+                return super().send(*args)
+            except TimeoutError:
+                timeouts += 1
+                raise
+
+    line, count = b"x" * 3000 + b"!\n", QUEUE_CHUNKS_MAX
+    with ExitStack() as stack:
+        server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        receiver = stack.enter_context(bound_datagram_socket(directory / "log"))
+        address = f"127.0.0.1:{server.getsockname()[1]}" if transport == "tcp" else directory / "log"
+        with monkeypatch.context() as patch:
+            patch.setattr(socket, "socket", ImpatientSocket)
+            writer = stack.enter_context(closing(LineWriter(f"syslog+{transport}://{address}")))
+            writer.write([line] * count)
+            until(lambda: timeouts >= 3 or writer.dropped, "several sends have timed out")
+        if transport == "tcp":
+            receiver = stack.enter_context(server.accept()[0])
+            receiver.settimeout(30)
+        while count and not writer.dropped:
+            count -= receiver.recv(65_536).count(b"!")
+
+        assert (count, writer.dropped) == (0, 0)
 
 
 def test_no_line_is_lost_when_a_local_receiver_restarts(directory: Path) -> None:
