@@ -627,11 +627,15 @@ def _truncate_record(record: Record, max_bytes: int) -> Record:
         return value if len(value) <= max_bytes else value[:max_bytes] + b"..."
 
     def cut_lines(block: bytes) -> bytes:
-        """Shorten each header line, and keep only the first line of a repeated header."""
-        first: dict[bytes, bytes] = {}
-        for line in block.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]:
-            first.setdefault(line.partition(b":")[0].lower(), cut(line))
-        return b"\n".join(first.values())
+        """Join the values of each repeated header, and shorten the result but not the name."""
+        start, *lines = block.split(b"\n", TRUNCATED_HEADERS_MAX)[:TRUNCATED_HEADERS_MAX]
+        headers: dict[bytes, list[bytes]] = {}
+        for line in lines:
+            name, colon, value = line.partition(b":")
+            if colon:
+                headers.setdefault(name.lower(), []).append(value.partition(b"\r")[0].strip(b" \t"))
+        joined = [b"%b:%b" % (name, cut(b", ".join(values))) for name, values in headers.items()]
+        return b"\n".join([cut(start), *joined])
 
     short = record.copy()
     short.request_id, short.method = cut(record.request_id), cut(record.method)

@@ -86,6 +86,20 @@ def test_a_repeated_header_cannot_make_a_line_too_long_for_a_pipe() -> None:
     assert len(formatter.truncated_line(repeated, 4096)) <= 4096
 
 
+@pytest.mark.parametrize("max_bytes", [4096, 250])
+def test_a_shortened_line_keeps_repeated_headers_and_long_names(max_bytes: int) -> None:
+    name = "x-a-header-with-a-name-of-many-letters"
+    fields = ("referer", "header:x-forwarded-for", f"header:{name}")
+    lines = [b"GET / HTTP/1.1", b"X-Forwarded-For: 192.0.2.1", b"Referer: " + b"a" * 5000]
+    lines += [b"x-forwarded-for: 192.0.2.2", name.encode() + b": 1", b"", b""]
+    formatter = make_log_formatter(AccessLog(fields=fields), "lb-1", 0)
+
+    line = formatter.truncated_line(record(raw_headers=b"\r\n".join(lines)), max_bytes)
+
+    assert len(line) <= max_bytes
+    assert json.loads(line)["headers"] == {"x-forwarded-for": "192.0.2.1, 192.0.2.2", name: "1"}
+
+
 def test_credentials_are_masked_unless_revealed() -> None:
     fields = ("header:authorization", "header:cookie", "header:x-api-key", "response_header:set-cookie")
     headers = {"raw_headers": SECRETS, "response_headers": b"\r\nSet-Cookie: e=f"}

@@ -285,10 +285,12 @@ def test_rejected_request_is_logged_with_its_method_and_path(tmp_path: Path) -> 
         b"POST /a b HTTP/1.1\r\nHost: a\r\n\r\n": ("POST", "/a b", ""),
         b"GET /" + b"x" * 9000: ("GET", "/" + "x" * 251, ""),
         b"hello there\r\n\r\n": ("", "hello there", ""),
+        b"GET http://me:p@ss@a/@b?c=@ HTTP/1.1\r\nHost: a\r\n\r\n": ("GET", "http://***@a/@b", "c=@"),
+        b"CONNECT me:pass@a:443 HTTP/1.1\r\nHost: a\r\n\r\n": ("CONNECT", "***@a:443", ""),
     }
     with serving(LISTENER, str(log)) as (proxy, _):
         for data in asked:
-            assert proxy.talk(data).startswith(b"HTTP/1.1 4")
+            assert proxy.talk(data).startswith((b"HTTP/1.1 4", b"HTTP/1.1 501"))
     lines = map(json.loads, log.read_text().splitlines())
     assert [(each["method"], each["path"], each["query"]) for each in lines] == [*asked.values()]
 
