@@ -1104,8 +1104,11 @@ class Exchange(FilterExchange):
         endpoint = self._endpoint
         if endpoint is None:
             return
-        if self.first_byte_s is not None:
-            endpoint.responses.add(self.effective_status // 100, self.first_byte_s)
+        seconds = self.first_byte_s
+        if seconds is not None:
+            if self.delays is not None:
+                seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
+            endpoint.responses.add(self.effective_status // 100, seconds)
         self._end_attempt(endpoint, outcome, now, fault)
 
     def pin_connection(self, connection: BackendStream, now: float) -> None:
@@ -1122,6 +1125,8 @@ class Exchange(FilterExchange):
             self.hooks.record_attempt(endpoint.key, outcome, self._attempt_started, now)
         self._endpoint = None
         seconds = self.first_byte_s
+        if self.delays is not None and seconds is not None:
+            seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
         if self._upstream.deploy is not None and self._preferred is None:  # Sticky clients are not counted.
             self._key = self._upstream.deploy.record(self._key, endpoint, fault, seconds or 0.0, now)
         if fault is _SUCCESS:

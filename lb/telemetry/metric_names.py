@@ -93,8 +93,8 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_backend_first_byte_seconds": _histogram(
         BACKEND,
-        "Time from sending a request to the first byte of the backend's response. For a TCP "
-        "connection, this is the time to connect.",
+        "Time from sending a request to the first byte of the backend's response, without any wait "
+        "for the client's request body. For a TCP connection, this is the time to connect.",
     ),
     "lb_backend_connect_seconds": _histogram("upstream", "Time to open a connection to a backend."),
     "lb_backend_up": _gauge(BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."),

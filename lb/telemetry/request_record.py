@@ -173,6 +173,7 @@ def note_body_wait(record: Record, started: float, now: float) -> None:
         delays = delays_of(record)
         delays.unblock(now)
         delays.add_body_wait(seconds)
+        delays.body_ended_at = now
 
 
 class TcpRecord(Record):

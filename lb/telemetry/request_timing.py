@@ -21,6 +21,7 @@ class Delays:
         "attempt_offset_s",
         "blocked_at",
         "blocked_s",
+        "body_ended_at",
         "client_s",
         "plugins",
         "queue_s",
@@ -38,6 +39,7 @@ class Delays:
         # The monotonic times at which the current waits began, or 0.
         self.queued_at = 0.0
         self.blocked_at = 0.0
+        self.body_ended_at = 0.0  # The monotonic time at which the last wait for the body ended, or 0.
 
     def add_hook(self, plugin: str, hook: str, seconds: float) -> None:
         """Count a call of a plugin's `on_request` or `on_response` hook."""
@@ -55,6 +57,17 @@ class Delays:
         """Attribute the first `seconds` of the request to the client, except for the other delays."""
         others = sum(self.plugins.values()) + self.queue_s + self.blocked_s
         self.client_s = max(self.client_s, seconds - others)
+
+    def without_upload(self, first_byte_s: float, attempt_started: float, connect_s: float | None) -> float:
+        """
+        Return an attempt's time to first byte, less the time for which it waited for the client's body.
+
+        Backends are compared by this time, so that a slow client does not make its backend look slow.
+        """
+        upload_s = self.body_ended_at - attempt_started - (connect_s or 0.0) - self.blocked_s
+        if upload_s < DELAY_MIN_S:
+            return first_byte_s
+        return max(first_byte_s - upload_s, DELAY_MIN_S)  # To a balancer, 0 would mean unknown.
 
 
 def divide_duration(entry: Mapping[str, Any], delays: Delays) -> dict[str, Any]:

@@ -74,3 +74,24 @@ def test_sample_stays_small_and_finds_the_expensive_path_among_invented_ones() -
 
     assert len(sample.items) < SAMPLES_MAX
     assert totals["web", "/report"] == pytest.approx((20_000 / 7 * 2, 20_000 / 7), rel=0.25)
+
+
+@pytest.mark.parametrize(
+    ("body_ended_at", "blocked_s", "connect_s", "expected"),
+    [
+        (0.0, 0.0, None, 5.0),
+        (99.0, 0.0, None, 5.0),
+        (104.0, 0.0, None, 1.0),
+        (104.0, 0.0, 0.5, 1.5),
+        (104.0, 3.0, None, 4.0),
+        (105.5, 0.0, None, 0.001),
+    ],
+    ids=["no body", "buffered", "slow client", "new connection", "backend reads slowly", "never zero"],
+)
+def test_only_the_wait_for_the_client_is_taken_from_the_latency_of_a_backend(
+    body_ended_at: float, blocked_s: float, connect_s: float | None, expected: float
+) -> None:
+    delays = Delays()
+    delays.body_ended_at, delays.blocked_s = body_ended_at, blocked_s
+
+    assert delays.without_upload(5.0, 100.0, connect_s) == pytest.approx(expected)

@@ -29,6 +29,17 @@ def test_slow_request_headers_are_not_the_latency_of_the_backend() -> None:
         assert measured(proxy, BACKEND) <= measured(proxy, REQUEST) - DELAY_S
 
 
+def test_slow_request_body_is_not_the_latency_of_the_backend() -> None:
+    with Origin(response_script(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\na")
+        until(lambda: origin.connections, "the attempt has begun")
+        proxy.await_ticks(2 * DELAY_TICKS)
+        sock.sendall(b"b")
+        read_response(sock)
+
+        assert measured(proxy, BACKEND) <= measured(proxy, REQUEST) - 1.5 * DELAY_S
+
+
 @pytest.mark.parametrize(
     ("request_fields", "response_head", "is_latency"),
     [
