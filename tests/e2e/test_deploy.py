@@ -229,9 +229,9 @@ def test_bad_input_is_refused_and_changes_nothing(shared: Shared, backends: list
     assert instance.admin("/v1/status").headers["x-revision"] == revision
 
 
-def test_an_upstream_with_backends_for_each_host_name_is_refused(shared: Shared) -> None:
+def test_an_upstream_with_backends_for_each_host_name_is_refused(daemon: Make) -> None:
     site = '[site.app]\nruntime_hosts = { allow = "*.example.org", own_backends = true }\ntls = false\n'
-    instance = shared(f'[listener.web]\naddress = "127.0.0.1:{{port}}"\n{site}')
+    instance = daemon(f'[listener.web]\naddress = "127.0.0.1:{{port}}"\n{site}').start()
     [upstream] = instance.admin("/v1/upstreams").json()["upstreams"]
 
     response = instance.admin(f"/v1/deploys/{upstream['name']}", "POST", body={"addresses": ["127.0.0.1:9"]})
