@@ -105,6 +105,7 @@ def collect_warnings(config: Config) -> tuple[str, ...]:
         *_routing_warnings(config),
         *islice(tcp_warnings(config), LISTED_MAX),
         *_undefined_token_scope_warnings(config),
+        *islice(_primary_token_warnings(config), LISTED_MAX),
         *_cluster_warnings(config),
         *config.kubernetes.warnings(),
         *islice(unused_section_warnings(config), LISTED_MAX),
@@ -500,6 +501,23 @@ def _undefined_token_scope_warnings(config: Config) -> Iterator[str]:
         for name in token.sites:
             if name not in config.route or config.route[name].runtime_hosts is None:
                 yield f"admin.tokens: {token.name} may use site {name}, which has no runtime_hosts"
+
+
+def _primary_token_warnings(config: Config) -> Iterator[str]:
+    for token in config.admin.tokens:
+        for name in token.upstreams:
+            if name not in config.upstream or not config.upstream[name].primary:
+                continue
+            if token.role == "register":
+                yield (
+                    f"admin.tokens: {token.name} can make its own server the primary of upstream {name},"
+                    " and so receive every connection; give this token only to the database servers"
+                )
+            else:
+                yield (
+                    f"admin.tokens: {token.name} cannot deploy upstream {name}, because it has primary;"
+                    " remove the upstream from the token"
+                )
 
 
 def _cluster_warnings(config: Config) -> Iterator[str]:

@@ -68,6 +68,7 @@ class ProbeTarget:
         tls: The TLS context, or None for plain text.
         server_name: The expected TLS server name.
         hostname: The hostname that resolved to `address`, if any.
+        has_primary: The upstream has `primary`, so a late result sends writes to the wrong server.
     """
 
     upstream: str
@@ -82,6 +83,7 @@ class ProbeTarget:
     http2: bool = False
     in_service: bool = field(default=True, compare=False)  # Active, with a weight above zero.
     serves: str = ""  # See `Endpoint`.
+    has_primary: bool = False
 
     @property
     def endpoint(self) -> str:

@@ -3,9 +3,11 @@ Schedules active health checks: one prober per instance, regardless of the numbe
 
 Each checked endpoint has a task that probes it, records the result and sleeps. Probes of the same
 address run one at a time as long as it responds promptly, and at most `PROBES_MAX` probes run in
-total. Workers receive only the health status (`statuses`); the last result and its reason are for
-operators. Both survive a reload if the check is unchanged, and survive a controller restart through
-the config snapshot.
+total. Upstreams with `primary` have a limit of their own, and never wait for an address.
+
+Workers receive only the health status (`statuses`); the last result and its reason are for operators.
+Both survive a reload if the check is unchanged, and survive a controller restart through the config
+snapshot.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
 
-PROBES_MAX = 256  # Maximum concurrent probes, over all upstreams.
+PROBES_MAX = 256  # Maximum concurrent probes: once for all upstreams with `primary`, and once for the rest.
 ADDRESS_LOCK_S = 0.1  # How long an unresponsive address delays other upstreams' probes of it.
 BATCH_S = 0.1  # Probes that are due within this many seconds start together.
 RESTORE_JITTER_S = 1.0  # Endpoints with a known status are probed again within this many seconds.
@@ -215,6 +217,7 @@ def _upstream_targets(
                 http2,
                 in_service,
                 serves,
+                has_primary=upstream.primary is not None,
             )
             if in_service or target.endpoint not in found:
                 found[target.endpoint] = target
@@ -289,6 +292,9 @@ class Prober:
         self._rng = rng
         self._loop = loop or asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(PROBES_MAX)
+        # Whoever can add backends to another upstream must not be able to delay a failover. The probes
+        # of upstreams with `primary` therefore have their own slots, and take no address lock.
+        self._primary_slots = asyncio.Semaphore(PROBES_MAX)
         self._locks: dict[str, asyncio.Lock] = {}  # For each address that has several endpoints.
         self._states: dict[Key, _ProbeState] = {}
         self._redis: dict[str, RedisMasters] = {}  # For each upstream with a "redis" check.
@@ -465,7 +471,7 @@ class Prober:
         target = watch.target
         while True:
             await self._sleep(delay)
-            if (lock := self._locks.get(target.address)) is None:
+            if target.has_primary or (lock := self._locks.get(target.address)) is None:
                 result, elapsed = await self._probe_with_limits(target)
             else:
                 await lock.acquire()
@@ -478,7 +484,7 @@ class Prober:
 
     async def _probe_with_limits(self, target: ProbeTarget) -> tuple[ProbeResult, float]:
         """Probe once, within `PROBES_MAX` and the timeout. Return the result and its duration in seconds."""
-        async with self._slots:
+        async with self._primary_slots if target.has_primary else self._slots:
             limit = StallAwareTimeout(self._loop, target.check.timeout)
             try:
                 async with limit:

@@ -112,6 +112,7 @@ ELECT = 'upstream.db.primary = "elect"\nupstream.db.health.type = "tcp"\n'
         ('upstream.db.primary = "elect"\nupstream.db.health = {}', "primary requires an active health check"),
         (ELECT.replace("elect", "follow"), "requires a check that only the primary passes"),
         (ELECT.replace(".db.", ".app."), "primary applies only to TCP connections"),
+        (ELECT + 'route.x = { host = "x", upstream = "db" }', "primary applies only to TCP connections"),
         (ELECT + 'upstream.db.balance = "random"', "balance has no effect with primary"),
         (ELECT + 'upstream.db.slow_start = "5s"', "slow_start has no effect with primary"),
         (ELECT + "upstream.db.outlier.errors = 2", "outlier has no effect with primary"),
@@ -152,6 +153,23 @@ def test_stop_with_two_voters_is_reported(workdir: ConfigDir) -> None:
     )
     warnings = workdir.load(BASE + ELECT + cluster + 'upstream.db.without_quorum = "stop"').warnings
     assert any("in a cluster of two voters" in each for each in warnings)
+
+
+@pytest.mark.parametrize(
+    ("role", "upstream", "warning"),
+    [
+        ("register", "db", "can make its own server the primary"),
+        ("deploy", "db", "cannot deploy"),
+        ("register", "app", ""),
+        ("deploy", "app", ""),
+    ],
+)
+def test_limited_token_for_an_upstream_with_primary_is_reported(
+    workdir: ConfigDir, role: str, upstream: str, warning: str
+) -> None:
+    token = f'name = "agent", token = "{"0f" * 32}", role = "{role}", upstreams = "{upstream}"'
+    warnings = workdir.load(BASE + ELECT + f"admin.tokens = [{{ {token} }}]").warnings
+    assert [warning in each for each in warnings if "agent" in each] == ([True] if warning else [])
 
 
 def test_plugins_that_do_not_protect_tcp_connections_are_reported(workdir: ConfigDir) -> None:

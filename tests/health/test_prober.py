@@ -292,6 +292,31 @@ async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPat
         assert rig.script.most_of_all <= 3
 
 
+@pytest.mark.parametrize("crowded", ["10.9.0.{}:80", "10.0.0.5:5432"])
+async def test_other_upstreams_cannot_delay_the_checks_of_a_primary(
+    monkeypatch: pytest.MonkeyPatch, crowded: str
+) -> None:
+    """A token for `app` can register silent backends, or the primary's own address under many names."""
+    monkeypatch.setattr(probers, "PROBES_MAX", 3)
+    monkeypatch.setattr(probers, "ADDRESS_LOCK_S", 3600.0)
+    database = {"backends": ["10.0.0.5:5432"], "primary": "elect", "health": {"type": "tcp"}}
+    config = Config.model_validate({"upstream": {"db": database}})
+    [primary] = ProbeTargetCollector().collect(sources(config, Registry("test"), {}))
+    crowd = [replace(subject(crowded.format(n), timeout="1h"), hostname=f"n{n}.example") for n in range(9)]
+
+    async def ask(target: ProbeTarget) -> ProbeResult:
+        if target.upstream == "app":
+            await asyncio.Event().wait()
+        return BAD
+
+    prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
+    try:
+        prober.update([*crowd, primary])
+        await async_until(lambda: prober.statuses["db"][primary.endpoint] is Health.STARTING)
+    finally:
+        await prober.close()
+
+
 async def test_bug_is_reported_and_probing_continues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probers, "CRASH_RESTART_S", 0.01)
     reported: list[dict[str, Any]] = []
