@@ -170,7 +170,8 @@ def _strip_https_or_reject(text: str, scheme: str, rest: str) -> str:
     if scheme == "https" and rest == bare:
         return rest
     if scheme not in _PLAIN_SCHEMES | _SECURE_SCHEMES:
-        raise BadAddressError(f'"{text}" is not an address', "only HTTP and HTTPS backends are supported")
+        hint = 'write host:port without the scheme; protocols other than HTTP need protocol = "tcp"'
+        raise BadAddressError(f'"{text}" is not an address', f"{hint} on the listener")
     secure = scheme in _SECURE_SCHEMES
     if bare and ":" not in bare.rpartition("]")[2]:
         bare += ":443" if secure else ":80"

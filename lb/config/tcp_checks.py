@@ -177,7 +177,7 @@ def _check_primary(upstream: Upstream, defaults: Upstream, *, for_http: bool) ->
         yield IneffectiveSetting(
             ("primary",),
             "primary requires an active health check, which decides when another backend takes over",
-            'add one, as in health = { path = "/primary", port = 8008 }',
+            'add one, as in health = { path = "/primary", port = 8008 } or health = { type = "redis" }',
         )
         return
     if upstream.primary == FOLLOW and check.type == "tcp" and check.body is None:

@@ -192,3 +192,8 @@ def test_only_an_admin_api_with_tokens_may_be_relayed_to(workdir: ConfigDir) -> 
     assert workdir.load(text + tokens).config.admin.tokens
     with pytest.raises(ConfigErrors, match="this is the admin API"):
         workdir.load(text)
+
+
+def test_a_backend_with_the_scheme_of_another_protocol_points_to_tcp_listeners(workdir: ConfigDir) -> None:
+    with pytest.raises(ConfigErrors, match=r'without the scheme.*protocol = "tcp"'):
+        workdir.load(BASE + 'upstream.x.backends = "redis://10.0.0.3:6379"')
