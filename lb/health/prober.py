@@ -26,7 +26,7 @@ from lb.balance.health import HealthState, SavedHealth
 from lb.config.schema import Config, Upstream
 from lb.errors import InternalError
 from lb.health.probe import REDIRECT_MARKER, UNCONNECTED, WRONG_REPLY, ProbeResult, ProbeTarget, wrong_reply
-from lb.health.redis_probe import RedisMasters
+from lb.health.redis_probe import SERVER_FULL, RedisMasters
 from lb.health.stall_tolerant_timeout import StallAwareTimeout
 from lb.ipc.backend_endpoints import allowed_endpoints, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import HealthStatuses, SnapshotInputs
@@ -498,7 +498,11 @@ class Prober:
         masters = self._redis.get(target.upstream)
         if masters is not None and not result.inconclusive:
             masters.record(target.endpoint, result.replicas)
-            if result.ok and not result.replicas:
+            is_full_master = result.reason == SERVER_FULL and watch.health.state is Health.HEALTHY
+            if is_full_master and not masters.master_with_replicas:
+                # Failing would reset the connections that work, and there is no other master to use.
+                result = ProbeResult(True, f"presumably still the master, but {result.reason}")
+            elif result.ok and not result.replicas:
                 if other := masters.master_with_replicas:
                     reason = f"master without replicas, while {other} is a master with replicas"
                     result = ProbeResult(False, reason, denied=True)

@@ -9,10 +9,15 @@ from typing import Final
 from lb.health.connection import ProbeConnection, ProbeError
 
 REPLY_BYTES_MAX: Final = 4096  # The part of the reply that is needed has about 50 bytes.
+# The reason for a server that refuses the check, but still serves its open connections.
+SERVER_FULL: Final = "the server refuses new connections; raise its maxclients"
 # The start of the reply to ROLE. A master continues with its offset and the list of its replicas.
 _ROLE: Final = re.compile(
     rb"\*\d+\r\n\$\d\r\n(?:master\r\n:\d+\r\n\*(?P<replicas>\d{1,9})|slave|(?P<sentinel>sentinel))\r\n"
 )
+# ROLE also works while a server loads its data, but PING does not. The other errors here leave ROLE usable.
+_PING: Final = re.compile(rb"(?:\+PONG|-(?:(?P<loading>LOADING)|NOPERM|MASTERDOWN|ERR unknown)[^\r]*)\r\n")
+_FULL: Final = b"-ERR max number of clients"
 # Only the code of an error is reported, because its text can repeat the password.
 _ERROR: Final = re.compile(rb"-(?P<code>[A-Z]{2,16})[ \r]")
 _ERROR_HINTS: Final = {
@@ -32,15 +37,21 @@ async def count_replicas(connection: ProbeConnection, username: str | None, pass
         The number of replicas that are connected to a master, or None if the server is a replica.
 
     Raises:
-        ProbeError: The server returned an error, or is not a Redis data server.
+        ProbeError: The server returned an error, is a master that is still loading its data, or is not a
+            Redis data server.
     """
     if password:
         login = ["AUTH", username, password] if username else ["AUTH", password]
         await _call(connection, login, re.compile(rb"\+OK\r\n"))
+    ping = await _call(connection, ["PING"], _PING)
     role = await _call(connection, ["ROLE"], _ROLE)
     if role["sentinel"]:
         raise ProbeError("the server is a Sentinel; list the Redis servers themselves as backends")
-    return None if role["replicas"] is None else int(role["replicas"])
+    if role["replicas"] is None:
+        return None
+    if ping["loading"]:
+        raise ProbeError("the master is still loading its data (LOADING)")
+    return int(role["replicas"])
 
 
 async def _call(
@@ -52,6 +63,8 @@ async def _call(
     await connection.send(b"*%d\r\n%b" % (len(words), strings))
     reply = b""
     while (found := expected.match(reply)) is None:
+        if reply.startswith(_FULL):
+            raise ProbeError(SERVER_FULL)
         if error := _ERROR.match(reply):
             code = error["code"].decode()
             hint = f"; {_ERROR_HINTS[code]}" if code in _ERROR_HINTS else ""

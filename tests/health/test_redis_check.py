@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -40,6 +41,10 @@ def start_redis(tmp_path: Path) -> Iterator[Start]:
         yield start
 
 
+def redis_cli(port: str, *command: str) -> None:
+    subprocess.run([program("redis-cli"), "-p", port, *command], check=True, timeout=30)
+
+
 def target_at(port: str, **fields: str) -> ProbeTarget:
     check = Check.model_validate({"type": "redis", "interval": "20ms", "timeout": "10s", **fields})
     return ProbeTarget("redis", f"127.0.0.1:{port}", "", check)
@@ -74,7 +79,7 @@ async def test_only_the_master_that_replicas_follow_passes(start_redis: Start) -
     prober = Prober(run_probe, lambda: None, lambda: 0.0, random.Random(1))
 
     def replicaof(port: str, *master: str) -> None:
-        subprocess.run([program("redis-cli"), "-p", port, "REPLICAOF", *master], check=True, timeout=30)
+        redis_cli(port, "REPLICAOF", *master)
 
     def reason_if_denied(port: str) -> str:
         status = prober.check_status("redis", targets[port].endpoint)
@@ -95,6 +100,41 @@ async def test_only_the_master_that_replicas_follow_passes(start_redis: Start) -
         del targets[new]
         prober.update(targets.values())
         await async_until(lambda: healthy() == [old])
+    finally:
+        await prober.close()
+
+
+async def test_master_fails_while_it_loads_its_data(start_redis: Start) -> None:
+    port = start_redis("--dbfilename", "full.rdb")
+    fill = "for n = 1, 2000 do redis.call('SET', n, n) end"
+    redis_cli(port, "EVAL", fill, "0")
+    redis_cli(port, "SAVE")
+    slowly = ["--key-load-delay", "2000", "--loading-process-events-interval-bytes", "1024"]
+    loading = start_redis("--dbfilename", "full.rdb", *slowly)
+    assert await run_probe(target_at(loading)) == ProbeResult(
+        False, "the master is still loading its data (LOADING)"
+    )
+
+
+async def test_full_master_passes_until_another_master_has_replicas(start_redis: Start) -> None:
+    old = start_redis()
+    new = start_redis("--replicaof", "127.0.0.1", old)
+    prober = Prober(run_probe, lambda: None, lambda: 0.0, random.Random(1))
+
+    def is_old(health: Health, reason: str) -> bool:
+        status = prober.check_status("redis", target_at(old).endpoint)
+        assert status is not None
+        return status.health is health and reason in str(status.last_check)
+
+    prober.update([target_at(old), target_at(new)])
+    try:
+        await async_until(lambda: is_old(Health.HEALTHY, "master with"))
+        with socket.create_connection(("127.0.0.1", int(old))) as client:
+            client.sendall(b"CONFIG SET maxclients 1\r\n")
+            await async_until(lambda: is_old(Health.HEALTHY, "presumably still the master"))
+            redis_cli(new, "REPLICAOF", "NO", "ONE")
+            client.sendall(f"REPLICAOF 127.0.0.1 {new}\r\n".encode())
+            await async_until(lambda: is_old(Health.UNHEALTHY, "maxclients"))
     finally:
         await prober.close()
 
