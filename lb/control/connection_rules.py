@@ -25,7 +25,7 @@ from lb.health.overrides import UP
 from lb.ipc.backend_endpoints import BackendSettingsRow, allowed_endpoints, backend_hostname, backend_rows
 from lb.ipc.config_snapshot import SnapshotInputs
 from lb.ipc.relay_rules import REMOVED, UNRESTRICTED, NamedAddress, RelayRule, RelayRules
-from lb.model import FAILING, STOP, Health, State, endpoint_id
+from lb.model import FAILING, FOLLOW, STOP, Health, State, endpoint_id
 
 log = logging.getLogger(__name__)
 
@@ -255,6 +255,10 @@ def _own_view(name: str, upstream: Upstream, sources: SnapshotInputs, in_use: se
         if is_active and row.weight and status not in FAILING:
             usable.append(((row.backup, -row.weight, row.key), address, status))
     usable.sort(key=lambda each: (each[1] not in in_use, each))
+    if upstream.primary == FOLLOW:
+        healthy = [(rank, address) for rank, address, status in usable if status is Health.HEALTHY]
+        aliases = _dual_stack_aliases(healthy) - in_use
+        usable = [each for each in usable if each[1] not in aliases]
     del usable[REPORTED_ENDPOINTS_MAX:]
     return View(
         mode=upstream.primary or "",
@@ -262,3 +266,16 @@ def _own_view(name: str, upstream: Upstream, sources: SnapshotInputs, in_use: se
         passing={address: rank for rank, address, status in reversed(usable) if status is Health.HEALTHY},
         pending=tuple(address for _, address, status in usable if status is not Health.HEALTHY),
     )
+
+
+def _dual_stack_aliases(passing: list[tuple[Rank, str]]) -> set[str]:
+    """
+    Return the later address of each backend that passes on exactly one IPv4 and one IPv6 address.
+
+    Such a pair is one server, which must not count as two claimants of the primary's role.
+    """
+    by_backend: dict[Rank, list[str]] = {}
+    for rank, address in passing:
+        by_backend.setdefault(rank, []).append(address)
+    pairs = (addresses for addresses in by_backend.values() if len(addresses) == 2)
+    return {second for first, second in pairs if ("[" in first) != ("[" in second)}

@@ -29,6 +29,7 @@ class _Server(socketserver.ThreadingTCPServer):
                 with contextlib.suppress(OSError):
                     handle(self.request)
 
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host, port), Handler)
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
@@ -76,6 +77,10 @@ class Databases:
         check = f'path = "/", port = {self._check_port}, interval = "100ms", timeout = "30s"'
         addresses = backends or [each.address for each in self.all]
         return tcp_config(*addresses, upstream=f"{upstream}\nhealth = {{ {check}{health and ', '}{health} }}")
+
+    def add_ipv6_address(self, server: Database) -> None:
+        """Let a server also listen on `::1`."""
+        self.all.append(Database(server.name, "::1", [self.port, self._check_port], self.writes))
 
     def only_pass(self, *passing: Database) -> None:
         for each in self.all:

@@ -97,6 +97,20 @@ def test_operator_settles_two_claimants(shared: Shared, db: Databases) -> None:
     assert write_once(one) == "a"
 
 
+def test_dual_stack_server_is_one_claimant(daemon: Make, db: Databases) -> None:
+    db.add_ipv6_address(db.a)
+    with DnsServer() as dns:
+        dns.records["db.test.", "A"], dns.records["db.test.", "AAAA"] = [db.a.host], ["::1"]
+        config = db.config(FOLLOW, backends=[f"db.test:{db.port}"])
+        one = daemon(config, workers=1, node=f'resolver = "{dns.address}"').start()
+        until(lambda: one.log().count("(db.test) is healthy") == 2, "both addresses")
+        assert write_once(one) == "a"
+        await_candidates(one, 1)
+
+        dns.records["db.test.", "A"] = [db.a.host, db.b.host]
+        until(lambda: "two-primaries" in alarms(one), "the alarm for a second IPv4 address")
+
+
 def test_draining_the_primary_replaces_it(shared: Shared, db: Databases) -> None:
     one = shared(db.config(ELECT))
     with connect(one) as sock:
