@@ -15,8 +15,8 @@ from lb.cli.events import format_actor, format_admin_state
 from lb.cli.options import ALL_INSTANCES
 from lb.cli.output import format_ms, format_short_duration, format_utc
 
-KEY_HELP: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
-CLIENT_KEY_HELP: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
+KEY_HELP: Final = "enter info  d drain  e enable  x disable  +- weight  / find  c clients  q quit"
+CLIENT_KEY_HELP: Final = "enter info  b block for an hour  u unblock  c backends  q quit"
 NAME_WIDTH_MIN: Final = 16
 REASON_WIDTH_MAX: Final = 22  # Optional columns are dropped to fit names and this much of the problem text.
 ESSENTIAL_PRIORITY: Final = 3  # Columns up to this `drop_priority` always fit into 80 characters.
@@ -147,7 +147,7 @@ class TopViewState:
             return Line(f"find: {self.search}_")
         keys = KEY_HELP if self.clients is None else CLIENT_KEY_HELP
         if self.details_open:
-            keys = keys.replace("enter details", "enter back")
+            keys = keys.replace("enter info", "enter back")
         return Line(self.message, "head") if self.message else Line(keys, "faint")
 
     def pending_details_api_path(self) -> str:

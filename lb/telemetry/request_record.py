@@ -46,7 +46,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         "444, no response was sent."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
-    "no_backend": "The upstream has no usable backend (503).",
+    "no_backend": "The upstream has no usable backend, or its queue is full (503).",
     "maintenance": "The site is in maintenance mode (503).",
     "queue_timeout": (
         "The request timed out in the queue, because all backends were at `limits.requests_per_backend`"

@@ -16,7 +16,7 @@ from fake_admin import FakeAdmin, fake_admin
 from admin import dashboard_fixture
 from e2e.harness import until
 from lb.admin import api_types as api
-from lb.cli.top_view import TopViewState
+from lb.cli.top_view import CLIENT_KEY_HELP, KEY_HELP, TopViewState
 
 SHOP_1 = "/v1/upstreams/shop/backends/shop-1"
 SHOP_2 = "/v1/upstreams/shop/backends/shop-2"
@@ -216,3 +216,9 @@ def test_it_needs_a_terminal(fake: FakeAdmin) -> None:
 def fake() -> Iterator[FakeAdmin]:
     with fake_admin() as made:
         yield made
+
+
+def test_key_help_fits_80_columns() -> None:
+    # The last column of the screen is not drawn.
+    assert len(KEY_HELP) < 80
+    assert len(CLIENT_KEY_HELP) < 80
