@@ -252,6 +252,7 @@ compiler-packages:
 soak-packages:
 	@$(call have_programs,apache2 uwsgi node keepalived) || $(call apt_install,apache2-bin uwsgi-core uwsgi-plugin-python3 nodejs keepalived)
 	@$(call have_programs,pg_ctlcluster mariadbd sshd ssh) || $(call apt_install,postgresql mariadb-server openssh-server openssh-client)
+	@$(call have_programs,patroni rsync rabbitmqctl amqp-get) || $(call apt_install,patroni python3-etcd galera-4 rsync rabbitmq-server amqp-tools)
 	@$(call have_programs,dockerd podman busybox dbus-daemon) || $(call apt_install,docker.io podman busybox-static dbus)
 	@$(call have_programs,logrotate systemctl) || $(call apt_install,logrotate systemd)
 	@# Debian does not package Traefik. Without Traefik or micromamba, its test is skipped.

@@ -78,6 +78,8 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("agent", "ops", "shop"):
         (directory / f"{name}.token").write_text(name * 8)
     (directory / "dns.token").write_text("c2VjcmV0" * 4)
+    (directory / "redis.password").write_text("password")
+    (directory / "rabbitmq.headers").write_text("Authorization: Basic YTpi")
     (directory / "staging.htpasswd").touch()
     (directory / "error.html").write_text("<h1>{status} {reason}</h1>")
     return directory

@@ -30,9 +30,9 @@ def tcp_config(*backends: str, listener: str = "", upstream: str = "") -> str:
     )
 
 
-def write_certificate(path: Path, name: str) -> Path:
-    """Write a key and a certificate for `name` to one file, and the CA's certificate next to it."""
-    CA.issue_cert(name).private_key_and_cert_chain_pem.write_to_path(path)
+def write_certificate(path: Path, *names: str) -> Path:
+    """Write a key and a certificate for `names` to one file, and the CA's certificate next to it."""
+    CA.issue_cert(*names).private_key_and_cert_chain_pem.write_to_path(path)
     path.chmod(0o600)
     CA.cert_pem.write_to_path(path.with_name("ca.pem"))
     return path

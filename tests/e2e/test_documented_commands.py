@@ -27,6 +27,7 @@ ELSEWHERE = {
     "docs/how-to/writing-plugins.md": "tests/e2e/test_plugins.py",
     "docs/how-to/external-stores.md": "tests/e2e/test_cluster_stores.py",
     "docs/how-to/customer-domains.md": "tests/e2e/test_host_certificates.py",
+    "docs/how-to/troubleshooting.md": "tests/e2e/test_slow_requests.py",
     "docs/how-to/tls.md": "tests/e2e/test_acme.py",
 }
 COMMANDS = re.compile(r"^```(?:sh|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
