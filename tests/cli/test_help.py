@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from pathlib import Path
 
 import click
 import pytest
@@ -23,7 +24,11 @@ def test_every_command_has_an_example(path: str) -> None:
 
 
 @every_command
-def test_examples_have_valid_options_and_arguments(path: str) -> None:
+def test_examples_have_valid_options_and_arguments(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "names.txt").touch()  # Parsing the example of `lb host sync` opens it.
     context = COMMANDS[path]
     if isinstance(context.command, click.Group):
         # tests/cli/test_suggested_commands.py checks the names of their commands and options.
@@ -31,7 +36,7 @@ def test_examples_have_valid_options_and_arguments(path: str) -> None:
     for example in help_of(context.command)[1]:
         if example.startswith(path):
             words = shlex.split(re.split(r" (?:\||&&|>) ", example.removeprefix(path))[0])
-            context.command.make_context(path, words)  # Raises UsageError; runs nothing.
+            context.command.make_context(path, words).close()  # Raises UsageError; runs nothing.
 
 
 @every_command

@@ -39,6 +39,7 @@ from lb.model import (
 )
 from lb.proxy import server
 from lb.proxy.access_log import AccessLogWriter
+from lb.proxy.request_monitor import RequestMonitor
 from lb.proxy.clients import http1
 from lb.proxy.clients.null_client import NULL_CLIENT
 from lb.proxy.sockets import deadlines
@@ -106,10 +107,11 @@ def remembering(proxy: Proxy) -> Iterator[Callable[[], list[int]]]:
 
     def forget() -> list[int]:
         log.flush()
-        kept = [*chain.from_iterable(log.recent._batches), *log.recent.failed]
+        kept = [*chain.from_iterable(log.recent._batches), *log.recent.failed, *worker.monitor.retained()]
         weights = list(map(weight, kept))
         log.recent._batches.clear()
         log.recent.failed.clear()
+        worker.monitor = RequestMonitor()
         return weights
 
     try:

@@ -87,8 +87,9 @@ def test_refused_connection_returns_to_the_queue(is_tcp: bool) -> None:
             client.sendall(POST)
         until(lambda: queued(proxy) == len(clients), "all requests wait")
         server.listen(len(clients))
-        for _ in clients:
-            backend = stack.enter_context(server.accept()[0])
+        # An early response would let a later request reuse its connection.
+        backends = [stack.enter_context(server.accept()[0]) for _ in clients]
+        for backend in backends:
             assert receive(backend, 4) == b"POST"
             backend.sendall(response())
         assert [read_response(client)[1] for client in clients] == [b"ok"] * len(clients)

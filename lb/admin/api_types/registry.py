@@ -384,6 +384,7 @@ class StoredBackend(BackendRecord):
 
     name: str | None
     labels: dict[str, str]
+    host: str
     lease: int
     revert_to: JsonDict
     networks: list[str] | None
