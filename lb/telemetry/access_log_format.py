@@ -61,9 +61,6 @@ UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7
 # The names of headers whose values are URLs, and so may contain query strings.
 _URL_HEADER: Final = re.compile(r"referer|link|refresh|(?:.*[-_])?(?:location|redirect|url|uri|path)")
 _QUERY_OR_FRAGMENT: Final = re.compile(rb"[?#]")  # OAuth puts tokens into the fragment.
-# Most headers that end in "key" hold an API key. The cache's rule leaves them out, because a wrong
-# guess would stop it from caching. Here, a wrong guess costs only an entry in `access_log.reveal`.
-_KEY_HEADER: Final = re.compile(r".*(?<!idempotency)(?<!surrogate)(?<!cache)(?<!websocket)[-_]key")
 _SAFE: Final = charset(SAFE_BYTES)
 
 
@@ -120,7 +117,7 @@ class Redaction:
 
     def hides(self, header: str) -> bool:
         """Whether the whole value of the header with this lower-case name is hidden."""
-        is_credential = is_credential_header(header.encode()) or _KEY_HEADER.fullmatch(header) is not None
+        is_credential = is_credential_header(header.encode())
         return header in self.headers or (is_credential and header not in self._revealed)
 
     def redact_target(self, target: bytes) -> tuple[bytes, bytes]:

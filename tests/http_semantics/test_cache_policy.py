@@ -199,6 +199,7 @@ def test_conditions_and_ranges_do_not_change_the_key() -> None:
         ("Cookie: a=b", True),
         ("authorization: Bearer x", True),
         ("X-Api-Key: x", True),
+        ("Ocp-Apim-Subscription-Key: x", True),
         ("apikey: x", True),
         ("api_key: x", True),
         ("X.Api.Key: x", True),
