@@ -63,6 +63,10 @@ runtime_hosts.allow = "*"
 [upstream.app]
 backends = ["BACKEND"]
 health = { path = "/" }
+[upstream.db]
+backends = ["BACKEND"]
+primary = "elect"
+health = { type = "tcp" }
 [upstream.other]
 backends = ["127.0.0.1:3"]
 """
@@ -161,7 +165,7 @@ def change_backends(call: GeneratedClient) -> None:
     call("get_status")
     assert call("patch_upstreams_upstream", "app", body={"backends": {"leased": {"weight": 2}}}).upstream
     assert call("get_upstreams_upstream", "app", view="cluster").name == "app"
-    assert len(call("get_upstreams", view="cluster", consistent=True).upstreams) == 2
+    assert len(call("get_upstreams", view="cluster", consistent=True).upstreams) == 3
     call(f"delete_{backend}", *path)
     assert call(f"get_{backend}", *path, fails=404).code == "not-found"
 
@@ -185,7 +189,6 @@ def change_traffic(call: GeneratedClient) -> None:
     assert call("post_cache_purges", body={"tag": ["a", "b"]}).revision
     call("delete_clients_client_block", "203.0.113.0/24")
     call("delete_splits_name", "shop")
-    call("put_upstreams_upstream_primary", "app", body={"backend": "10.0.0.1:80"}, fails=409)
     call("put_sites_name_maintenance", "blog", body={"allow": ["10.0.0.0/8"]})
     assert call("get_status").maintenance[0].site == "blog"
     feed = call("post_explain", body={"method": "GET", "url": "http://blog.example/feed"})
@@ -197,6 +200,19 @@ def change_traffic(call: GeneratedClient) -> None:
     assert call("get_hosts_host", "a.example").site == "blog"
     call("delete_sites_name_hosts_host", "blog", "a.example")
     assert [each.name for each in call("get_hosts").hosts] == ["b.example"]
+
+
+def switch_and_deploy(call: GeneratedClient) -> None:
+    [primary] = call.instance.backends("db")
+    until(lambda: "receives connections" in call.instance.log(), "a primary")
+    call("put_upstreams_upstream_primary", "db", body={"backend": primary})
+    with closing(Backend("next")) as backend:
+        call("post_deploys_upstream", "app", body={"addresses": [backend.address], "step_time": "1s"})
+        until(lambda: call("get_deploys_upstream", "app").stage == "shifting", "the first step")
+        call("post_deploys_upstream_promote", "app")
+        until(lambda: call("get_deploys_upstream", "app").stage == "succeeded", "the end of the deploy")
+        call("post_deploys_upstream", "app", body={"addresses": ["127.0.0.1:5"]})
+        call("post_deploys_upstream_abort", "app")
 
 
 def use_locks(call: GeneratedClient) -> None:
@@ -290,7 +306,7 @@ def test_generated_client_calls_every_operation(cluster: Cluster) -> None:
 
     form_cluster(call, cluster)
     first = call("get_cluster").revision + 1
-    for step in (change_backends, change_traffic, use_locks, change_config, read_status):
+    for step in (change_backends, change_traffic, use_locks, change_config, read_status, switch_and_deploy):
         step(call)
     check_events(call.instance, first, call("get_cluster").revision)
     shrink_cluster(call, cluster)
