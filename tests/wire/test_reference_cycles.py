@@ -39,9 +39,9 @@ from lb.model import (
 )
 from lb.proxy import server
 from lb.proxy.access_log import AccessLogWriter
-from lb.proxy.request_monitor import RequestMonitor
 from lb.proxy.clients import http1
 from lb.proxy.clients.null_client import NULL_CLIENT
+from lb.proxy.request_monitor import RequestMonitor
 from lb.proxy.sockets import deadlines
 from lb.proxy.worker_state import WorkerState
 from lb.support.gc_control import gc_paused
