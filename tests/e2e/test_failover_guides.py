@@ -270,6 +270,12 @@ def test_redis_sentinel_failover_and_crash(group: MakeGroup, tmp_path: Path) -> 
             writers.assert_one_writer(second, successor)
 
 
+def write_row(port: int) -> str:
+    client = [program("mariadb"), "--no-defaults", "-h127.0.0.1", f"-P{port}", "-uapp", "-papp"]
+    done = run(*client, "-Ne", "INSERT INTO app.t VALUES (); SELECT @@bind_address", check=False)
+    return "" if done.returncode else done.stdout.strip()
+
+
 def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
     sql_port, check_port, *galera_ports = free_ports(5)
     with server_directory("mysql") as (directory, user), contextlib.ExitStack() as stack:
@@ -285,17 +291,9 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
             command = [*galera_command(directory, user, host, sql_port, galera_ports), *options]
             log = directory / f"{host}.log"
             server = stack.enter_context(background(command, log, signal.SIGKILL))
-            until(
-                lambda: "Synced" in sql(host, "SHOW STATUS LIKE 'wsrep_local_state_c%'"),
-                log.read_text,
-                SLOW_S,
-            )
+            state = "SHOW STATUS LIKE 'wsrep_local_state_comment'"
+            until(lambda: "Synced" in sql(host, state), log.read_text, SLOW_S)
             return server
-
-        def write(port: int) -> str:
-            client = [program("mariadb"), "--no-defaults", "-h127.0.0.1", f"-P{port}", "-uapp", "-papp"]
-            done = run(*client, "-Ne", "INSERT INTO app.t VALUES (); SELECT @@bind_address", check=False)
-            return "" if done.returncode else done.stdout.strip()
 
         servers = {}
         for host in HOSTS:
@@ -313,7 +311,7 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
         sql(HOSTS[0], "CREATE DATABASE app; CREATE TABLE app.t (id SERIAL PRIMARY KEY)")
         sql(HOSTS[0], "CREATE USER app IDENTIFIED BY 'app'; GRANT ALL ON app.* TO app")
         three = group(guide_config("galera", {3306: sql_port, 9200: check_port}, directory)).start()
-        with Writers(three, write).running() as writers:
+        with Writers(three, write_row).running() as writers:
             first = writers.wait_for_server()
             kill_tree(servers[first])
             second = writers.wait_for_server(other_than=first)
@@ -322,7 +320,7 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
             assert writers.wait_for_server() == second
             writers.assert_one_writer(first, second)
 
-        with Writers(three, write).running() as writers:
+        with Writers(three, write_row).running() as writers:
             writers.wait_for_server()
             until(
                 lambda: lb(three["c"], "upstream", "switch", "db", f"{third}:{sql_port}").status == 0,
@@ -331,7 +329,7 @@ def test_galera_crash_rejected_queries_and_switch(group: MakeGroup) -> None:
             assert writers.wait_for_server(other_than=second) == third
             writers.assert_one_writer(second, third)
 
-        with Writers(three, write).running() as writers:
+        with Writers(three, write_row).running() as writers:
             writers.wait_for_server()
             sql(third, "SET GLOBAL wsrep_reject_queries = ALL")
             writers.assert_one_writer(third, writers.wait_for_server(other_than=third))
