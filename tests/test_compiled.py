@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 import runpy
 from pathlib import Path
@@ -21,3 +22,13 @@ def test_constants_patched_by_tests_are_not_final() -> None:
     final.remove(("fast_parser", "COMPILED"))  # The test that patches it is skipped in a compiled build.
     for path in TESTS.rglob("test_*.py"):
         assert not final.intersection(SET.findall(path.read_text())), path
+
+
+def test_final_tuples_of_floats_have_a_variable_length_type() -> None:
+    """Compiled code cannot read them otherwise (findings/mypyc-final-tuple-of-floats.sh)."""
+    for path in MODULES:
+        module = importlib.import_module(str(path).removesuffix(".py").replace("/", "."))
+        for name in re.findall(r"^(\w+): Final = \(", (TESTS.parent / path).read_text(), re.MULTILINE):
+            value = getattr(module, name)
+            is_floats = isinstance(value, tuple) and {type(each) for each in value} == {float}
+            assert not is_floats, f"{path}: annotate {name} as Final[tuple[float, ...]]"

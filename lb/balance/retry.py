@@ -17,7 +17,7 @@ RETRIES_MIN: Final = 3  # the budget always allows this many concurrent retries
 BURST_INTERVAL_S: Final = 10.0  # once per this interval, all in-flight requests may be retried
 REFUSALS_MAX: Final = 16  # limit on the attempts of a request that backends keep refusing
 REPLAY_BYTES_MAX: Final = 64 * 1024
-SAME_BACKEND_DELAY_S: Final = (0.025, 0.25)
+SAME_BACKEND_DELAY_S: Final[tuple[float, ...]] = (0.025, 0.25)
 RETRY_STEP_S: Final = (
     0.025  # Delayed requests are retried at multiples of this, so that they share a wake-up.
 )

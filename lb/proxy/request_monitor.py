@@ -31,7 +31,7 @@ from lb.telemetry.request_timing import DELAY_MIN_S
 from lb.telemetry.slow_paths import TimeSample, time_by_path
 
 # Slow requests are retained by duration, so that many slightly slow ones cannot displace the worst.
-DURATION_CLASSES_S: Final = (SLOW_S, 0.3, 1.0, 3.0, 10.0)
+DURATION_CLASSES_S: Final[tuple[float, ...]] = (SLOW_S, 0.3, 1.0, 3.0, 10.0)
 SLOW_MAX: Final = 100  # Per duration class.
 SAMPLE_PERIODS_MAX: Final = 5  # The window is sampled in periods, which expire one at a time.
 DELAYED_MAX: Final = 2 * RECENT_MAX  # Outlasts the access log lines, which do not include the delays.
