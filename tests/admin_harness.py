@@ -294,6 +294,7 @@ class FakeInstance:
         self.pid = 1
         self.remembered: list[dict[str, Any]] = []
         self.clients: list[dict[str, Any]] = []
+        self._built: tuple[object, SnapshotInputs, ConfigSnapshot] | None = None
         self.purged_here: list[tuple[str, ...]] = []
 
     @property
@@ -304,7 +305,11 @@ class FakeInstance:
         }
         sources = SnapshotInputs(self.config, self.store.registry, statuses)
         number = self.store.registry.revision + 1
-        return SnapshotBuilder("a", "lb-00000000").build(sources, number)
+        # The API reads the snapshot once per backend, because the real controller has it ready.
+        key = id(sources.config), id(self.store.registry), number, statuses
+        if self._built is None or self._built[0] != key:
+            self._built = key, sources, SnapshotBuilder("a", "lb-00000000").build(sources, number)
+        return self._built[2]
 
     def snapshot_at(self, at: float) -> ConfigSnapshot:
         return self.snapshot

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Mapping
 from typing import Any, Final
 
 import click
@@ -76,7 +77,7 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
     print_result(data, lambda: _print_outcome(data), status=EXIT_CODES[data["stage"]])
 
 
-def _request_body(options: dict[str, Any]) -> dict[str, object]:
+def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
     now, steps = options.pop("now"), options.pop("steps")
     body = {name: value for name, value in options.items() if value not in (None, ())}
     if now:

@@ -39,6 +39,8 @@ TYPED = {
     "backend list": "app",
     "upstream show": "app",
     "upstream export": "app",
+    "upstream switch": BACKEND,
+    "deploy": "app 127.0.0.1:9009 --detach",
     "upstream remove": "nothing",
     "explain": "GET http://a.example/",
     "cluster add": "b 127.0.0.1:1",

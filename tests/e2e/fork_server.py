@@ -14,6 +14,7 @@ import json
 import os
 import pkgutil
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -158,6 +159,7 @@ def become(words: list[str], directory: str, environ: dict[str, str], to: list[i
     sys.path[:2] = [directory, str(ROOT)]
     sys.argv = ["lb", *words]
     set_process_title([sys.executable, "-m", "lb.cli", *words])
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits SIG_IGN.
     lb.cli.main()
     return 0
 
