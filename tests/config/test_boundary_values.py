@@ -129,6 +129,14 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "upstream.health.username": {"upstream": {"x": {"health": {"type": "redis", "password": "a"}}}},
     "upstream.health.password": {"upstream": {"x": {"health": {"type": "redis"}}}},
     "upstream.health.type": {},
+    **{
+        f"upstream.{key}": {
+            "listener": {"x": {"protocol": "tcp", "upstream": "x"}},
+            "route": None,
+            "upstream": {"x": {"primary": "elect", "health": {"path": "/"}}},
+        }
+        for key in ("primary", "without_quorum")
+    },
     "upstream.host_header": {"upstream": {"x": {"health": {"path": "/"}}}},
     "upstream.limits": {"upstream": {"x": {"limits": {"requests_per_backend": 1}}}},
     "upstream.buffer": {"upstream": {"x": {"buffer": {"request": "1B", "response": "1B"}}}},
