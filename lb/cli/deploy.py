@@ -78,8 +78,9 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
 
 
 def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
-    now, steps = options.pop("now"), options.pop("steps")
-    body = {name: value for name, value in options.items() if value not in (None, ())}
+    now, steps = options["now"], options["steps"]
+    given = {name: value for name, value in options.items() if value not in (None, ())}
+    body = {name: value for name, value in given.items() if name not in ("steps", "now")}
     if now:
         if steps is not None or body.keys() & {"step_time", "by"}:
             raise UsageError("--now has no steps", "remove --now, or --steps, --step-time and --by")
