@@ -47,7 +47,7 @@ TCP_OPTIONS :=
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client pebble
 
 .DEFAULT_GOAL := help
-.PHONY: sign publish-image publish
+.PHONY: http3 sign publish-image publish
 .PHONY: help run demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
@@ -77,6 +77,10 @@ compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
 	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/test_dependencies.pth
 	$(COMPILED)/venv/bin/lb version | grep compiled
+
+http3: $(VENV)/.installed-dev compiler-packages ## Build the optional HTTP/3 binding into this checkout (needs Cython)
+	@[ -e /usr/include/gnutls/gnutls.h ] || $(call apt_install,libgnutls28-dev)
+	$(BIN)/python packaging/build_http3.py
 
 test-compiled: compiled ## Run the tests of the compiled modules against a compiled wheel
 	$(PYTEST_COMPILED) $(PARALLEL) $(COMPILED_TESTS) || $(call rerun_failed,$(PYTEST_COMPILED))

@@ -23,7 +23,15 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 # Only tested mypy versions: a new type error in a later one would prevent compiling.
 COMPILER_REQUIREMENTS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
-DATA_PATH_PACKAGES: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
+DATA_PATH_PACKAGES: Final = (
+    "lb/balance",
+    "lb/http",
+    "lb/http1",
+    "lb/http2",
+    "lb/http3",
+    "lb/proxy",
+    "lb/telemetry",
+)
 # Other modules that requests pass through.
 DATA_PATH_MODULES: Final = (
     "lb/ipc/invalidations.py",
@@ -70,6 +78,15 @@ EXCLUDED: Final = {
         _RARELY_RUN,
     ),
     "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
+    **dict.fromkeys(
+        (
+            "lb/proxy/quic_listener.py",
+            "lb/proxy/quic_sockets.py",
+            "lb/proxy/sockets/quic_socket.py",
+            "lb/proxy/sockets/quic_transport.py",
+        ),
+        "it is loaded only for HTTP/3, and ngtcp2 does the work",
+    ),
     "lb/proxy/worker.py": "`python -m` cannot start a compiled module",
     "lb/http/match_values.py": "mypyc cannot compile a subclass of list",
 }

@@ -114,7 +114,7 @@ def start(server: Server, core: int, port: int, stack: contextlib.ExitStack) -> 
     for _ in server.attempts(0.1):
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 10) as sock:
             sock.sendall(b"GET /1k HTTP/1.0\r\n\r\n")
-            if sock.recv(12) == b"HTTP/1.1 200":
+            if sock.recv(12).endswith(b" 200"):
                 return
 
 

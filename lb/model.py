@@ -252,6 +252,8 @@ class Listener:
     tls: ListenerTls | None = None
     proxy_protocol: bool = False  # connections begin with a PROXY header
     http2: bool = True
+    http3: bool = False
+    http3_port: int | None = None  # The UDP port to advertise, if it differs from that of the address.
     plugins: tuple[PluginUse, ...] = ()
     error_pages: tuple[tuple[int, str], ...] = ()  # status, and the digest of a page
     replace_errors: tuple[int, ...] = ()  # statuses for which backend responses also get the page

@@ -37,6 +37,7 @@ from lb.config.value_types import (
     Size,
     value_error,
 )
+from lb.net.quic_support import missing_http3_reason
 
 CONNECTIONS_MAX = 1_000_000
 STREAMS_MAX = 4_096
@@ -169,6 +170,14 @@ class Listener(SectionWithInternalFields):
         True,
         "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c) without TLS.",
     )
+    http3: Bool = setting(
+        False,
+        "Also serve HTTP/3, on UDP at the same addresses, and advertise it in the Alt-Svc header. This"
+        " requires tls, and an installation that includes HTTP/3.",
+    )
+    http3_port: Annotated[int, Integer(1, 65535)] | None = setting(
+        None, "UDP port that Alt-Svc advertises, if a container or router maps it to the listener's.", 443
+    )
     limits: ListenerLimits = setting(ListenerLimits(), "Limits on client connections and request sizes.")
     timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "Timeouts for client connections.")
 
@@ -213,13 +222,46 @@ class Listener(SectionWithInternalFields):
 
     @model_validator(mode="after")
     def _check_streams(self) -> Listener:
-        if not self.http2 and self.limits.concurrent_streams != ListenerLimits().concurrent_streams:
+        if (
+            not (self.http2 or self.http3)
+            and self.limits.concurrent_streams != ListenerLimits().concurrent_streams
+        ):
             raise value_error(
                 "concurrent_streams has no effect while http2 is false",
                 "remove one of them",
                 at=("limits", "concurrent_streams"),
             )
         return self
+
+    @model_validator(mode="after")
+    def _check_http3(self) -> Listener:
+        if not self.http3 and self.http3_port is not None:
+            raise value_error(
+                "http3_port has no effect without http3", "add http3 = true", at=("http3_port",)
+            )
+        if self.http3 and self.protocol == "http" and (problem := self._http3_problem()):
+            raise value_error(*problem, at=("http3",))
+        return self
+
+    def _http3_problem(self) -> tuple[str, str] | None:
+        """Return why this listener cannot serve HTTP/3 and how to fix that, or None."""
+        if not self.tls:
+            return "http3 requires tls, because HTTP/3 is always encrypted", "add tls"
+        if self.client_auth != "none":
+            return (
+                "HTTP/3 does not verify client certificates, so its clients would bypass client_auth",
+                "remove http3, or use a separate listener for client_auth",
+            )
+        if self.proxy_protocol:
+            return (
+                "HTTP/3 has no PROXY protocol, so its clients would bypass the proxy in front",
+                "remove http3, and let that proxy serve HTTP/3",
+            )
+        if all(address.startswith("unix:") for address in self.address):
+            return "http3 has no effect on a Unix socket", "remove http3, or add an IP address"
+        if reason := missing_http3_reason():
+            return reason, "remove http3, or build Accord with it as docs/how-to/http3.md describes"
+        return None
 
     @model_validator(mode="after")
     def _check_ciphers(self) -> Listener:

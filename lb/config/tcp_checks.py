@@ -21,7 +21,7 @@ _TCP_ROUTE_KEYS: Final = frozenset(
 _HTTP_LISTENER_KEYS: Final = (
     "ready_path", "http2", "plugins", "error_pages", "replace_errors", "pass_client_cert",
     "limits.header_size", "limits.headers", "limits.request_line", "limits.concurrent_streams",
-    "limits.body_rate", "timeouts.stall", "timeouts.idle",
+    "limits.body_rate", "timeouts.stall", "timeouts.idle", "http3", "http3_port",
 )  # fmt: skip
 _HTTP_UPSTREAM_KEYS: Final = (
     "host_header", "protocol", "via", "underscores_in_headers", "buffer", "keepalive", "retries.budget",

@@ -45,6 +45,7 @@ from lb.control.supervisor_client import SupervisorClient
 from lb.control.upstream_eviction import QueryMembers, evict_upstreams, plan_evictions
 from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError
+from lb.net.quic_steering import udp_addresses
 from lb.registry import Actor, ApplyFile, Registry, RemoveUpstream, to_full_dict
 
 log = logging.getLogger(__name__)
@@ -434,7 +435,10 @@ def _restart_only_keys(section: type[Section]) -> list[str]:
 
 def listener_addresses(config: Config) -> list[str]:
     """Return the config's listener addresses, without duplicates."""
-    return list(dict.fromkeys(a for listener in config.listener.values() for a in listener.address))
+    listeners = config.listener.values()
+    tcp = [address for listener in listeners for address in listener.address]
+    udp = [address for listener in listeners if listener.http3 for address in udp_addresses(listener.address)]
+    return list(dict.fromkeys([*tcp, *udp]))
 
 
 def describe_reload(changes: ConfigDiff, outcome: FileSyncResult) -> list[str]:

@@ -101,7 +101,7 @@ def _via_line(received: bytes, own_name: bytes, minor: int) -> bytes:
     if not own_name:
         return b"\r\nVia: " + received if received else b""
     line = b"\r\nVia: " + received + b", " if received else b"\r\nVia: "
-    return line + (b"2.0 " if minor > 1 else b"1.1 ") + own_name
+    return line + (b"%d.0 " % minor if minor > 1 else b"1.1 ") + own_name
 
 
 def upstream_host_header(policy: str, client_host: bytes | None, authority: str) -> bytes:

@@ -429,7 +429,7 @@ class Connection(Sender):
         self._count_no_progress_frame()
         self._discard_credit += INITIAL_WINDOW
         self._remember_closed_stream(stream_id, aborted=True)
-        self._write_frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
+        self._write_reset(stream_id, code)
 
     def _on_trailers(self, stream: Stream, fields: Headers) -> None:
         check_trailers(fields)

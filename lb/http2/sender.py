@@ -278,6 +278,10 @@ class Sender:
             return False
         return min(stream.send_window, self.send_window) >= size
 
+    def is_blocked(self, stream: Stream, size: int) -> bool:
+        """Whether the peer's window for a stream admits neither `size` bytes nor the rest of its queue."""
+        return stream.send_window < min(stream.queued, size)
+
     def free_sent_queue_bytes(self) -> None:
         """Free the sent part of large queued pieces, at the price of copying the rest."""
         for stream in self.streams.values():
@@ -369,8 +373,11 @@ class Sender:
     # Closing streams and the connection.
 
     def _abort_stream(self, stream: Stream, code: int, reason: str = "") -> None:
-        self._write_frame(RST_STREAM, 0, stream.id, code.to_bytes(4, "big"))
+        self._write_reset(stream.id, code)
         self._close_stream(stream, code, reason, aborted=True)
+
+    def _write_reset(self, stream_id: int, code: int) -> None:
+        self._write_frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
     def _close_stream(self, stream: Stream, code: int, reason: str = "", *, aborted: bool = False) -> None:
         stream_id = stream.id
@@ -508,7 +515,13 @@ class Sender:
         if increment >= at_least and not stream.remote_closed:
             stream.recv_window += increment
             self._stream_windows += increment
-            self._write_frame(WINDOW_UPDATE, 0, stream.id, increment.to_bytes(4, "big"))
+            self._write_window_update(stream.id, increment)
+
+    def _write_window_update(self, stream_id: int, increment: int) -> None:
+        self._write_frame(WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big"))
+
+    def _write_connection_window_update(self, increment: int) -> None:
+        self._write_window_update(0, increment)
 
     def update_connection_window(self) -> None:
         """Send a connection WINDOW_UPDATE if the window is far enough below its target."""
@@ -520,7 +533,7 @@ class Sender:
                 increment, at_least = rest, 1  # Credit beyond the stream windows would go unused.
         if increment >= at_least or self.recv_window <= 0 < increment:
             self.recv_window += increment
-            self._write_frame(WINDOW_UPDATE, 0, 0, increment.to_bytes(4, "big"))
+            self._write_connection_window_update(increment)
 
     def _refund_unused_window(self) -> None:
         """Return to the worker's budget the window growth that the client can no longer use."""

@@ -25,6 +25,7 @@ from lb.http2.fields import CONNECTION_SPECIFIC, Headers
 from lb.http2.stream import is_valid_length
 
 HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
+HTTP3: Final = 3
 AUTHORITY_BYTES_MAX: Final = 512  # Maximum bytes of an invalid :authority that are searched for a host.
 
 Fields = list[tuple[bytes, bytes]]

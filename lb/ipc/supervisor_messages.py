@@ -141,6 +141,14 @@ class OpenQueues(Message):
     addresses: list[str]
 
 
+class OpenQuicSocket(Message):
+    """Serve HTTP/3 on the UDP socket at `index` in its group. `secret` is hexadecimal, and signs tokens."""
+
+    address: str
+    index: int
+    secret: str
+
+
 class ReturnQueues(Message):
     """Stop accepting for `slot`, which has its own worker again."""
 
@@ -241,6 +249,16 @@ FromController = (
     | (Bind | Unbind | ReplaceWorker | StopRequest | Upgrade)
 )  # fmt: skip
 ToChild = Link | FailReadiness | ReopenLogs | StopNow
-ToWorker = ToChild | InitWorker | Settings | Snapshot | OpenQueues | ReturnQueues | CloseQueues | DrainClients
+ToWorker = (
+    ToChild
+    | InitWorker
+    | Settings
+    | Snapshot
+    | OpenQueues
+    | OpenQuicSocket
+    | ReturnQueues
+    | CloseQueues
+    | DrainClients
+)
 ToSupervisorClient = BindResult | UpgradeResult | MetricsMemory | WorkerList | HandoverComplete
 ToController = ToChild | ToSupervisorClient | InitController | Reload | Standby | SnapshotSaved

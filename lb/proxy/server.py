@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Final
 
 from lb.errors import ClientError
-from lb.http.client_info import ClientInfo, forwarded_client
+from lb.http.client_info import ClientInfo, direct_client, forwarded_client
 from lb.http.local_reply import Reply
 from lb.http.maintenance import MAINTENANCE_REPLY
 from lb.http.message import RequestFields, RequestHead, cookie_value, header_values
@@ -154,7 +154,18 @@ class ProxyServer(AdmissionServer):
             client = TcpConnection(self, listener, address)
         else:
             client = ClientConnection(self, listener, address)
-        client.draining = self.shutting_down or self.config.is_address_removed(address)
+        if (
+            not self._count_new_client(client)
+            or listener.proxy_protocol
+            or listener.limits.connections_per_client
+        ):
+            return ProxyHeaderReader(client, self.config.trusted_proxies.get(listener.name), self)
+        return self._maybe_wrap_tls(client)
+
+    def _count_new_client(self, client: NewClient) -> bool:
+        """Add a client, and return whether its listener has room for it."""
+        listener = client.listener
+        client.draining = self.shutting_down or self.config.is_address_removed(client.address)
         counts = client.connection_limits = self._connection_counters_of(listener.name)
         limits = listener.limits
         self.fd_budget.capacity -= 1
@@ -169,11 +180,32 @@ class ProxyServer(AdmissionServer):
             counts.share_open()
             client.rejection = _limit_reply(listener, counts, limit)
         self.clients.add(client)
-        if free <= 0 or listener.proxy_protocol or limits.connections_per_client:
-            return ProxyHeaderReader(client, self.config.trusted_proxies.get(listener.name), self)
-        return self._maybe_wrap_tls(client)
+        return free > 0
+
+    def admit_quic_client(self, address: str, peer: str) -> ClientConnection | None:
+        """
+        Apply the connection limits and blocks to a client that has proven its address in a QUIC handshake.
+
+        Return a placeholder, which the caller replaces in `clients`, or None if the client gets no response.
+        """
+        client = ClientConnection(self, self.listener_of(address), address)
+        client.info = direct_client(peer, b"https")
+        self._count_new_client(client)
+        trust = self.config.trusted_proxies_of(client.listener.name)
+        is_proxy = trust is not None and peer in trust
+        if self._apply_client_limits(client, peer, is_proxy=is_proxy) and not self.should_drop_blocked(
+            client
+        ):
+            return client
+        self.on_connection_closed(client)
+        return None
 
     def admit(self, client: NewClient, address: str, *, is_proxy: bool) -> NewClient | TlsTransport | None:
+        is_served = self._apply_client_limits(client, address, is_proxy=is_proxy)
+        return self._maybe_wrap_tls(client) if is_served else None
+
+    def _apply_client_limits(self, client: NewClient, address: str, *, is_proxy: bool) -> bool:
+        """Update `client.rejection`, and return whether the client gets any response."""
         counts, listener = client.connection_limits, client.listener
         per_client = listener.limits.connections_per_client
         if per_client and not is_proxy and address != UNIX:
@@ -182,7 +214,7 @@ class ProxyServer(AdmissionServer):
                 client.network = network
             else:
                 _reject_for_client_limit(client)
-                return None if self.has_excess_rejections(client) else self._maybe_wrap_tls(client)
+                return not self.has_excess_rejections(client)
         if client.rejection is not None:
             if self.evictor.evict_for_client(counts.listener, address, monotonic()):
                 client.rejection = None
@@ -191,7 +223,7 @@ class ProxyServer(AdmissionServer):
                 counts.share_open()
             else:
                 counts.count_over_limit_connection("connections")
-        return None if self.has_excess_rejections(client) else self._maybe_wrap_tls(client)
+        return not self.has_excess_rejections(client)
 
     def has_excess_rejections(self, client: NewClient) -> bool:
         return client.rejection is not None and client.connection_limits.rejected > self.shares.rejected_max

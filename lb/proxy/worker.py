@@ -34,6 +34,7 @@ from lb.ipc.snapshot_files import read_snapshot
 from lb.ipc.worker_reports import WorkerCacheState
 from lb.proxy.explain_cache import explain_cache
 from lb.proxy.listener import Listeners
+from lb.proxy.quic_sockets import QuicSockets
 from lb.proxy.server import ProxyServer
 from lb.proxy.sockets.tls_contexts import suppress_sni_decode_tracebacks
 from lb.proxy.tcp.rule_reader import RuleReader
@@ -48,6 +49,7 @@ GC_AFTER_OBJECTS = 50_000
 FREED_BYTES_MAX = 4 * 1024 * 1024  # Freed memory that malloc keeps for reuse by later bodies.
 MESSAGES_MAX = 1024  # Pending commands from the supervisor.
 FRAMES_MAX = 262_144  # Frames not yet applied. The publisher may have two snapshots in flight.
+ORPHAN_QUIC_S = 1.0  # A new supervisor waits only briefly for the UDP ports, which requests keep in use.
 APPLY_SLICE_S = 0.002  # Time per loop iteration for applying frames; requests are served in between.
 
 # An accept queue: the address as written in the config, and the worker slot that owns it.
@@ -100,7 +102,10 @@ class Worker:
         if self._server is not None:
             self._server.ready = False
             self._server.config.cache.set_memory_limit(0)  # Disable the cache: purges no longer arrive.
+            if not self._has_successor:
+                self._quic.stop_accepting()
             await self._drain_clients(self._shutdown_drain_s)
+            self._quic.close()
             self._server.close()
         self._supervisor.close()
         return 0
@@ -136,6 +141,8 @@ class Worker:
             "accepting connections, finishing in-flight requests"
         )
         # Start draining, because a new supervisor needs to bind the same ports.
+        if self._server is not None:
+            self._loop.call_later(ORPHAN_QUIC_S, self._quic.close)
         self._inbox.put_nowait((msg.DrainClients(self._default_drain_s, has_successor=False), []))
 
     async def _run_command(self, message: msg.ToWorker, fds: list[int]) -> None:  # noqa: C901
@@ -150,11 +157,14 @@ class Worker:
                 await self._connect_controller(fds[0])
             case msg.OpenQueues():
                 self._receive_sockets(message, fds)
+            case msg.OpenQuicSocket():
+                self._quic.open(message, socket.socket(fileno=fds[0]))
             case msg.ReturnQueues(slot):
                 borrowed = {queue for queue in self._all_accept_queues() if queue[1] == slot}
                 self._mark_accept_queues_closing(borrowed, permanent=False)
             case msg.CloseQueues():
                 self._stop_listening_on_addresses(message)
+                self._quic.retire(message.addresses, self._default_drain_s)
             case msg.FailReadiness(shutdown_delay_s):
                 self._fail_readiness(shutdown_delay_s)
             case msg.DrainClients(timeout_s, has_successor):
@@ -225,6 +235,7 @@ class Worker:
             lambda: (*server.config.upstreams.values(), *server.config.removed_upstreams),
         )
         self._listeners = Listeners(self._loop, server)
+        self._quic = QuicSockets(server)
         if message.stopping:
             self._listeners.start_closing_clients(0.0)
         # Freeze the long-lived objects so that the garbage collector never scans them. There is no

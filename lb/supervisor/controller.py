@@ -357,5 +357,5 @@ def close_listeners(instance: InstanceState, workers: WorkerManager, addresses: 
     """Close the listening sockets for `addresses`, in the supervisor and in the workers."""
     held = instance.sockets.bound
     activated = [address for address in addresses if address in held and held[address].activated]
-    instance.sockets.close_addresses(addresses)
+    instance.sockets.retire(addresses, instance.drain)
     workers.close_listeners(addresses, activated)

@@ -62,6 +62,7 @@ class SocketInfo(Message):
     for_controller: bool = False
     shared: bool = False
     activated: bool = False
+    indexes: tuple[int, int] | None = None  # The start and the end of the old workers' part of a UDP group.
 
 
 class Sockets(Message):
@@ -139,7 +140,10 @@ def socket_batches(
     for address in addresses:
         bound = sockets.bound[address]
         count = len(bound.sockets)
-        info = SocketInfo(address, count, bound.file, bound.for_controller, bound.shared, bound.activated)
+        indexes = None if bound.indexes is None else (bound.indexes.start, bound.indexes.stop)
+        info = SocketInfo(
+            address, count, bound.file, bound.for_controller, bound.shared, bound.activated, indexes
+        )
         rows += [(info, sock.fileno()) for sock in bound.sockets]
     if with_activated:
         rows += [(SocketInfo(""), sock.fileno()) for sock in sockets.activated]
@@ -173,6 +177,7 @@ class SocketReceiver:
                 continue
             del self._partial[info.address]
             bound = AddressSockets(received, info.file, info.for_controller, info.shared, info.activated)
+            bound.indexes = None if info.indexes is None else range(*info.indexes)
             self._sockets.adopt(info.address, bound)
             if not info.for_controller:
                 complete.append(info.address)

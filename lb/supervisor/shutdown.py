@@ -80,7 +80,7 @@ class Shutdown:
         if instance.phase is Phase.SERVING:
             self._supervisor.on_shutdown_start(SHUTDOWN_MARGIN_S)
         instance.phase = Phase.EXITING
-        instance.sockets.close_addresses(instance.sockets.listeners())
+        instance.sockets.close_listeners()
         for child in instance.children():
             child.channel.send(msg.StopNow())
         if instance.new_supervisor is not None:
@@ -139,7 +139,7 @@ class Shutdown:
     def _drain(self) -> None:
         instance = self._instance
         self._workers.drain()
-        instance.sockets.close_addresses(instance.sockets.listeners())
+        instance.sockets.retire(instance.sockets.listeners(), instance.drain)
         instance.loop.call_later(instance.drain + DRAIN_MARGIN, self._on_drain_timeout)
         self.advance()
 

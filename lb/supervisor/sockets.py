@@ -16,15 +16,18 @@ import os
 import socket
 import stat
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 
 from lb.errors import StartError
+from lb.net.quic_steering import UDP_PREFIX, first_free_index
+from lb.supervisor.udp_sockets import configure_udp_socket, report_small_buffer, steer
 from lb.support.host_port import split_host_port
 
 BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
 ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
 BIND_TIMEOUT_S = 2.0  # seconds to wait for an exiting predecessor to release the port
+RETIRE_MARGIN_S = 3.0  # Seconds after the drain timeout by which the workers have closed a UDP group.
 BIND_RETRY_S = 0.1
 LISTENER_MODE = 0o666  # The file mode of Unix sockets; the directory's permissions control access.
 CONTROLLER_MODE = 0o660
@@ -39,12 +42,15 @@ class SocketAddress:
     family: socket.AddressFamily
     sockaddr: tuple[str, int] | str
     dual: bool = False  # a dual-stack wildcard socket, for both IPv4 and IPv6
+    udp: bool = False
 
 
 def parse_listen_address(address: str) -> SocketAddress:
     """Parse `ip:port`, `[ip6]:port`, `:port` or `unix:/path`, or raise StartError."""
     if address.startswith("unix:"):
         return SocketAddress(socket.AF_UNIX, address.removeprefix("unix:"))
+    if address.startswith(UDP_PREFIX):
+        return replace(parse_listen_address(address.removeprefix(UDP_PREFIX)), udp=True)
     host, digits = split_host_port(address)
     try:
         port = int(digits)
@@ -68,9 +74,14 @@ class AddressSockets:
     for_controller: bool = False  # for the controller, not the workers
     shared: bool = False  # one accept queue for all workers (Unix or socket activation)
     activated: bool = False  # from socket activation; the service manager keeps it open
+    # Our workers' part of a UDP group. Its other sockets are for the previous or the next version.
+    indexes: range | None = None
+    secret: str = field(default_factory=lambda: os.urandom(32).hex(), repr=False)  # This signs QUIC tokens.
 
     def for_slot(self, slot: int) -> socket.socket:
         """Return the socket on which a slot's worker accepts connections."""
+        if self.indexes is not None:
+            return self.sockets[self.indexes[slot]]
         return self.sockets[slot if len(self.sockets) > 1 else 0]
 
 
@@ -82,6 +93,8 @@ class ListenSockets:
     bound: dict[str, AddressSockets] = field(default_factory=dict)
     activated: list[socket.socket] = field(default_factory=list)  # from socket activation
     foreign_owned: bool = False  # During an upgrade, the other supervisor owns the socket files.
+    # Removed UDP groups, on which workers may still finish requests.
+    retired: dict[str, AddressSockets] = field(default_factory=dict)
 
     async def ensure_bound(
         self, addresses: Iterable[str], *, own: bool = False, retry_s: float = BIND_TIMEOUT_S
@@ -106,7 +119,10 @@ class ListenSockets:
                     continue
                 if len(self.bound) >= ADDRESSES_MAX:
                     raise StartError(f"too many listen addresses (limit {ADDRESSES_MAX})")
-                self.bound[address] = await self._bind(address, own, retry_s)
+                if address in self.retired:
+                    self.bound[address] = self.retired.pop(address)
+                else:
+                    self.bound[address] = await self._bind(address, own, retry_s)
                 new.append(address)
         except StartError:
             self.close_addresses(new)
@@ -124,6 +140,35 @@ class ListenSockets:
             if bound.file is not None and not self.foreign_owned:
                 _remove_socket_file(*bound.file)
 
+    def retire(self, addresses: Iterable[str], drain_s: float) -> None:
+        """Close addresses, but keep each UDP group whole while the workers drain it for `drain_s` seconds."""
+        for address in addresses:
+            if address.startswith(UDP_PREFIX) and address in self.bound:
+                # Each removal has its own object, so that an earlier removal's timer does not close it.
+                group = self.retired[address] = replace(self.bound.pop(address))
+                asyncio.get_running_loop().call_later(
+                    drain_s + RETIRE_MARGIN_S, self._close_retired, address, group
+                )
+            else:
+                self.close_addresses([address])
+
+    def _close_retired(self, address: str, group: AddressSockets) -> None:
+        if self.retired.get(address) is group:
+            for sock in self.retired.pop(address).sockets:
+                sock.close()
+
+    def close_listeners(self) -> None:
+        """Close all addresses of the workers, including the retired ones."""
+        self.close_addresses(self.listeners())
+        for address, group in tuple(self.retired.items()):
+            self._close_retired(address, group)
+
+    def steer_to_own_workers(self) -> None:
+        """Send new QUIC connections to our workers instead of the previous version's."""
+        for bound in self.bound.values():
+            if bound.indexes is not None:
+                steer(bound.sockets, bound.indexes.start, len(bound.indexes))
+
     def adopt(self, address: str, bound: AddressSockets) -> None:
         """
         Take over an address from the old supervisor, adjusting its sockets to our slot count.
@@ -133,10 +178,13 @@ class ListenSockets:
         start.
         """
         if not bound.for_controller and not bound.shared:
-            while len(bound.sockets) > self.slots:
+            if bound.indexes is not None:  # The old workers keep their UDP sockets.
+                first = first_free_index(bound.indexes.start, len(bound.indexes), self.slots)
+                bound.indexes = range(first, first + self.slots)
+            while bound.indexes is None and len(bound.sockets) > self.slots:
                 bound.sockets.pop().close()
             try:
-                missing = self.slots - len(bound.sockets)
+                missing = (self.slots if bound.indexes is None else bound.indexes.stop) - len(bound.sockets)
                 bound.sockets += _bind_reuseport_sockets(parse_listen_address(address), missing, listen=False)
             except OSError as error:
                 for sock in bound.sockets:
@@ -161,7 +209,7 @@ class ListenSockets:
     async def _bind(self, address: str, own: bool, retry_s: float) -> AddressSockets:
         addr = parse_listen_address(address)
         for sock in self.activated:
-            if _is_bound_to(sock, addr):
+            if not addr.udp and _is_bound_to(sock, addr):
                 return AddressSockets([sock.dup()], for_controller=own, shared=True, activated=True)
         deadline = asyncio.get_running_loop().time() + retry_s
         while True:
@@ -170,6 +218,8 @@ class ListenSockets:
                     return _bind_unix(str(addr.sockaddr), own)
                 if not self._overlaps_own_wildcard(addr):
                     _check_port_free(addr)
+                if addr.udp:
+                    return _bind_udp_group(address, addr, self.slots)
                 return AddressSockets(
                     _bind_reuseport_sockets(addr, 1 if own else self.slots), for_controller=own
                 )
@@ -186,8 +236,11 @@ class ListenSockets:
         """
         if addr.family == socket.AF_UNIX:
             return False
-        addrs = [parse_listen_address(address) for address, bound in self.bound.items() if not bound.shared]
-        ours = [each for each in addrs if each.sockaddr[1] == addr.sockaddr[1]]
+        held = {**self.retired, **self.bound}
+        addrs = [parse_listen_address(address) for address, bound in held.items() if not bound.shared]
+        ours = [each for each in addrs if each.sockaddr[1] == addr.sockaddr[1] and each.udp == addr.udp]
+        if addr.udp and addr in ours:
+            return False  # Another spelling of the address would join its group, so the probe must fail.
         return bool(ours) and any(map(_is_wildcard, (*ours, addr)))
 
 
@@ -228,10 +281,25 @@ def _bind_reuseport_sockets(addr: SocketAddress, slots: int, *, listen: bool = T
     return socks
 
 
-def _bind_socket(addr: SocketAddress, *, reuse_port: bool) -> socket.socket:
-    sock = socket.socket(addr.family, socket.SOCK_STREAM)
+def _bind_udp_group(address: str, addr: SocketAddress, slots: int) -> AddressSockets:
+    group = _bind_reuseport_sockets(addr, slots, listen=False)
     try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        steer(group, 0, slots)
+    except OSError:
+        for sock in group:
+            sock.close()
+        raise
+    report_small_buffer(address, group[0])
+    return AddressSockets(group, indexes=range(slots))
+
+
+def _bind_socket(addr: SocketAddress, *, reuse_port: bool) -> socket.socket:
+    sock = socket.socket(addr.family, socket.SOCK_DGRAM if addr.udp else socket.SOCK_STREAM)
+    try:
+        if addr.udp:  # With UDP, SO_REUSEADDR would let another program share the port.
+            configure_udp_socket(sock)
+        else:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if reuse_port:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if addr.family == socket.AF_INET6:
@@ -298,15 +366,16 @@ def _bind_error(address: str, error: OSError) -> StartError:
             reason = "another program is listening on that socket"
             hint = "find it with `ss -lxp`, or choose another address"
         case errno.EADDRINUSE:  # The port is used by a listener, or as a connection's ephemeral port.
-            port = split_host_port(address)[1]
+            port = split_host_port(address.removeprefix(UDP_PREFIX))[1]
+            options = "-uanp" if address.startswith(UDP_PREFIX) else "-tanp"
             reason = "another program is using that port"
-            hint = f"find it with `ss -tanp 'sport = :{port}'`, or choose another address"
+            hint = f"find it with `ss {options} 'sport = :{port}'`, or choose another address"
         case errno.EACCES | errno.EPERM if not unix:
             reason = "permission denied"
             hint = "ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or choose a higher port"
         case errno.EADDRNOTAVAIL:
             reason = "this machine does not have that address"
-            version = 6 if address.startswith("[") else 4
+            version = 6 if "[" in address else 4
             hint = (
                 "check `ip address`; if the address is assigned later, for example by keepalived, "
                 f"set net.ipv{version}.ip_nonlocal_bind=1"

@@ -194,6 +194,7 @@ class Takeover:
             self.has_succeeded = True
             self._instance.phase = Phase.SERVING
             self._instance.sockets.foreign_owned = False
+            self._instance.sockets.steer_to_own_workers()
             self._instance.predecessor_until = self._instance.loop.time() + self._instance.drain
             log.info("upgrade: this process has taken over the instance")
             self._workers.announce_if_all_serving()

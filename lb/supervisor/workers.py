@@ -216,6 +216,12 @@ class WorkerManager:
         if worker is None or not worker.is_initialized:
             return
         bound = self._instance.sockets.bound
+        for address in addresses:
+            group = bound[address]
+            if group.indexes is not None and to == slot.number:  # A UDP socket is never lent.
+                message = msg.OpenQuicSocket(address, group.indexes[to], group.secret)
+                worker.channel.send(message, [group.for_slot(to).fileno()])
+        addresses = [address for address in addresses if bound[address].indexes is None]
         for start in range(0, len(addresses), channel.MESSAGE_FDS_MAX):
             batch = addresses[start : start + channel.MESSAGE_FDS_MAX]
             fds = [bound[address].for_slot(slot.number).fileno() for address in batch]
@@ -259,4 +265,5 @@ class WorkerManager:
     def _per_slot_addresses(self) -> list[str]:
         """Return the addresses that have one accept queue per slot. The others need no lending."""
         sockets = self._instance.sockets
-        return [address for address in sockets.listeners() if not sockets.bound[address].shared]
+        groups = ((address, sockets.bound[address]) for address in sockets.listeners())
+        return [address for address, group in groups if not group.shared and group.indexes is None]

@@ -532,7 +532,7 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "closed_by": lambda r: r.closed_by if isinstance(r, TcpRecord) else "",
 }
 # Spelled as nginx and Apache do, because some log parsers skip lines with any other spelling.
-_PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"TCP")
+_PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0", b"HTTP/3.0", b"TCP")
 # Field values for templates. Client data stays raw here, because it is escaped afterwards.
 RAW_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "id": lambda r: r.request_id,

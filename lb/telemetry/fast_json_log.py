@@ -15,7 +15,7 @@ import orjson
 
 from lb.telemetry.request_record import Record, TcpRecord
 
-VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2", b"TCP")
+VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2", b"HTTP/3", b"TCP")
 _PROTOS: Final = [b'","proto":"%b","status":' % version for version in VERSIONS]
 REDACTED: Final = b"***"
 FRAGMENTS_MAX: Final = 16_384  # cached fragments of each kind: clients, and names from the config

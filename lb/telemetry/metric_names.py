@@ -172,6 +172,7 @@ FAMILIES: dict[str, MetricFamily] = {
         "listener limit", "Requests and connections rejected by a limit, by the limit's config key."
     ),
     "lb_http2_streams_total": _counter("listener", "Requests received over HTTP/2."),
+    "lb_http3_streams_total": _counter("listener", "Requests received over HTTP/3."),
     "lb_http2_resets_total": _counter(
         "listener reason", "HTTP/2 client streams that were reset, by error code."
     ),

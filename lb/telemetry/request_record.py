@@ -12,7 +12,7 @@ RECORD_FIELDS: Final = (
     "request_id", "response_headers", "reused", "route_name", "scheme", "seconds", "site_name",
     "status", "target", "tries", "upstream_name", "delays",
 )  # fmt: skip
-TCP_VERSION: Final = 3  # The `minor` of a TCP connection, which follows those of the HTTP versions.
+TCP_VERSION: Final = 4  # The `minor` of a TCP connection, which follows those of the HTTP versions.
 
 # The values of `Record.end` and `Record.cache`, for docs/reference/access-log.md. A test compares
 # them with the values that the proxy uses.

@@ -49,7 +49,7 @@ def make_shutdown(loop: Loop, timeouts: list[float], mode: str) -> tuple[Any, Sh
         probed_at=0.0,
         children=list,
         workers=lambda: ["one"],
-        sockets=SimpleNamespace(listeners=list, close_addresses=len),
+        sockets=SimpleNamespace(listeners=list, retire=lambda *_: None, close_listeners=lambda: None),
     )
     supervisor = SimpleNamespace(on_shutdown_start=timeouts.append)
     workers = SimpleNamespace(drain=lambda: None)

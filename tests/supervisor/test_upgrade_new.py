@@ -39,7 +39,13 @@ class Loop:
 )
 def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str]) -> None:
     loop, calls = Loop(), list[str]()
-    instance = SimpleNamespace(loop=loop, phase=Phase.TAKING_OVER, sockets=SimpleNamespace())
+    instance = SimpleNamespace(
+        loop=loop,
+        phase=Phase.TAKING_OVER,
+        sockets=SimpleNamespace(
+            steer_to_own_workers=lambda: None,
+        ),
+    )
     instance.predecessor_until = None
     shutdown = SimpleNamespace(stop_now=lambda: calls.append("stop now"))
     upgrader = SimpleNamespace(is_done=False)
@@ -58,7 +64,11 @@ def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str
 
 def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     slot_counts = list[int]()
-    instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING_OVER, sockets=SimpleNamespace(slots=4))
+    instance = SimpleNamespace(
+        loop=Loop(),
+        phase=Phase.TAKING_OVER,
+        sockets=SimpleNamespace(steer_to_own_workers=lambda: None, slots=4),
+    )
     instance.slots, instance.predecessor_until = [None] * 4, None
     shutdown = SimpleNamespace(drain_for_handover=slot_counts.append)
     control = SimpleNamespace(hand_over=lambda *_: None)
@@ -78,7 +88,14 @@ def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
 
 def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
     stops = list[tuple[Phase, float | None]]()
-    instance = SimpleNamespace(loop=Loop(), sockets=SimpleNamespace(), drain=30.0, predecessor_until=None)
+    instance = SimpleNamespace(
+        loop=Loop(),
+        sockets=SimpleNamespace(
+            steer_to_own_workers=lambda: None,
+        ),
+        drain=30.0,
+        predecessor_until=None,
+    )
     shutdown = SimpleNamespace(stop=lambda drain: stops.append((instance.phase, drain)))
     workers = SimpleNamespace(announce_if_all_serving=lambda: None)
     control = SimpleNamespace(notify_takeover_complete=lambda: None)
@@ -98,7 +115,13 @@ def test_stop_request_during_the_takeover_takes_effect_after_it() -> None:
 
 
 def test_stop_request_during_a_rollback_reaches_the_old_supervisor() -> None:
-    instance = SimpleNamespace(loop=Loop(), sockets=SimpleNamespace(), predecessor_until=None)
+    instance = SimpleNamespace(
+        loop=Loop(),
+        sockets=SimpleNamespace(
+            steer_to_own_workers=lambda: None,
+        ),
+        predecessor_until=None,
+    )
     old, new = make_channel_sockets()
     with closing(old):
         takeover = Takeover(new.detach(), *cast(Any, (instance, None, None, None, None)))

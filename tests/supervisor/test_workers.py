@@ -18,7 +18,7 @@ def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
         SimpleNamespace(number=0, worker=worker, serving_worker=worker, borrower=None, lend_timer=None),
         SimpleNamespace(number=1, worker=None, serving_worker=None, borrower=None, lend_timer=None),
     ]
-    bound = SimpleNamespace(shared=False, for_slot=lambda _: SimpleNamespace(fileno=lambda: 0))
+    bound = SimpleNamespace(indexes=None, shared=False, for_slot=lambda _: SimpleNamespace(fileno=lambda: 0))
     sockets = SimpleNamespace(bound={":80": bound}, listeners=lambda: [":80"])
     instance = SimpleNamespace(slots=slots, sockets=sockets, workers=lambda: [worker])
     supervisor = SimpleNamespace(report_workers=lambda: None)

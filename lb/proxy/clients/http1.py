@@ -26,6 +26,7 @@ from time import monotonic
 from typing import Final
 
 from lb.errors import ClientError
+from lb.http.alt_svc import head_with_alt_svc, reply_with_alt_svc
 from lb.http.client_info import direct_client
 from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
@@ -379,6 +380,8 @@ class ClientConnection(Client):
     def send_head(
         self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: BytesLike
     ) -> int:
+        if self.listener.http3:
+            head = head_with_alt_svc(head, self.listener, self.address)
         fields = head.fields
         framed = body is None or fields.length >= 0
         if not head.raw and framed and request.minor and self.can_keep_alive:
@@ -440,6 +443,8 @@ class ClientConnection(Client):
             self._last_request = True  # Unlike `abort`, this lets earlier responses reach the client.
             return 0
         close = self._last_request = not self.can_keep_alive
+        if self.listener.http3:
+            reply = reply_with_alt_svc(reply, self.listener, self.address)
         data = self._worker.render_reply(reply, close=close, method=method)
         self.write(data)
         return len(data)

@@ -20,6 +20,7 @@ from lb.http.local_reply import RETRY_AFTER_S, Reply
 from lb.http.message import RequestHead
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode
+from lb.http2.connection import Connection
 from lb.http2.events import (
     ConnectionClosed,
     DataReceived,
@@ -40,6 +41,7 @@ from lb.http2.memory_budget import (
     ConnectionMemoryAccount,
 )
 from lb.http2.sender import OBJECT_BYTES, WINDOW_MAX, H2ClosedError
+from lb.http2.translate import HTTP2
 from lb.model import Listener
 from lb.net.occupancy import Activity
 from lb.net.proxy_protocol import ProxyAddresses
@@ -179,15 +181,20 @@ class Http2Connection(Http2Socket):
         "rejection",
         "server",
         "streams",
+        "streams_slot",
         "throttled",
+        "version",
         "worker",
     )  # fmt: skip
 
-    def __init__(self, server: Http2Server, http1: ClientConnection) -> None:
+    def __init__(
+        self, server: Http2Server, http1: ClientConnection, engine: Connection | None = None
+    ) -> None:
         """Take over from `http1`, which handled the connection until HTTP/2 was detected."""
         now = monotonic()
         limits = http1.listener.limits
-        engine = h2_settings.new_downstream_connection(limits.header_size, limits.concurrent_streams)
+        if engine is None:
+            engine = h2_settings.new_downstream_connection(limits.header_size, limits.concurrent_streams)
         super().__init__(engine, server.worker.loop)
         self._read_paused = 0  # request body bytes that exchanges have not consumed
         # Maximum bytes of buffered uploads that do not count against the connection window. It covers all
@@ -203,6 +210,8 @@ class Http2Connection(Http2Socket):
         self.address = http1.address
         self.listener: Listener = http1.listener
         self.connection_limits: ConnectionCounters = http1.connection_limits
+        self.version = HTTP2
+        self.streams_slot = http1.connection_limits.streams  # The counter of this protocol's requests.
         self.network = http1.network
         self.rejection: Reply | None = http1.rejection
         self.proxy_addresses: ProxyAddresses | None = http1.proxy_addresses
@@ -401,7 +410,7 @@ class Http2Connection(Http2Socket):
             if self.end_reason:
                 break
             if isinstance(event, RequestReceived) and event.stream_id in codes:
-                self.worker.view[self.connection_limits.streams] += 1
+                self.worker.view[self.streams_slot] += 1
                 self.connection_limits.count_stream_reset(
                     h2_settings.error_code_label(codes[event.stream_id])
                 )
@@ -456,8 +465,8 @@ class Http2Connection(Http2Socket):
         is_extra = len(self.streams) > 0  # The connection's own share covers one backend connection.
         if is_extra:
             self.connection_limits.extra_streams += 1
-        stream = self.streams[stream_id] = Http2Stream(self, stream_id, end_stream=end_stream)
-        self.worker.view[self.connection_limits.streams] += 1
+        stream = self.streams[stream_id] = self._new_stream(stream_id, end_stream=end_stream)
+        self.worker.view[self.streams_slot] += 1
         if fields is None:
             self._charge_flood_tokens(LONG_HEAD_COST, now)  # Reading it was work, too.
             error = ClientError(431, "the request headers are too large", "limits.header_size")
@@ -476,6 +485,9 @@ class Http2Connection(Http2Socket):
             stream.set_memory_charge(memory_size(fields) + STREAM_BYTES, 0)
         else:
             stream.start_request(fields, now)
+
+    def _new_stream(self, stream_id: int, *, end_stream: bool) -> Http2Stream:
+        return Http2Stream(self, stream_id, end_stream=end_stream)
 
     def _shed_bare(self, stream_id: int, fields: Headers | None, now: float) -> bool:
         """
@@ -500,7 +512,7 @@ class Http2Connection(Http2Socket):
             elif field.value == b"text/event-stream":  # See `would_stop_event_source`.
                 return False
         gate.admit(now)  # This counts the rejection.
-        self.worker.view[self.connection_limits.streams] += 1
+        self.worker.view[self.streams_slot] += 1
         self.server.count_unlogged_request(listener.name, method, 503)
         unsent = self.engine.unsent_bytes
         try:

@@ -10,6 +10,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError, InternalError
+from lb.http.alt_svc import head_with_alt_svc, reply_with_alt_svc
 from lb.http.local_reply import Reply
 from lb.http.message import (
     RequestFields,
@@ -25,7 +26,7 @@ from lb.http2.fields import Headers, as_pairs
 from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.sender import OBJECT_BYTES, H2ClosedError
 from lb.http2.stream import QUEUED_MAX
-from lb.http2.translate import HTTP2, lines_to_fields, response_to_h2, trailers_to_fields, trailers_to_lines
+from lb.http2.translate import lines_to_fields, response_to_h2, trailers_to_fields, trailers_to_lines
 from lb.model import NO_RESPONSE
 from lb.proxy.clients.client import Client
 from lb.proxy.sockets.deadlines import NEVER
@@ -168,7 +169,7 @@ class Http2Stream(Client):
         if head is None:
             by_name = dict(as_pairs(fields))
             method, target = by_name.get(b":method", b""), by_name.get(b":path", b"")
-            head = RequestHead(b"", method, target, HTTP2, RequestFields(b"\r\n"))
+            head = RequestHead(b"", method, target, self._connection.version, RequestFields(b"\r\n"))
         self._connection.server.respond(self, head, now, reply)
 
     def on_data(self, payload: bytes, *, end_stream: bool) -> None:
@@ -264,13 +265,18 @@ class Http2Stream(Client):
         """Whether the client has made no real progress since `_start_send_timeout`."""
         connection = self._connection
         stream = connection.engine.streams.get(self.id)
-        if stream is None or not stream.queued or stream.sent - self._sent >= PROGRESS_BYTES_MIN:
+        if stream is None or stream.sent - self._sent >= PROGRESS_BYTES_MIN:
+            return False
+        if not self._has_undelivered_response():
             return False
         # A stream with an open window only waits for its turn. A full socket has its own timeout.
         progressing = connection.engine.sent - self._connection_sent >= PROGRESS_BYTES_MIN
-        return stream.send_window < min(stream.queued, PROGRESS_BYTES_MIN) or not (
+        return connection.engine.is_blocked(stream, PROGRESS_BYTES_MIN) or not (
             progressing or connection.write_paused
         )
+
+    def _has_undelivered_response(self) -> bool:
+        return self._connection.engine.queued_body_size(self.id) > 0
 
     def on_deadline(self, now: float) -> None:
         """Handle a timeout while waiting for the client to read or to send more."""
@@ -314,6 +320,8 @@ class Http2Stream(Client):
             self._send_rst_stream(ErrorCode.HTTP_1_1_REQUIRED)  # Other requests share this connection.
             return 0
         connection = self._connection
+        if self.listener.http3:
+            head = head_with_alt_svc(head, self.listener, connection.address)
         fields = response_to_h2(head, connection.worker.date)
         self._body = body
         if self.body_bytes:
@@ -376,6 +384,8 @@ class Http2Stream(Client):
             self._send_rst_stream(ErrorCode.CANCEL)
             return 0
         connection = self._connection
+        if self.listener.http3:
+            reply = reply_with_alt_svc(reply, self.listener, connection.address)
         data = connection.worker.render_reply(reply, close=False, method=method)
         head, _, body = data.partition(b"\r\n\r\n")
         line, _, lines = head.partition(b"\r\n")

@@ -23,8 +23,11 @@ QUICKACK_BODY_MAX: Final = 16 * 1024  # a smaller body may be waiting for the AC
 def unacked_bytes(transport: asyncio.Transport) -> int:
     """Return the number of unacknowledged bytes in the transport's and the kernel's buffers."""
     buffered = transport.get_write_buffer_size()
+    sock = transport.get_extra_info("socket")
+    if sock is None:
+        return buffered  # A QUIC connection has no socket of its own.
     try:
-        kernel_queue = ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
+        kernel_queue = ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
     except OSError:
         return buffered  # The socket is closed.
     return buffered + int.from_bytes(kernel_queue, sys.byteorder)

@@ -304,6 +304,19 @@ class ServerTls:
                 *(self._listener, peer_address(transport), reason),
             )
 
+    def context_for(self, server_name: str) -> ssl.SSLContext:
+        """Return the context that a handshake for this name uses. Raises OSError if it cannot be built."""
+        return self._contexts.for_server_name(server_name)
+
+    def pems_of(self, context: ssl.SSLContext) -> list[bytes]:
+        """Return the certificates and keys of a result of `context_for`, for another TLS library."""
+        contexts = self._contexts
+        return [contexts.pem_data[digest] for digest in contexts.groups[context].digests]
+
+    def count_handshake(self, result: str, version: str) -> None:
+        """Count a handshake that another TLS library has performed."""
+        self._worker.view[self._counts[result, version]] += 1
+
     def is_misdirected(self, transport: TlsTransport, name: str) -> bool:
         """Whether host `name` needs a different certificate (421 Misdirected Request)."""
         contexts = self._contexts

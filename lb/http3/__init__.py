@@ -1,0 +1,1 @@
+"""HTTP/3 streams, without I/O."""

@@ -1,0 +1,193 @@
+"""
+Presents the streams of a QUIC connection through the interface of an HTTP/2 connection.
+
+Both protocols have the same messages, so request validation, the sizing of receive windows and the events
+are inherited. This module replaces only the frames, which nghttp3 reads and writes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from lb.http2.codes import ErrorCode
+from lb.http2.connection import Connection, Limits
+from lb.http2.events import SettingsReceived
+from lb.http2.fields import DecodedField, Field, Headers, field_name
+from lb.http2.flow_control import INITIAL_WINDOW, WORKER_BUDGET, window_for_rtt
+from lb.http2.sender import WINDOW_MAX
+from lb.http2.stream import Stream
+from lb.http2.translate import lines_to_fields
+
+if TYPE_CHECKING:
+    from lb.net import quic
+
+H3_NO_ERROR: Final = 0x100
+H3_INTERNAL_ERROR: Final = 0x102
+# The libraries' memory up to this size is what every connection costs. The budget counts the rest.
+ORDINARY_LIBRARY_BYTES: Final = 192 * 1024
+_H3_CODES: Final[dict[int, int]] = {  # RFC 9114 A.4
+    ErrorCode.NO_ERROR: H3_NO_ERROR,
+    ErrorCode.INTERNAL_ERROR: H3_INTERNAL_ERROR,
+    ErrorCode.ENHANCE_YOUR_CALM: 0x107,
+    ErrorCode.REFUSED_STREAM: 0x10B,
+    ErrorCode.CANCEL: 0x10C,
+    ErrorCode.PROTOCOL_ERROR: 0x10E,
+    ErrorCode.HTTP_1_1_REQUIRED: 0x110,
+}
+
+
+def _decode(fields: list[Field]) -> Headers:
+    return [DecodedField(field_name(name), value) for name, value in fields]
+
+
+class Http3Engine(Connection):
+    """
+    The streams of one client. A stream closes once the client has acknowledged the whole response.
+
+    `queued` counts the body bytes that wait for a packet, and `sent` those that were acknowledged.
+    """
+
+    __slots__ = ("_quic", "close_code")
+
+    def __init__(self, connection: quic.Connection, streams: int) -> None:
+        self._quic = connection
+        self.close_code = H3_NO_ERROR
+        super().__init__({}, Limits(streams, 0, 0, 0, 0), WORKER_BUDGET, server=True)
+        self.recv_window = INITIAL_WINDOW
+        self.bdp = window_for_rtt(connection.round_trip_ns / 1e9)
+        self._events.append(SettingsReceived({}))  # The handshake has done what the preface does.
+
+    # Input.
+
+    def receive_data(self, data: bytes, resets_max: int = WINDOW_MAX) -> int:
+        """Turn what the packets have brought into events. The transport has already read `data`."""
+        self._quic.dispatch(self)
+        return 1
+
+    def on_request(self, stream_id: int, head: list[Field] | None, ends: bool) -> None:
+        self._open_stream(stream_id, None if head is None else _decode(head), ends=ends)
+
+    def on_body(self, stream_id: int, data: bytes, trailers: list[Field] | None, ends: bool) -> None:
+        size = len(data)
+        self.recv_window -= size
+        stream = self.find_stream(stream_id)
+        if stream is None:
+            self.update_connection_window()
+            return
+        stream.recv_window -= size
+        self._stream_windows -= size
+        stream.received += size
+        stream.unread += size
+        self.unread += size
+        stream.remote_closed = ends and trailers == []
+        if trailers is None or stream.length_mismatch():
+            self._abort_stream(stream, ErrorCode.PROTOCOL_ERROR)
+            return
+        self._emit_data(stream, data)
+        if trailers:
+            stream.remote_closed = True
+            try:
+                self._on_trailers(stream, _decode(trailers))
+            except ValueError:
+                self._abort_stream(stream, ErrorCode.PROTOCOL_ERROR)
+
+    def on_progress(self, stream_id: int, pulled: int, acked: int) -> None:
+        stream = self.find_stream(stream_id)
+        if stream is not None and not self._closed:
+            stream.queued -= pulled
+            self.queued -= pulled
+            stream.sent += acked
+            self.sent += acked
+            self._adjust_queue_memory(stream, -acked)
+
+    def on_stream_end(self, stream_id: int, code: int) -> None:
+        stream = self.find_stream(stream_id)
+        if stream is not None:
+            is_complete = code == H3_NO_ERROR and stream.end_queued
+            self._close_stream(stream, ErrorCode.NO_ERROR if is_complete else ErrorCode.CANCEL)
+
+    def _count_no_progress_frame(self) -> None:
+        """Do nothing: QUIC's stream limit makes a client wait a round trip for each rejected request."""
+
+    # Output.
+
+    def data_to_send(self, amount: int = WINDOW_MAX) -> bytes:
+        """Return nothing, because the transport takes its packets from the binding."""
+        self._quic.dispatch(self)
+        return b""
+
+    def send_response(
+        self, stream_id: int, fields: list[Field], lines: bytes = b"", *, end_stream: bool = False
+    ) -> int:
+        self._writable_stream(stream_id).end_queued = end_stream
+        is_interim = fields[0][1].startswith(b"1")
+        self._quic.send_headers(stream_id, fields + lines_to_fields(lines), is_interim, end_stream)
+        return len(lines) + sum([len(name) + len(value) for name, value in fields])
+
+    def send_data(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool = False) -> None:
+        stream, size = self._writable_stream(stream_id), len(data)
+        stream.end_queued = end_stream
+        stream.queued += size
+        self.queued += size
+        self._adjust_queue_memory(stream, size)
+        self._quic.send_data(stream_id, bytes(data), end_stream)
+
+    def send_trailers(self, stream_id: int, fields: list[Field]) -> None:
+        self._writable_stream(stream_id).end_queued = True
+        self._quic.send_headers(stream_id, fields, False, True)
+
+    def reset_stream(self, stream_id: int, code: int) -> None:
+        if code == ErrorCode.NO_ERROR:  # The response must still arrive, so only the request is stopped.
+            self._quic.stop_reading(stream_id, H3_NO_ERROR)
+        else:
+            super().reset_stream(stream_id, code)
+
+    def _write_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
+        """Do nothing: the transport parameters replace SETTINGS, and QUIC sends its own PING frames."""
+
+    def _write_reset(self, stream_id: int, code: int) -> None:
+        self._quic.reset_stream(stream_id, _H3_CODES.get(code, H3_INTERNAL_ERROR))
+
+    def _write_window_update(self, stream_id: int, increment: int) -> None:
+        self._quic.extend_stream_window(stream_id, increment)
+
+    def _write_connection_window_update(self, increment: int) -> None:
+        self._quic.extend_connection_window(increment)
+
+    def _write_goaway(self, last: int, code: int, reason: str = "") -> None:
+        self.close_code = _H3_CODES.get(code, H3_INTERNAL_ERROR)
+        self._quic.send_goaway(last != WINDOW_MAX)
+
+    def _update_stream_window(self, stream: Stream, at_least: int) -> None:
+        """Grant more than the rest of the body too, because ngtcp2 does not send a small update."""
+        increment = stream.target_window - stream.unread - stream.recv_window
+        if increment > 0 and not stream.remote_closed:
+            stream.recv_window += increment
+            self._stream_windows += increment
+            self._write_window_update(stream.id, increment)
+
+    def _remember_closed_stream(self, stream_id: int, *, aborted: bool) -> None:
+        """Do nothing: ngtcp2 discards the frames of closed streams."""
+
+    # State.
+
+    @property
+    def awaits_continuation(self) -> bool:
+        return bool(self._quic.incomplete_heads)
+
+    @property
+    def buffered_bytes(self) -> int:
+        if self._closed:
+            return 0
+        return self._quic.held_bytes + max(0, self._quic.library_bytes - ORDINARY_LIBRARY_BYTES)
+
+    @property
+    def can_send_new_body(self) -> bool:
+        return not self.queued
+
+    def can_send(self, stream_id: int, size: int) -> bool:
+        stream = self.find_stream(stream_id)
+        return stream is not None and not stream.memory and self._quic.send_window(stream_id) >= size
+
+    def is_blocked(self, stream: Stream, size: int) -> bool:
+        return bool(self._quic.send_window(stream.id) < min(stream.memory, size))

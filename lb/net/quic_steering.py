@@ -1,0 +1,72 @@
+"""
+Connection IDs, and the BPF program that uses them to deliver each QUIC packet to its worker.
+
+The UDP sockets of an address form a SO_REUSEPORT group. A connection ID starts with the index of its
+socket in that group, so a connection stays with its worker if the client's address changes, and during
+an upgrade. See docs/decisions/0121.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+UDP_PREFIX: Final = "udp:"  # This marks the UDP twin of a listen address in messages between processes.
+ID_BYTES: Final = 14
+RANDOM_ID_BYTES: Final = 10
+# Clients choose their first ID at random, and some also its length. This tells ours from theirs.
+_MARK: Final = 0xAC3D
+LONG_HEADER: Final = 0x80
+
+_LOAD_WORD, _LOAD_HALF, _LOAD_BYTE = 0x20, 0x28, 0x30
+_IF_EQUAL, _IF_AT_LEAST, _IF_ANY_BIT, _JUMP = 0x15, 0x35, 0x45, 0x05
+_ADD, _MODULO, _RETURN = 0x04, 0x94, 0x16
+
+
+def udp_addresses(addresses: tuple[str, ...] | list[str]) -> list[str]:
+    """Return the names of the UDP sockets for a listener with HTTP/3."""
+    return [UDP_PREFIX + address for address in addresses if not address.startswith("unix:")]
+
+
+def id_prefix(index: int) -> bytes:
+    """Return the start of every connection ID of the socket with this index."""
+    return index.to_bytes(2) + _MARK.to_bytes(2)
+
+
+def destination_id(datagram: bytes) -> bytes:
+    """Return the connection ID to which a datagram of at least six bytes is sent (RFC 8999 5)."""
+    if datagram[0] & LONG_HEADER:
+        return datagram[6 : 6 + datagram[5]]
+    return datagram[1 : 1 + ID_BYTES]
+
+
+def first_free_index(used_first: int, used_count: int, count: int) -> int:
+    """Return where `count` consecutive sockets can start, without those of the previous version."""
+    return 0 if count <= used_first else used_first + used_count
+
+
+def steering_program(first: int, count: int, total: int) -> list[tuple[int, int, int, int]]:
+    """
+    Return a classic BPF program for a group of `total` sockets.
+
+    New connections go to the `count` sockets from index `first`. The choice depends only on the client's
+    ID, because a ClientHello can span several datagrams.
+    """
+    return [
+        (_LOAD_BYTE, 0, 0, 0),
+        (_IF_ANY_BIT, 4, 0, LONG_HEADER),
+        (_LOAD_HALF, 0, 0, 3),  # This is a short header, whose ID starts at byte 1.
+        (_IF_EQUAL, 0, 9, _MARK),
+        (_LOAD_HALF, 0, 0, 1),
+        (_JUMP, 0, 0, 5),
+        (_LOAD_BYTE, 0, 0, 5),  # This is a long header, whose ID starts at byte 6, after its length.
+        (_IF_EQUAL, 0, 5, ID_BYTES),
+        (_LOAD_HALF, 0, 0, 8),
+        (_IF_EQUAL, 0, 3, _MARK),
+        (_LOAD_HALF, 0, 0, 6),
+        (_IF_AT_LEAST, 1, 0, total),
+        (_RETURN, 0, 0, 0),
+        (_LOAD_WORD, 0, 0, 6),  # The ID is not ours.
+        (_MODULO, 0, 0, count),
+        (_ADD, 0, 0, first),
+        (_RETURN, 0, 0, 0),
+    ]

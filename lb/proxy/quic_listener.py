@@ -1,0 +1,191 @@
+"""A worker's UDP socket for HTTP/3: finds each datagram's connection, and limits the handshakes."""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import os
+import socket
+import ssl
+from collections import Counter
+from time import monotonic, monotonic_ns
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from lb.net import quic
+from lb.net.ip import client_network
+from lb.net.quic_steering import LONG_HEADER, RANDOM_ID_BYTES, destination_id, id_prefix
+from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
+from lb.proxy.clients.http3 import Http3Connection
+from lb.proxy.server import ProxyServer
+from lb.proxy.sockets.quic_socket import QuicSocket, endpoints
+from lb.proxy.sockets.quic_transport import QuicLimits, QuicServer, QuicTransport
+from lb.support.log_throttle import LogThrottle
+
+log = logging.getLogger(__name__)
+
+# Reading stops at either limit, so that a flood cannot starve the clients that use TCP.
+DATAGRAMS_PER_TURN_MAX: Final = 64
+TURN_NS_MAX: Final = 2_000_000
+RETRY_FROM_HANDSHAKES = 32  # From this number, clients must prove their address. Not Final: tests patch it.
+HANDSHAKES_MAX: Final = 1024
+HANDSHAKES_PER_NETWORK_MAX: Final = 128  # This counts only proven addresses, which cannot be forged.
+TOKEN_LIFETIME_NS: Final = 10_000_000_000
+IDLE_MIN_S: Final = 30.0
+PACKET_BYTES_MIN: Final = 22  # A stateless reset has at least 21 bytes, and is smaller than its cause.
+RESET_BYTES_MAX: Final = 43  # RFC 9000 10.3
+INITIAL_BYTES_MIN: Final = 1200
+_VERSION_1: Final = b"\0\0\0\1"
+_CONNECTION_REFUSED: Final = 0x02
+_INVALID_TOKEN: Final = 0x0B
+
+# GnuTLS's copy of each context's certificates. It is freed along with the context.
+_credentials: Final[WeakKeyDictionary[ssl.SSLContext, quic.Credentials]] = WeakKeyDictionary()
+
+
+class QuicListener(QuicServer):
+    """Serves HTTP/3 on one socket. `index` is its position in the address's SO_REUSEPORT group."""
+
+    def __init__(
+        self, server: ProxyServer, address: str, sock: socket.socket, index: int, secret: bytes
+    ) -> None:
+        self.loop = server.worker.loop
+        self.socket = QuicSocket(sock)
+        self.transports = {}
+        self.is_accepting = True
+        self._server = server
+        self._address = address
+        self._prefix = id_prefix(index)
+        self.secret = secret
+        self._handshakes: dict[QuicTransport, str] = {}  # Each has its client's network, if that is proven.
+        self._handshakes_by_network: Counter[str] = Counter()
+        self._log_throttle = LogThrottle(LOG_INTERVAL_S)
+        self.loop.add_reader(sock.fileno(), self._read)
+
+    def close(self) -> None:
+        """Close the socket and its remaining connections."""
+        for transport in set(self.transports.values()):
+            if transport.protocol is not None:
+                transport.protocol.kill("shutdown")
+            transport.abort()
+        self.loop.remove_reader(self.socket.sock.fileno())
+        self.socket.sock.close()
+
+    def _read(self) -> None:
+        touched: dict[QuicTransport, None] = {}
+        until = monotonic_ns() + TURN_NS_MAX
+        for _ in range(DATAGRAMS_PER_TURN_MAX):
+            now = monotonic_ns()
+            if now > until or (received := self.socket.receive()) is None:
+                break
+            datagram, path = received
+            if len(datagram) < PACKET_BYTES_MIN:
+                continue
+            transport = self.transports.get(destination_id(datagram)) or self._on_unknown_id(datagram, path)
+            if transport is not None:
+                touched[transport] = None
+                transport.receive(datagram, path, now)
+        for transport in touched:
+            transport.process()
+
+    def _on_unknown_id(self, datagram: bytes, path: bytes) -> QuicTransport | None:
+        """Start a connection, or send a reply that needs no state and is smaller than the datagram."""
+        connection_id = destination_id(datagram)
+        if not datagram[0] & LONG_HEADER:
+            if connection_id.startswith(self._prefix):  # Another socket's connection may still be open.
+                padding = os.urandom(min(len(datagram) - 1, RESET_BYTES_MAX) - 17)
+                first = bytes([0x40 | padding[0] >> 2])
+                self.socket.send(first + os.urandom(len(padding)) + self._reset_token(connection_id), path)
+        elif len(datagram) >= INITIAL_BYTES_MIN and datagram[1:5] == _VERSION_1:
+            return self._start_handshake(datagram, path)
+        elif len(datagram) >= INITIAL_BYTES_MIN and any(datagram[1:5]):  # RFC 9000 17.2.1
+            end = 6 + len(connection_id)
+            source = datagram[end : end + 1 + datagram[end]]
+            self.socket.send(b"\xc0" + bytes(4) + source + datagram[5:end] + _VERSION_1, path)
+        return None
+
+    def _start_handshake(self, datagram: bytes, path: bytes) -> QuicTransport | None:
+        try:
+            initial = quic.Initial(datagram, path)
+        except ValueError:
+            return None
+        server, now = self._server, monotonic_ns()
+        server.worker.deadlines.wake()
+        listener = server.listener_of(self._address)
+        is_validated = initial.validate(self.secret, TOKEN_LIFETIME_NS, now)
+        network = client_network(endpoints(path)[1][0]) if is_validated else ""
+        if initial.has_retry_token and not is_validated:
+            reply = initial.refusal(_INVALID_TOKEN)
+        elif (
+            not (self.is_accepting and listener.http3)
+            or server.shedder.gate.state.budget > 0  # The client uses TCP, whose queue sheds fairly.
+            or len(self._handshakes) >= HANDSHAKES_MAX
+            or (is_validated and self._handshakes_by_network[network] >= HANDSHAKES_PER_NETWORK_MAX)
+        ):
+            reply = initial.refusal(_CONNECTION_REFUSED)
+        elif not is_validated and len(self._handshakes) >= RETRY_FROM_HANDSHAKES:
+            reply = initial.retry(self.secret, self.new_id()[0], now)
+        else:
+            limits = QuicLimits(
+                streams=listener.limits.concurrent_streams,
+                advertised_head_bytes=listener.limits.header_size,
+                handshake_ns=int(listener.timeouts.header * 1e9),
+                idle_ns=int(max(listener.timeouts.idle, IDLE_MIN_S) * 1e9),
+            )
+            transport = QuicTransport(self, initial, datagram, limits)
+            self._handshakes[transport] = network
+            self._handshakes_by_network[network] += 1
+            return transport
+        self.socket.send(reply, path)
+        return None
+
+    def _reset_token(self, connection_id: bytes) -> bytes:
+        return hmac.digest(self.secret, connection_id, "sha256")[:16]
+
+    # Called by transports.
+
+    def new_id(self) -> tuple[bytes, bytes]:
+        connection_id = self._prefix + os.urandom(RANDOM_ID_BYTES)
+        return connection_id, self._reset_token(connection_id)
+
+    def select_certificate(self, server_name: str) -> tuple[ssl.SSLContext, quic.Credentials] | None:
+        listener = self._server.listener_of(self._address)
+        tls, router = self._server.tls_of(listener), self._server.tcp_routes.routers.get(listener.name)
+        if tls is None or (router is not None and router.is_passed_through(server_name.lower().rstrip("."))):
+            return None
+        try:
+            context = tls.context_for(server_name)
+            if context not in _credentials:
+                _credentials[context] = quic.Credentials(tls.pems_of(context))
+        except (OSError, ValueError) as error:
+            if self._log_throttle.allow(monotonic()):
+                log.error(
+                    "listener %s: HTTP/3 cannot load the certificate for %r, so its clients use TCP: %s",
+                    *(listener.name, server_name, error),
+                )
+            return None
+        return context, _credentials[context]
+
+    def on_handshake_end(self, transport: QuicTransport, result: str) -> None:
+        network = self._handshakes.pop(transport, None)
+        if network is None:
+            return  # The client was not admitted.
+        self._handshakes_by_network[network] -= 1
+        if not self._handshakes_by_network[network]:
+            del self._handshakes_by_network[network]
+        server = self._server
+        listener = server.listener_of(self._address)
+        if (tls := server.tls_of(listener)) is not None:
+            tls.count_handshake(result, "TLSv1.3" if result == "ok" else "")
+        if result != "ok":
+            return
+        # A reload during the handshake may have replaced HTTP/3 with a setting that it would bypass.
+        admitted = server.admit_quic_client(self._address, transport.peer[0]) if listener.http3 else None
+        if admitted is None:
+            transport.abort()
+            return
+        admitted.draining = admitted.draining or not self.is_accepting
+        client = transport.protocol = Http3Connection(server, admitted, transport)
+        server.clients.remove(admitted)
+        server.clients.add(client)
+        client.connection_made(transport)
