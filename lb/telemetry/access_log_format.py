@@ -209,21 +209,25 @@ class TemplateFormat:
 
     def __init__(self, template: str, redaction: Redaction, node: str, worker: int) -> None:
         self._redaction = redaction
-        fixed = {"": b"", "node": node.encode(), "worker": b"%d" % worker}
         self._getters: list[Callable[[Record], bytes]] = []
         self._request = HeaderReader(redaction)
         self._response = HeaderReader(redaction)
+        self._template = self._compile(parse_template(template), node, worker)
+        self.needs_headers = bool(self._request.names)
+        self.needs_response_headers = bool(self._response.names)
+
+    def _compile(self, pieces: Sequence[tuple[str, str, str]], node: str, worker: int) -> bytes:
+        """Return a format string with `%b` for each field that varies, and append the fields' getters."""
+        fixed = {"": b"", "node": node.encode(), "worker": b"%d" % worker}
         text = []
-        for literal, name, header in parse_template(template):
+        for literal, name, header in pieces:
             text.append(literal.encode().replace(b"%", b"%%"))
             if name in fixed:
                 text.append(escape(fixed[name]))
             else:
                 text.append(b"%b")
                 self._getters.append(self._field_getter(name, header))
-        self._template = b"".join((*text, b"\n"))
-        self.needs_headers = bool(self._request.names)
-        self.needs_response_headers = bool(self._response.names)
+        return b"".join((*text, b"\n"))
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         lines = [self._format_line(record) for record in records]
@@ -276,10 +280,10 @@ class JsonTemplateFormat(TemplateFormat):
     ) -> None:
         super().__init__(template, redaction, node, worker)
         self._base = base
-        self._encoders: list[Callable[[Record], bytes]] = []
-        pieces, getters = parse_template(template), iter(self._getters)
+
+    def _compile(self, pieces: Sequence[tuple[str, str, str]], node: str, worker: int) -> bytes:
         text = []
-        for (literal, name, _), is_quoted in zip(pieces, find_quoted_fields(pieces), strict=True):
+        for (literal, name, header), is_quoted in zip(pieces, find_quoted_fields(pieces), strict=True):
             text.append(literal.encode().replace(b"%", b"%%"))
             if name in ("node", "worker"):
                 value: object = node if name == "node" else worker
@@ -287,8 +291,9 @@ class JsonTemplateFormat(TemplateFormat):
                 text.append(encoded.replace(b"%", b"%%"))
             elif name:
                 text.append(b"%b")
-                self._encoders.append(_json_encoder(name, next(getters), is_quoted=is_quoted))
-        self._template = b"".join((*text, b"\n"))
+                read = self._field_getter(name, header)
+                self._getters.append(_json_encoder(name, read, is_quoted=is_quoted))
+        return b"".join((*text, b"\n"))
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         if self._base is None:
@@ -303,7 +308,7 @@ class JsonTemplateFormat(TemplateFormat):
         return line if self._base is None else _merge_objects(self._base.lines([record])[0], line)
 
     def _fill_in(self, record: Record) -> bytes:
-        return self._template % tuple([encode(record) for encode in self._encoders])
+        return self._template % tuple([encode(record) for encode in self._getters])
 
 
 def _json_encoder(
