@@ -335,7 +335,7 @@ class ProxyServer(AdmissionServer):
 
     # Requests.
 
-    def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
+    def open_exchange(self, client: Client, head: RequestHead, started: float, now: float) -> None:
         target, fields = head.target, head.fields
         if self.config.blocks.clients is not None and self._reject_if_blocked(client, head, started):
             return
@@ -364,7 +364,7 @@ class ProxyServer(AdmissionServer):
             info = self._client_info(client, fields) if direct.trusts_proxies else client.info
             key = self._balancer_key(upstream, info, target, fields) if direct.needs_key else b""
             client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
-            _start_exchange(exchange, context.chain, key, None)
+            _start_exchange(exchange, context.chain, key, None, now)
         elif head.normalised or not self._serve_acme_challenge(client, head, started):
             self._route_and_open_exchange(client, head, started, route_key)
 
@@ -405,7 +405,7 @@ class ProxyServer(AdmissionServer):
         if reply is None and not values.was_queried:
             self.config.memoise_route_match(route_key, listener, route, context, upstream)
         client.exchange = exchange = Exchange(self.worker, context, upstream, client, info, head, started)
-        _start_exchange(exchange, chain, key, reply)
+        _start_exchange(exchange, chain, key, reply, monotonic())
 
     def _pick_split_upstream(
         self, route: Route, info: ClientInfo, target: bytes, fields: RequestFields
@@ -566,13 +566,15 @@ def _client_address_hash_key(info: ClientInfo) -> bytes:
     return b"" if info.address == UNIX else info.address.encode()
 
 
-def _start_exchange(exchange: Exchange, chain: PluginChain | None, key: bytes, reply: Reply | None) -> None:
+def _start_exchange(
+    exchange: Exchange, chain: PluginChain | None, key: bytes, reply: Reply | None, now: float
+) -> None:
     if chain is not None:
         run_request_plugins(exchange, chain, key, reply)
     elif reply is not None:
         exchange.respond(reply)
     else:
-        exchange.dispatch(key)
+        exchange.dispatch(key, now=now)
 
 
 def _is_readiness_probe(client: Client, head: RequestHead) -> bool:

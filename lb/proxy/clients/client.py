@@ -42,8 +42,12 @@ class Server(ABC):
         """Return the listener's TLS state, or None for a plaintext listener."""
 
     @abstractmethod
-    def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
-        """Route a request and start handling it. Raise ClientError if it cannot be routed."""
+    def open_exchange(self, client: Client, head: RequestHead, started: float, now: float) -> None:
+        """
+        Route a request and start handling it. Raise ClientError if it cannot be routed.
+
+        `started` is the monotonic time at which the headers began to arrive, and `now` the current time.
+        """
 
     @abstractmethod
     def respond(

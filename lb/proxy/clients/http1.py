@@ -631,7 +631,7 @@ class ClientConnection(Client):
                 head = parse_request(raw_head, self._head, self._line_max, self._fields_max)
             if head is not self._head:
                 self._cache_head(head)
-            self._start_request(head, rest, started)
+            self._start_request(head, rest, started, now)
         except ClientError as error:
             if error.status != 505 or not self._try_http2_preface(raw_head + rest):
                 self._reject_request(self.error_reply(error), raw_head)
@@ -685,7 +685,7 @@ class ClientConnection(Client):
         self._server.switch_to_http2(self, self._transport, data)
         return True
 
-    def _start_request(self, head: RequestHead, rest: BytesLike, started: float) -> None:
+    def _start_request(self, head: RequestHead, rest: BytesLike, started: float, now: float) -> None:
         fields = head.fields
         self._request_count += 1
         self._started, self._empty_bytes = started, 0
@@ -710,7 +710,7 @@ class ClientConnection(Client):
                 self._start_body_timers()
             if fields.expects_continue and head.minor:
                 self.deadline = NEVER  # The client waits for the backend, whose timeout applies.
-        self._server.open_exchange(self, head, started)
+        self._server.open_exchange(self, head, started, now)
         if self._early_body:
             self.deliver_early_body()
         elif self._buffer and self._phase is not _IDLE:

@@ -159,7 +159,7 @@ class Http2Stream(Client):
                 self._watch_deadline()
                 if not head.fields.expects_continue:  # Otherwise the client awaits 100 Continue.
                     self._start_body_timers()
-            connection.server.open_exchange(self, head, now)
+            connection.server.open_exchange(self, head, now, now)
         except ClientError as error:
             self.reject(fields, self.error_reply(error), now)
 
