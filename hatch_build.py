@@ -49,8 +49,8 @@ _RARELY_RUN: Final = "runs once per connection, timer tick or reload, or for few
 EXCLUDED: Final = {
     **dict.fromkeys(
         (
+            "lb/balance/canary_analysis.py",
             "lb/balance/primary.py",
-            "lb/balance/verdict.py",
             "lb/http/error_pages.py",
             "lb/http/long_lived.py",
             "lb/http2/settings.py",

@@ -13,7 +13,7 @@ from lb.admin.backend_status import StatusReader
 from lb.admin.controller_api import ControllerApi
 from lb.admin.peer_calls import ask_all_members
 from lb.admin.read_endpoints import upstream_entry
-from lb.balance.verdict import GROUPS, StepCounts, Verdict, groups_for_percentage, judge
+from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
 from lb.cluster.transport.rpc import Call
 from lb.ipc.worker_messages import DeploysQuery
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
@@ -71,17 +71,17 @@ class DeployView:
     missing: Sequence[str]
 
     def step_result(self, *, is_step_over: bool = False) -> StepResult:
-        """Sum the members' counters, and judge the current step."""
+        """Sum the members' counters, and analyze the current step."""
         totals = _sum_counters([each.counters for each in self.reports.values()])
         counts = StepCounts(*(totals[at * GROUPS : (at + 1) * GROUPS] for at in range(COLUMNS)))
         latencies, percentage = totals[COLUMNS * GROUPS :], self.deploy.percentage
         new_groups, by_request = groups_for_percentage(percentage), self.deploy.settings.split_by == "request"
-        verdict = Verdict.UNKNOWN
+        analysis = Analysis.INCONCLUSIVE
         if new_groups:
-            verdict = judge(counts, new_groups, is_step_over=is_step_over, by_request=by_request)
+            analysis = analyze(counts, new_groups, is_step_over=is_step_over, by_request=by_request)
         old = _figures(counts, slice(new_groups, None), latencies[:LATENCY_BUCKETS])
         new = _figures(counts, slice(new_groups), latencies[LATENCY_BUCKETS:])
-        return StepResult(percentage, old, new, verdict.value)
+        return StepResult(percentage, old, new, analysis.value)
 
     @property
     def problems(self) -> list[str]:
@@ -141,7 +141,7 @@ def _report(
 
     def problem(backend: BackendEntry) -> str:
         status = reader.status(backend)
-        # One bad client can cause an ejection, so the counters judge that instead.
+        # One bad client can cause an ejection, so the canary analysis covers that instead.
         is_usable = status.usable or (status.ejected and backend.is_active)
         if is_usable and status.health in (Health.HEALTHY, Health.UNCHECKED):
             return ""

@@ -128,7 +128,9 @@ class DeployHandlers:
             )
         if command.settings.steps and name in instance.config.upstreams_by_use()[0]:
             raise ApiProblem(
-                "conflict", f"upstream {name} gets TCP connections, which cannot be judged", "use --now"
+                "conflict",
+                f"upstream {name} gets TCP connections, which a deploy cannot compare",
+                "use --now",
             )
         present = [
             each.address for each in upstream_entry(instance, name).backends.values() if not each.backup

@@ -43,7 +43,7 @@ LEADER_POLL_S = 0.5
 RESPONSE_TIMEOUT_S = 5.0
 PORTS_TRIED_MAX = 100
 PR_SET_PDEATHSIG = 1
-# The demo has one client, and must send enough requests in a step for a verdict.
+# The demo has one client, and must send enough requests in a step for a comparison.
 DEPLOY_OPTIONS = "--by request --steps 50 --step-time 20s"
 
 CONFIG_TEMPLATE = """\

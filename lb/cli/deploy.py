@@ -139,9 +139,9 @@ def _print_outcome(data: api.Deploy) -> None:
     ]
     if rows:
         print_table(("STEP", "VERSION", "GROUPS", "REQUESTS", "P90"), rows)
-    is_judged = any(step["verdict"] == "passed" for step in data["results"])
-    if data["stage"] == "succeeded" and data["steps"] and not is_judged:
+    is_compared = any(step["analysis"] == "passed" for step in data["results"])
+    if data["stage"] == "succeeded" and data["steps"] and not is_compared:
         advice = "" if data["by"] == "request" else "; if there are only a few clients, use --by request"
-        echo_err(f"could not judge the new version, because no step had enough traffic{advice}")
+        echo_err(f"could not compare the versions, because no step had enough traffic{advice}")
     for route in data["cached_routes"]:
         echo_err(f"responses of the new version may be cached; run `lb cache purge --route {route}`")

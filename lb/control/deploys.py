@@ -10,7 +10,7 @@ from typing import Final
 
 from lb.admin.controller_api import ControllerApi
 from lb.admin.deploy_reports import DeployView, view_deploys
-from lb.balance.verdict import Verdict
+from lb.balance.canary_analysis import Analysis
 from lb.cluster.member import ClusterMember
 from lb.cluster.registry_store import PROPOSAL_ERRORS
 from lb.registry import Actor
@@ -20,14 +20,14 @@ from lb.support.wall_clock import wall_time
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 0.5
-CHECK_INTERVAL_MAX_S: Final = 5.0  # More frequent verdicts would cause more false rollbacks.
+CHECK_INTERVAL_MAX_S: Final = 5.0  # More frequent checks would cause more false rollbacks.
 CHECKS_PER_STEP: Final = 12
 IDLE_WAIT_S: Final = 3_600.0
 REASON_LENGTH_MAX: Final = 1_000
 REASONS: Final = {
-    Verdict.BROKEN: "clients that succeeded on the old version fail on the new one",
-    Verdict.FAILING: "the new version fails more requests than the old one",
-    Verdict.SLOW: "the new version is slower than the old one",
+    Analysis.BROKEN: "clients that succeeded on the old version fail on the new one",
+    Analysis.FAILING: "the new version fails more requests than the old one",
+    Analysis.SLOW: "the new version is slower than the old one",
 }
 
 
@@ -77,8 +77,8 @@ def _decide_while_shifting(view: DeployView, elapsed_s: float) -> StageChange | 
     if 2 * mostly_unhealthy > len(reports) and (can_return or not any(each.healthy_new for each in reports)):
         reason = f"most new backends are unhealthy or gone: {'; '.join(view.problems)}"
         return StageChange(DeployStage.ROLLED_BACK, result, reason)
-    if can_return and Verdict(result.verdict).requires_rollback:
-        return StageChange(DeployStage.ROLLED_BACK, result, REASONS[Verdict(result.verdict)])
+    if can_return and Analysis(result.analysis).requires_rollback:
+        return StageChange(DeployStage.ROLLED_BACK, result, REASONS[Analysis(result.analysis)])
     if not is_step_over:
         return None
     is_last = deploy.step == len(deploy.settings.steps)

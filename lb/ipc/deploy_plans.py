@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from lb.balance.verdict import groups_for_percentage, slow_threshold
+from lb.balance.canary_analysis import groups_for_percentage, slow_threshold
 from lb.support.typed_json import from_json
 
 if TYPE_CHECKING:

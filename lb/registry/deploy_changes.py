@@ -85,7 +85,7 @@ def is_from_failed_deploy(deploy: Deploy | None, backend: BackendEntry) -> bool:
 
 
 def without_undecided_backends(backup: Registry) -> Registry:
-    """Return a backup without the backends that a deploy was still judging, which must get no traffic."""
+    """Return a backup without the backends of undecided deploys, which must get no traffic."""
     upstreams = dict(backup.upstreams)
     for name, deploy in backup.deploys.items():
         if deploy.is_undecided and name in upstreams:

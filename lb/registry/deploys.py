@@ -74,7 +74,7 @@ class StepResult:
     percentage: int
     old: VersionFigures
     new: VersionFigures
-    verdict: str
+    analysis: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,5 @@
 """
-A seeded simulation of deploys with the default steps, which the real `judge` decides.
+A seeded simulation of deploys with the default steps, which the real `analyze` decides.
 
 The clients' request rates, failure rates and latencies are log-normal, so a few clients dominate.
 This command prints the table in `docs/how-to/deploys.md`, and takes several minutes:
@@ -15,7 +15,7 @@ from math import erfc, exp, log, sqrt
 from statistics import median_low
 from typing import Final
 
-from lb.balance.verdict import GROUPS, StepCounts, groups_for_percentage, judge, slow_threshold
+from lb.balance.canary_analysis import GROUPS, StepCounts, analyze, groups_for_percentage, slow_threshold
 
 STEPS: Final = (10, 50, 100)
 CHECK_S: Final = 5
@@ -156,7 +156,7 @@ def deploy(rng: random.Random, release: Release, groups: dict[int, Group], rate:
             failures = poisson(rng, max(1, 0.3 * rate) * CHECK_S)
             counts.requests[bad_group] += failures
             counts.failures[bad_group] += failures
-        if judge(counts, new_groups, is_step_over=at == CHECKS_PER_STEP - 1).requires_rollback:
+        if analyze(counts, new_groups, is_step_over=at == CHECKS_PER_STEP - 1).requires_rollback:
             return (check + 1) * CHECK_S
     return None
 

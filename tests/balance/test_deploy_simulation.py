@@ -1,4 +1,4 @@
-"""How often the verdict rolls back good and bad releases."""
+"""How often the canary analysis rolls back good and bad releases."""
 
 from __future__ import annotations
 

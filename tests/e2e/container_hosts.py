@@ -17,6 +17,7 @@ error_log stderr;
 events {}
 http {
   access_log off;
+  include /etc/nginx/conf.d/*.conf;
   server {
     listen 80;
     root /usr/share/nginx/html;
@@ -26,7 +27,7 @@ http {
 """
 # Like the official image, this one exposes port 80, serves the same directory and stops on SIGQUIT.
 BUILD_IMAGE = """\
-mkdir -p /image/{{bin,var/lib/nginx,var/log/nginx,usr/share/nginx/html}}
+mkdir -p /image/{{bin,etc/nginx/conf.d,var/lib/nginx,var/log/nginx,usr/share/nginx/html}}
 cp --parents --dereference /usr/sbin/nginx $(ldd /usr/sbin/nginx | grep -o '/[^ ]*') /image
 cp /bin/busybox /image/bin/
 for name in sh sleep test touch rm wget; do ln -sf busybox /image/bin/$name; done

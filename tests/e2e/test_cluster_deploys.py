@@ -88,5 +88,5 @@ def test_a_deploy_runs_on_an_external_store(tmp_path: Path, backends: list[Backe
             result = run_lb(pair[0], "deploy", "app", new.address, *OPTIONS)
 
         assert (result.exit_code, load.failures) == (ExitCode.OK, []), result.output
-        assert "could not judge" not in result.output
+        assert "could not compare" not in result.output
         assert [each.routes() for each in pair] == [{"b"}, {"b"}]

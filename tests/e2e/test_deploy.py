@@ -65,7 +65,7 @@ def test_a_good_release_takes_over_and_a_bad_one_is_rolled_back(
 
     assert result.exit_code == exit_code, result.output
     assert bool(load.failures) == (exit_code is ExitCode.ROLLED_BACK)
-    assert "could not judge" not in result.output
+    assert "could not compare" not in result.output
     assert serving(instance) == {remaining}
     assert "Traceback" not in instance.log()
 
@@ -85,7 +85,7 @@ def test_now_switches_and_can_return_to_a_backend_of_the_config_file(
     assert not load.failures
 
 
-def test_a_deploy_without_traffic_says_that_it_could_not_judge(
+def test_a_deploy_without_traffic_reports_that_it_could_not_compare(
     shared: Shared, backends: list[Backend]
 ) -> None:
     instance = shared(config_of(backends[:1], HEALTH))
@@ -93,7 +93,7 @@ def test_a_deploy_without_traffic_says_that_it_could_not_judge(
     result = run_lb(instance, "deploy", "app", backends[1].address, "--steps=100", "--step-time=1s")
 
     assert result.exit_code == ExitCode.OK, result.output
-    assert "could not judge" in result.output
+    assert "could not compare" in result.output
 
 
 def test_an_unhealthy_release_gets_no_traffic_and_is_aborted(shared: Shared, backends: list[Backend]) -> None:

@@ -23,6 +23,7 @@ ELSEWHERE = {
     "docs/tutorials/https.md": "tests/e2e/test_traffic_tutorials.py",
     "docs/tutorials/load-balancing.md": "tests/e2e/test_traffic_tutorials.py",
     "docs/tutorials/cluster.md": "tests/e2e/test_cluster_tutorial.py",
+    "docs/tutorials/deploy.md": "tests/e2e/test_deploy_tutorial.py",
     "docs/tutorials/three-machines.md": "tests/e2e/test_three_machines_tutorial.py",
     "docs/how-to/writing-plugins.md": "tests/e2e/test_plugins.py",
     "docs/how-to/external-stores.md": "tests/e2e/test_cluster_stores.py",

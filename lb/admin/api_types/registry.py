@@ -465,12 +465,12 @@ class VersionFigures(TypedDict):
 
 
 class DeployStep(TypedDict):
-    """Both versions in one step. `verdict` is `passed`, `unknown`, `broken`, `failing` or `slow`."""
+    """Both versions in one step. `analysis` is `passed`, `inconclusive`, `broken`, `failing` or `slow`."""
 
     percentage: int
     old: VersionFigures
     new: VersionFigures
-    verdict: str
+    analysis: str
 
 
 class DeploySummary(TypedDict):

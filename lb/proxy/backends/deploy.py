@@ -8,10 +8,10 @@ from hashlib import blake2b
 from math import log2
 
 from lb.balance import Balancer, make_balancer
+from lb.balance.canary_analysis import StepCounts
 from lb.balance.failure_attribution import Fault
 from lb.balance.health import eligible_endpoints
 from lb.balance.two_versions import FIRST_ATTEMPT, RETRY, TwoVersions
-from lb.balance.verdict import StepCounts
 from lb.ipc.deploy_plans import DeployPlan
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S
 from lb.model import Health

@@ -1,5 +1,5 @@
 """
-Decides whether the new version of a deploy is worse than the old one.
+Canary analysis: decides whether the new version of a deploy is worse than the old one.
 
 Clients hash into `GROUPS` groups, and a step sends the first `new_groups` of them to the new version.
 Requests are not independent of each other, but the hash assigns clients to groups at random. Each group
@@ -22,16 +22,16 @@ FAILURE_MARGIN: Final = 0.005  # The new version's failure rate must be higher b
 SLOW_MARGIN: Final = 0.05  # Likewise for the rate of slow responses.
 BROKEN_GROUPS_MIN: Final = 2
 BROKEN_FAILURES_MIN: Final = 5
-JUDGED_GROUPS_MIN: Final = 5  # With fewer active groups, finding no fault means little.
+CONCLUSIVE_GROUPS_MIN: Final = 5  # With fewer active groups, finding no fault means little.
 # Multiplying by an odd number near GROUPS divided by the golden ratio interleaves the versions evenly.
 TIE_BREAKER: Final = 159
 
 
-class Verdict(StrEnum):
+class Analysis(StrEnum):
     """What the requests of a step show about the new version."""
 
     PASSED = "passed"
-    UNKNOWN = "unknown"  # No fault was found, but there was too little traffic to judge.
+    INCONCLUSIVE = "inconclusive"  # No fault was found, but there was too little traffic.
     BROKEN = "broken"
     FAILING = "failing"
     SLOW = "slow"
@@ -39,7 +39,7 @@ class Verdict(StrEnum):
     @property
     def requires_rollback(self) -> bool:
         """Whether the new version is at fault."""
-        return self not in (Verdict.PASSED, Verdict.UNKNOWN)
+        return self not in (Analysis.PASSED, Analysis.INCONCLUSIVE)
 
 
 def _zeros() -> list[int]:
@@ -88,9 +88,9 @@ def slow_threshold(baseline_p90_s: float) -> float:
     return 1.5 * baseline_p90_s + 0.010
 
 
-def judge(counts: StepCounts, new_groups: int, *, is_step_over: bool, by_request: bool = False) -> Verdict:
+def analyze(counts: StepCounts, new_groups: int, *, is_step_over: bool, by_request: bool = False) -> Analysis:
     """
-    Judge the new version by the counters of the current step.
+    Compare the versions by the counters of the current step.
 
     Args:
         new_groups: The groups below this number use the new version.
@@ -104,15 +104,15 @@ def judge(counts: StepCounts, new_groups: int, *, is_step_over: bool, by_request
         if counts.requests[group] and 2 * counts.earlier_failures[group] < counts.earlier_requests[group]
     ]
     if _is_broken(counts, proven, new_groups):
-        return Verdict.BROKEN
-    witnesses = proven
+        return Analysis.BROKEN
+    sampled = proven
     if new_groups < GROUPS:
         if _is_worse(counts.failures, counts.requests, new_groups, FAILURE_MARGIN):
-            return Verdict.FAILING
+            return Analysis.FAILING
         if is_step_over and _is_worse(counts.slow, counts.timed, new_groups, SLOW_MARGIN):
-            return Verdict.SLOW
-        witnesses = [group for group in range(new_groups) if counts.requests[group]]
-    return Verdict.PASSED if len(witnesses) >= JUDGED_GROUPS_MIN else Verdict.UNKNOWN
+            return Analysis.SLOW
+        sampled = [group for group in range(new_groups) if counts.requests[group]]
+    return Analysis.PASSED if len(sampled) >= CONCLUSIVE_GROUPS_MIN else Analysis.INCONCLUSIVE
 
 
 def _is_broken(counts: StepCounts, proven: Sequence[int], new_groups: int) -> bool:

@@ -1,0 +1,99 @@
+"""The rules that compare the two versions of a deploy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+from lb.balance.canary_analysis import (
+    GROUPS,
+    Analysis,
+    StepCounts,
+    analyze,
+    groups_for_percentage,
+    slow_threshold,
+)
+
+ALL = range(GROUPS)
+
+
+def step(failures: dict[int, int], active: Iterable[int] = ALL, *, proven: bool = True) -> StepCounts:
+    """Return counters with 10 requests for each active group."""
+    counts = StepCounts()
+    for group in active:
+        counts.requests[group] = 10
+        counts.failures[group] = failures.get(group, 0)
+        counts.earlier_requests[group] = 10 if proven else 0
+    return counts
+
+
+def each(groups: Iterable[int], failures: int) -> dict[int, int]:
+    return dict.fromkeys(groups, failures)
+
+
+CASES = {
+    "a good release": (step({}), 26, Analysis.PASSED),
+    "no traffic": (step({}, ()), 26, Analysis.INCONCLUSIVE),
+    "four active groups": (step({}, range(4)), 26, Analysis.INCONCLUSIVE),
+    "five active groups": (step({}, range(5)), 26, Analysis.PASSED),
+    "traffic only on the old version": (step({}, range(26, GROUPS)), 26, Analysis.INCONCLUSIVE),
+    "one bad client": (step({3: 10}), 26, Analysis.PASSED),
+    "the only client fails": (step({3: 10}, [3]), 26, Analysis.INCONCLUSIVE),
+    "three failing groups can be chance": (step(each(range(3), 2)), 26, Analysis.PASSED),
+    "four failing groups cannot": (step(each(range(4), 2)), 26, Analysis.FAILING),
+    "a larger step needs more groups": (step(each(range(11), 2)), 128, Analysis.PASSED),
+    "twelve groups at half": (step(each(range(12), 2)), 128, Analysis.FAILING),
+    "both versions fail": (step(each(ALL, 10)), 26, Analysis.PASSED),
+    "less than twice as many failures": (step(each(ALL, 2) | each(range(26), 3)), 26, Analysis.PASSED),
+    "only the old version fails": (step(each(range(26, GROUPS), 10)), 26, Analysis.PASSED),
+    "every request fails": (step(each(range(26), 10)), 26, Analysis.BROKEN),
+    "two proven groups fail": (step(each([1, 2], 10), [1, 2, 99]), 26, Analysis.BROKEN),
+    "two unproven groups fail": (step(each([1, 2], 10), [1, 2, 99], proven=False), 26, Analysis.INCONCLUSIVE),
+    "most fail at the last step": (step(each(range(129), 10)), GROUPS, Analysis.BROKEN),
+    "half fail at the last step": (step(each(range(128), 10)), GROUPS, Analysis.PASSED),
+}
+
+
+@pytest.mark.parametrize(("counts", "new_groups", "expected"), CASES.values(), ids=CASES.keys())
+def test_failures(counts: StepCounts, new_groups: int, expected: Analysis) -> None:
+    assert analyze(counts, new_groups, is_step_over=True) is expected
+
+
+def test_the_volume_of_a_bad_client_does_not_matter() -> None:
+    counts = step({})
+    counts.requests[3] = counts.failures[3] = 1_000_000
+
+    assert not analyze(counts, 26, is_step_over=True).requires_rollback
+
+
+def test_a_split_by_request_only_compares_the_versions() -> None:
+    counts = step(each(range(26), 10))
+
+    assert analyze(counts, 26, is_step_over=False, by_request=True) is Analysis.FAILING
+    assert analyze(step(each(ALL, 10)), GROUPS, is_step_over=True, by_request=True) is Analysis.INCONCLUSIVE
+
+
+def test_latency_is_compared_only_at_the_end_of_a_step() -> None:
+    counts = step({})
+    counts.timed = [10] * GROUPS
+    counts.slow = [5 if group < 26 else 1 for group in ALL]
+
+    assert analyze(counts, 26, is_step_over=False) is Analysis.PASSED
+    assert analyze(counts, 26, is_step_over=True) is Analysis.SLOW
+
+
+def test_the_next_step_remembers_only_results_on_the_old_version() -> None:
+    counts = step({1: 9, 30: 7}, [1, 30])
+    counts.earlier_requests[40] = 3
+
+    after = counts.for_next_step(26)
+
+    earlier = [(after.earlier_requests[group], after.earlier_failures[group]) for group in (1, 30, 40)]
+    assert earlier == [(10, 0), (10, 7), (3, 0)]
+    assert not any(after.requests + after.failures)
+
+
+def test_step_sizes_and_the_slow_threshold() -> None:
+    assert [groups_for_percentage(percentage) for percentage in (1, 10, 50, 100)] == [3, 26, 128, 256]
+    assert slow_threshold(0.1) == pytest.approx(0.16)
