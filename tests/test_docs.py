@@ -55,7 +55,10 @@ def test_documented_make_targets_exist(page: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_example_configs_are_valid_as_written(page: Path, named_there: Path) -> None:
+def test_example_configs_are_valid_as_written(
+    page: Path, named_there: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.config.listeners.missing_http3_reason", lambda: "")  # The binding is optional.
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"

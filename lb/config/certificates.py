@@ -78,6 +78,7 @@ class CertKeyPair:
 
     `missing_issuer` names the issuer whose intermediate certificate the file lacks, if any.
     `allows_client_auth` is false if the extendedKeyUsage rules out use as a client certificate.
+    `is_public` is true if the certificate has proofs of Certificate Transparency, as those of public CAs do.
     """
 
     digest: str
@@ -87,6 +88,7 @@ class CertKeyPair:
     pem: bytes = field(repr=False)
     missing_issuer: str = ""
     allows_client_auth: bool = True
+    is_public: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +99,8 @@ class CaBundle:
     pem: bytes = field(repr=False)
 
 
-_PairFields = tuple[Sequence[str], float, float, str, bool]  # A `CertKeyPair` without digest and PEM data.
+# A `CertKeyPair` without digest and PEM data.
+_PairFields = tuple[Sequence[str], float, float, str, bool, bool]
 CheckedPairs = dict[str, _PairFields]  # Valid pairs by digest, in a form that can be sent as JSON.
 PairReader = Callable[[str, str], CertKeyPair]
 
@@ -135,8 +138,10 @@ def read_cert_and_key(
     digest, checked = _digest(pem), {} if checked is None else checked
     if digest not in checked:
         checked[digest] = _check_pair(cert, key, chain, secret, pem)
-    names, not_before, not_after, missing_issuer, allows_client_auth = checked[digest]
-    return CertKeyPair(digest, tuple(names), not_before, not_after, pem, missing_issuer, allows_client_auth)
+    names, not_before, not_after, missing_issuer, client_auth, is_public = checked[digest]
+    return CertKeyPair(
+        digest, tuple(names), not_before, not_after, pem, missing_issuer, client_auth, is_public
+    )
 
 
 def _check_pair(cert: str, key: str, chain: bytes, secret: bytes, pem: bytes) -> _PairFields:
@@ -153,6 +158,8 @@ def _check_pair(cert: str, key: str, chain: bytes, secret: bytes, pem: bytes) ->
         names, not_after = _dns_names(leaf), leaf.not_valid_after_utc.timestamp()
         not_before = leaf.not_valid_before_utc.timestamp()
         client_auth = _allows_client_auth(leaf)
+        proofs = x509.oid.ExtensionOID.PRECERT_SIGNED_CERTIFICATE_TIMESTAMPS
+        is_public = any(each.oid == proofs for each in leaf.extensions)
     except ValueError:
         raise BadCertificateError(f"{cert} contains no PEM certificate") from None
     except (x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType) as error:
@@ -164,7 +171,7 @@ def _check_pair(cert: str, key: str, chain: bytes, secret: bytes, pem: bytes) ->
         _check_key_matches(pem, cert, key)
         if profile is not None and len(_accepted_profiles) < PROFILES_MAX:
             _accepted_profiles.add(profile)
-    return names, not_before, not_after, missing, client_auth
+    return names, not_before, not_after, missing, client_auth, is_public
 
 
 def read_ca_bundle(name: str, protected: ProtectedFiles | None = None) -> CaBundle:
@@ -326,7 +333,31 @@ def _uncovered_site_warnings(config: Config, read: PairReader) -> Iterator[str]:
                 )
 
 
+def _private_certificates(config: Config, listener: str, read: PairReader) -> Iterator[str]:
+    """Describe the certificates of a listener that no public CA has issued."""
+    for entry in config.listener[listener].tls:
+        if entry.self_signed:
+            yield f"the certificate for {entry.self_signed[0]} is self-signed"
+        elif entry.uses_acme and config.acme.ca:
+            yield "its certificates are from a private ACME CA"
+        elif entry.cert:
+            with suppress(BadCertificateError):  # Already reported by `_find_errors`.
+                if not read(entry.cert, entry.key).is_public:
+                    yield f"{entry.cert} is not from a public CA"
+
+
+def _http3_warnings(config: Config, read: PairReader) -> Iterator[str]:
+    """Warn once per listener if Chromium will ignore its Alt-Svc header, which it does silently."""
+    for name, listener in config.listener.items():
+        if listener.http3 and (reason := next(_private_certificates(config, name, read), None)):
+            yield (
+                f"listener.{name} serves HTTP/3, but {reason}, so Chrome and Edge will keep using HTTP/2"
+                " there, even if they trust the certificate; use a certificate from a public CA"
+            )
+
+
 def _find_warnings(config: Config, read: PairReader) -> Iterator[str]:
+    yield from islice(_http3_warnings(config, read), LISTED_MAX)
     yield from _client_auth_warnings(config, read)
     yield from islice(_uncovered_site_warnings(config, read), LISTED_MAX)
     now = time.time()  # noqa: TID251  # certificate validity is in wall-clock time

@@ -63,8 +63,8 @@ class ListenerLimits(Section):
     )
     concurrent_streams: Annotated[int, Integer(1, STREAMS_MAX)] = setting(
         128,
-        "Maximum number of concurrent requests (streams) on one HTTP/2 client connection. A change applies"
-        " to new connections.",
+        "Maximum number of concurrent requests (streams) on one HTTP/2 or HTTP/3 client connection. A"
+        " change applies to new connections.",
     )
     connections_per_client: Annotated[int, Integer(0, CONNECTIONS_MAX)] = setting(
         0,
@@ -260,7 +260,7 @@ class Listener(SectionWithInternalFields):
         if all(address.startswith("unix:") for address in self.address):
             return "http3 has no effect on a Unix socket", "remove http3, or add an IP address"
         if reason := missing_http3_reason():
-            return reason, "remove http3, or build Accord with it as docs/how-to/http3.md describes"
+            return reason, "remove http3, or get an installation with it, as docs/how-to/http3.md describes"
         return None
 
     @model_validator(mode="after")

@@ -20,6 +20,7 @@ from collections.abc import Mapping
 from lb.config.sites.listeners import (
     add_certificates,
     add_implicit_listeners,
+    enable_http3,
     http_listeners,
     https_redirect,
     place_site,
@@ -54,6 +55,7 @@ def expand_sites(tree: Table, sites: Mapping[str, Site]) -> Expansion:
         if claim_hosts(expansion, site, owners):
             SiteRoutes(expansion, site).add_all(list(listeners))
     add_certificates(expansion)
+    enable_http3(expansion)
     _add_https_redirects(expansion)
     return expansion
 

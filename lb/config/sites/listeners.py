@@ -63,6 +63,29 @@ def _is_behind_proxy(listener: Table) -> bool:
     return bool(listener.get("trusted_proxies"))
 
 
+def enable_http3(expansion: Expansion) -> None:
+    """Turn on HTTP/3 for the TLS listeners of the sites that ask for it, and report contradictions."""
+    listeners = expansion.tree["listener"]
+    for site in expansion.sites:
+        for name in site.secure if site.settings.http3 else ():
+            path = site.written.get("http3").path
+            if "http3" not in listeners[name]:
+                listeners[name] = {**listeners[name], "http3": True}
+                expansion.origins.add(("listener", name, "http3"), path)
+            elif listeners[name]["http3"] in (False, "false"):
+                hint = "remove one of them, or leave that listener out of the site's listener key"
+                expansion.fail(path, f"http3 has no effect, because listener.{name}.http3 is false", hint)
+    for site in expansion.sites:
+        opts_out = "http3" in site.settings.model_fields_set and not site.settings.http3
+        for name in site.secure if opts_out else ():
+            if listeners[name].get("http3") in (True, "true"):
+                expansion.fail(
+                    site.written.get("http3").path,
+                    f"http3 = false has no effect, because listener.{name} serves HTTP/3 for all its sites",
+                    "remove it, or give this site a listener of its own",
+                )
+
+
 @dataclass(slots=True)
 class _Certificates:
     """

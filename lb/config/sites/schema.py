@@ -136,6 +136,11 @@ class _SiteScope(Section):
     https_redirect: Bool = setting(
         True, "Redirect requests on plain HTTP listeners to HTTPS, before the site's plugins run."
     )
+    http3: Bool = setting(
+        False,
+        "Enable HTTP/3 on the TLS listeners of this site, including the implicit one on port 443. It then"
+        " applies to all sites on those listeners.",
+    )
     deny: OneOrMany[Annotated[str, PathPattern()]] = setting(
         [],
         "Paths that get a 403 response, whatever route would match them. The patterns are those of a"
@@ -206,6 +211,12 @@ class Site(SiteHandling, _SiteScope):
         if self.tls is None and self.https_redirect and "https_redirect" in self.model_fields_set:
             raise value_error(
                 "https_redirect has no effect while tls is false", "remove it", at=("https_redirect",)
+            )
+        if self.tls is None and self.http3:
+            raise value_error(
+                "http3 requires tls, because HTTP/3 is always encrypted",
+                "remove http3, or remove tls = false",
+                at=("http3",),
             )
         if self.runtime_hosts is not None and self.runtime_hosts.points_to and self.tls != []:
             raise value_error(

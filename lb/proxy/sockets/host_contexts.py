@@ -59,6 +59,7 @@ class HostContexts:
 
     Attributes:
         names: The name of each context, including an evicted one that a connection still uses.
+        pems: The certificate and key of each context, from which HTTP/3 makes its own copy.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class HostContexts:
         self._build = build
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
         self.names: WeakKeyDictionary[ssl.SSLContext, str] = WeakKeyDictionary()
+        self.pems: WeakKeyDictionary[ssl.SSLContext, bytes] = WeakKeyDictionary()
 
     def find(self, name: str) -> ssl.SSLContext | None:
         """Return the context for a lower-case name, or None if it has no certificate here."""
@@ -99,3 +101,4 @@ class HostContexts:
             return
         entry.context, entry.retry_at = context, inf
         self.names[context] = name
+        self.pems[context] = pem

@@ -69,6 +69,12 @@ class QuicTransport(asyncio.Transport):
         close_code: The HTTP/3 error code with which the connection will be closed.
     """
 
+    # These describe the handshake to backends that use the PROXY protocol, as those of `TlsTransport` do.
+    version: Final = "TLSv1.3"
+    cipher: Final = ""
+    resumed: Final = False
+    client_certificate: Final = None
+
     def __init__(
         self, server: QuicServer, initial: quic.Initial, datagram: bytes, limits: QuicLimits
     ) -> None:

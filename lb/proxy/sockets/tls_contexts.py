@@ -311,7 +311,9 @@ class ServerTls:
     def pems_of(self, context: ssl.SSLContext) -> list[bytes]:
         """Return the certificates and keys of a result of `context_for`, for another TLS library."""
         contexts = self._contexts
-        return [contexts.pem_data[digest] for digest in contexts.groups[context].digests]
+        if (group := contexts.groups.get(context)) is None:
+            return [contexts.hosts.pems[context]]
+        return [contexts.pem_data[digest] for digest in group.digests]
 
     def count_handshake(self, result: str, version: str) -> None:
         """Count a handshake that another TLS library has performed."""
