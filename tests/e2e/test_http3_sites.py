@@ -19,10 +19,10 @@ from e2e.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
 
 def fetch_name(instance: Daemon, name: str, root: Path, **options: Any) -> bytes:
     """Return the response headers for a name, or b"" if no certificate from `root` is presented for it."""
-    verified = {"CAINFO": str(root), "SSL_VERIFYPEER": 1, "SSL_VERIFYHOST": 2}
-    target = {"URL": f"https://{name}/", "CONNECT_TO": [f"::127.0.0.1:{instance.port}"], "PROXY": ""}
+    options |= {"CAINFO": str(root), "SSL_VERIFYPEER": 1, "SSL_VERIFYHOST": 2}
+    options |= {"URL": f"https://{name}/", "CONNECT_TO": [f"::127.0.0.1:{instance.port}"], "PROXY": ""}
     try:
-        return fetch(instance.port, **verified, **target, **options)[0]
+        return fetch(instance.port, **options)[0]
     except pycurl.error:
         return b""
 
