@@ -6,17 +6,20 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 from lb.balance.failure_penalty import FailurePenalty
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
 from lb.ipc.shared_counts import SharedCount
-from lb.model import FAILING, Drain, Endpoint, Health, State, endpoint_authority
+from lb.model import FAILING, HTTPS, Drain, Endpoint, Health, State, endpoint_authority
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.local_counters import BufferedResponseStats, CounterSlotsByLabel
 from lb.telemetry.metrics import MetricsWriter
+
+# With a tick of the deadline timer, this is still below the second after which TCP repeats a SYN.
+REMOVED_CONNECT_S: Final = 0.5
 
 
 class OpenRelay(Protocol):
@@ -27,6 +30,9 @@ class OpenRelay(Protocol):
 
     def leave_endpoint(self, outcome: str) -> None:
         """Like `cut`, but look for another endpoint if nothing has been relayed yet."""
+
+    def limit_connect(self, deadline: float) -> None:
+        """Let a pending connection attempt time out at `deadline` (monotonic time) at the latest."""
 
 
 class LiveEndpoint:
@@ -159,6 +165,20 @@ class LiveEndpoint:
         elif self.force_drain_at == NEVER:
             self.force_drain_at = now + drain.force
             self.soft_drain_at = now + drain.soft
+
+    def drain_after_removal(self, now: float, drain: Drain | None) -> None:
+        """
+        Like `start_drain`, but a time limit also leaves pending connections only `REMOVED_CONNECT_S`.
+
+        A container engine soon gives the address to another service, which would accept a repeated SYN.
+        With TLS, the certificate identifies the backend, and a distant handshake needs longer.
+        """
+        self.start_drain(now, drain)
+        if drain is None or self.address.startswith(HTTPS):
+            return
+        self.pool.limit_connects(now + REMOVED_CONNECT_S)
+        for relay in self.relays:
+            relay.limit_connect(now + REMOVED_CONNECT_S)
 
     @property
     def active_requests(self) -> int:

@@ -274,6 +274,10 @@ class Http1Pool(Pool):
         self._idle.pop(0).close()
         return True
 
+    def limit_connects(self, deadline: float) -> None:
+        for attempt in self._connecting:
+            attempt.deadline = min(attempt.deadline, deadline)
+
     def close_idle_connections(self) -> None:
         while self._idle:
             self._idle.pop().close()

@@ -243,6 +243,10 @@ class Http2Pool(Pool):
             for attempt in tuple(self._connecting):
                 attempt.on_deadline(monotonic())  # Cancel it, since no request is waiting.
 
+    def limit_connects(self, deadline: float) -> None:
+        for attempt in self._connecting:
+            attempt.deadline = min(attempt.deadline, deadline)
+
     def close_idle_connections(self) -> None:
         for connection in tuple(self._connections):
             if not connection.streams:

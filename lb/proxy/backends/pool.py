@@ -153,6 +153,10 @@ class Pool(ABC):
         self.close_idle_connections()
 
     @abstractmethod
+    def limit_connects(self, deadline: float) -> None:
+        """Let the pending connection attempts time out at `deadline` (monotonic time) at the latest."""
+
+    @abstractmethod
     def close_idle_connections(self) -> None:
         """Close all idle connections."""
 

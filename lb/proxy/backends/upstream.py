@@ -222,7 +222,7 @@ class LiveUpstream:
                 # Many DNS servers return only a subset of the addresses at a time. An omitted
                 # address is probably healthy, so its requests get no drain deadline.
                 only_dns = removed.host and (removed.key, removed.host) in names
-                removed.start_drain(now, None if only_dns else policy.drain)
+                removed.drain_after_removal(now, None if only_dns else policy.drain)
         self.unreachable.clear()  # The change may be that one of them has recovered.
         self._init_metrics_batch()
         self._apply_ejections(self.ejections if ejections is None else ejections)

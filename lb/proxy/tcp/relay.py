@@ -163,6 +163,11 @@ class Relay(SocketOwner):
         self._tried, self.deadline = (), NEVER
         self._try_or_enqueue(None, now)
 
+    def limit_connect(self, deadline: float) -> None:
+        """Let a pending connection attempt time out at `deadline` (monotonic time) at the latest."""
+        if self._task is not None:
+            self.deadline = min(self.deadline, deadline)
+
     def cut_if_forbidden(self) -> None:
         """Cut the connection if its backend has become a control address, as when tokens are removed."""
         endpoint = self._endpoint
