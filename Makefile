@@ -20,6 +20,10 @@ PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
 rerun_failed = { echo "Rerunning the failed tests serially:" >&2; \
   $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 COMPILED := out/compiled
+# The HTTP/3 binding in this checkout, if `make http3` has built one. The test targets keep it up to date.
+BINDING := $(wildcard lb/net/quic.*.so)
+# The compiled wheel includes HTTP/3 unless ACCORD_HTTP3=0, and its tests then fail without it.
+WITH_HTTP3 := ACCORD_HTTP3=$(or $(ACCORD_HTTP3),1)
 # Tests of the compiled modules and some wire tests. Set COMPILED_TESTS=tests/wire for all wire tests.
 # test_budget.py subclasses a compiled class, which mypyc forbids; test_client_memory.py covers it.
 COMPILED_TESTS := --ignore tests/http2/test_budget.py \
@@ -32,8 +36,9 @@ COMPILED_TESTS := --ignore tests/http2/test_budget.py \
   tests/wire/test_tunnel.py tests/wire/test_access_log.py tests/wire/test_connection_reuse.py \
   tests/wire/test_both_protocols.py tests/wire/test_response_filters.py tests/wire/test_static_files.py \
   tests/wire/test_cache.py tests/wire/test_cache_concurrency.py tests/wire/test_cache_privacy.py \
-  tests/net/test_client_hello.py tests/wire/test_tcp.py tests/wire/test_tls_passthrough.py
-PYTEST_COMPILED := PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
+  tests/net/test_client_hello.py tests/wire/test_tcp.py tests/wire/test_tls_passthrough.py \
+  $(wildcard tests/e2e/test_http3*.py)
+PYTEST_COMPILED := $(WITH_HTTP3) PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
 # Output of `make bench`. To keep a table, save it as bench/results/DATE.md.
 RESULT ?= out/bench.md
 # More arguments for the script behind a benchmark target, such as OPTIONS='--rounds 1'.
@@ -51,7 +56,7 @@ BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client 
 .PHONY: help run demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
+	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
 
 run: $(VENV)/.installed ## Start the demo with three sample backends and the dashboard; stop it with Ctrl-C
 	@exec $(BIN)/lb demo
@@ -62,24 +67,30 @@ demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 check: $(VENV)/.installed-dev ## Run lint, types and the unit tests (under two minutes; needs no root or system package)
 	@$(MAKE) --no-print-directory --jobs 3 --keep-going --output-sync lint types test-unit
 
-test-unit: $(VENV)/.installed-dev ## Run only the unit tests
+test-unit: $(VENV)/.installed-dev $(BINDING) ## Run only the unit tests
 	$(BIN)/python -m pytest --unit --numprocesses 2 --dist loadfile || $(call rerun_failed,$(BIN)/python -m pytest --unit)
 
-test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages ## Run all tests
+test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages $(BINDING) ## Run all tests
 	$(BIN)/python -m pytest $(PARALLEL) || $(call rerun_failed,$(BIN)/python -m pytest)
 
 # The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
 compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
 	rm -rf $(COMPILED)
-	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(BIN)/python -m hatchling build -t wheel -d $(COMPILED))
+	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(WITH_HTTP3) $(BIN)/python -m hatchling build -t wheel -d $(COMPILED))
 	$(BIN)/python -m venv --without-pip $(COMPILED)/venv
 	$(BIN)/pip --python $(COMPILED)/venv/bin/python install --quiet --no-deps --no-index $(COMPILED)/*.whl
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
 	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/test_dependencies.pth
+	@# The wheels of a release lack the binding, which is added to its other files in the same way.
+	[ "$(ACCORD_HTTP3)" = 0 ] || $(COMPILED)/venv/bin/lb version | grep -q 'with HTTP/3' \
+	  || $(BIN)/python packaging/build_http3.py --output $(COMPILED)/venv/lib/python*/site-packages/lb/net
 	$(COMPILED)/venv/bin/lb version | grep compiled
 
-http3: $(VENV)/.installed-dev compiler-packages ## Build the optional HTTP/3 binding into this checkout (needs Cython)
-	@[ -e /usr/include/gnutls/gnutls.h ] || $(call apt_install,libgnutls28-dev)
+http3: $(VENV)/.installed-dev compiler-packages ## Build the optional HTTP/3 binding into this checkout
+	$(BIN)/python packaging/build_http3.py
+	$(BIN)/python -c 'import lb.net.quic'
+
+$(BINDING): lb/net/quic.pyx lb/net/quic_libraries.pxd packaging/build_http3.py | $(VENV)/.installed-dev
 	$(BIN)/python packaging/build_http3.py
 
 test-compiled: compiled ## Run the tests of the compiled modules against a compiled wheel
@@ -91,7 +102,7 @@ simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7
 mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
 	PYTHONPATH=tests $(BIN)/python -m simulator.run_mutants
 
-soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
+soak: $(VENV)/.installed-dev test-packages soak-packages $(BINDING) ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # Informational, so a failure is ignored.
 	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long --numprocesses 3 --dist loadfile
@@ -204,7 +215,7 @@ pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs
 	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/admin/test_dashboard_views.py -k fits
 
 clean: ## Remove the virtual environment, caches and build output
-	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis $(BINDING) lb/net/quic.libs
 
 # An editable install: edits take effect immediately, and only changed dependencies cause a reinstall.
 $(VENV)/.installed: pyproject.toml $(REQUIREMENTS)/run.txt $(VENV)/pyvenv.cfg

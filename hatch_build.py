@@ -4,6 +4,7 @@ A Hatch build hook that compiles the request path and the cluster's write path w
 The source remains plain Python and also runs uncompiled. Compiling takes a few minutes.
 Without a C compiler or Python's headers, a pure Python wheel is built. `ACCORD_COMPILE=0` disables
 compiling, and `1` makes a failure to compile an error. An editable install is never compiled.
+`ACCORD_HTTP3=1` adds the HTTP/3 binding, which is always built afresh, and makes a failure an error.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterable
@@ -23,6 +25,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 # Only tested mypy versions: a new type error in a later one would prevent compiling.
 COMPILER_REQUIREMENTS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
+HTTP3_REQUIREMENTS: Final = ("cython>=3.1,<4",)
 DATA_PATH_PACKAGES: Final = (
     "lb/balance",
     "lb/http",
@@ -127,6 +130,24 @@ def compile_setting() -> bool | None:
     return value == "1" if value else None
 
 
+def wants_http3() -> bool:
+    """Whether ACCORD_HTTP3 asks for the HTTP/3 binding."""
+    value = os.environ.get("ACCORD_HTTP3", "")
+    if value not in ("", "0", "1"):
+        sys.exit(f"ACCORD_HTTP3 is {value!r}, but must be 0 (leave HTTP/3 out) or 1 (include it)")
+    return value == "1"
+
+
+def build_http3_into(directory: Path, root: Path) -> list[Path]:
+    """Build the HTTP/3 binding into `directory`, and return it with any libraries and their licences."""
+    output = directory / "lib/lb/net"
+    options = ("--output", output, "--downloads", directory / "downloads")
+    command = (sys.executable, root / "packaging/build_http3.py", *options)
+    if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
+        sys.exit("HTTP/3 could not be built. Fix the error above, or unset ACCORD_HTTP3.")
+    return sorted(path for path in output.rglob("*") if path.is_file())
+
+
 def should_compile() -> bool:
     """Whether to compile: as ACCORD_COMPILE says, or else if a compiler is available."""
     setting = compile_setting()
@@ -195,26 +216,33 @@ def compile_library(directory: Path, root: Path, name: str, names: list[str], *,
 
 
 class CompiledWheel(BuildHookInterface[Any]):
-    """Adds the compiled modules to a wheel, next to their source."""
+    """Adds the compiled modules and the HTTP/3 binding to a wheel, next to their source."""
 
     def dependencies(self) -> list[str]:
         # Include the runtime dependencies: without their types, mypyc generates slower code, which
         # cost a tenth of the time per request.
-        return [*COMPILER_REQUIREMENTS, *self.metadata.core.dependencies] if should_compile() else []
+        compiling = [*COMPILER_REQUIREMENTS, *self.metadata.core.dependencies] if should_compile() else []
+        return [*compiling, *(HTTP3_REQUIREMENTS if wants_http3() else ())]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if version == "editable" or not should_compile():
+        if version == "editable":
             return
         self._directory = TemporaryDirectory()
         directory = Path(self._directory.name)
+        built = build_http3_into(directory, Path(self.root)) if wants_http3() else []
+        if should_compile():
+            built += self._compile(directory)
+        if built:
+            build_data["infer_tag"], build_data["pure_python"] = True, False
+        for path in built:
+            wheel_path = path.relative_to(directory / "lib").as_posix()
+            build_data["force_include"][str(path)] = wheel_path
+
+    def _compile(self, directory: Path) -> list[Path]:
         try:
-            compiled = compile_into(directory, Path(self.root))
+            return compile_into(directory, Path(self.root))
         except (Exception, SystemExit) as error:  # Compilers can raise anything; mypyc exits.
             if compile_setting():
                 raise
             self.app.display_warning(f"Compiling failed, so Accord will run slower: {error}")
-            return
-        build_data["infer_tag"], build_data["pure_python"] = True, False
-        for path in compiled:
-            wheel_path = path.relative_to(directory / "lib").as_posix()
-            build_data["force_include"][str(path)] = wheel_path
+            return []

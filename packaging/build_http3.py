@@ -1,73 +1,164 @@
 """
-Builds the optional HTTP/3 binding into `lb/net/`, for the Python that runs this script.
+Builds the optional HTTP/3 binding for the Python that runs this script, which needs Cython.
 
-ngtcp2 and nghttp3 come from Debian 13's packages, which are unpacked under `out/` without changing this
-machine's package lists. Their libraries are copied next to the binding. GnuTLS comes from the system.
+If the system has the headers of ngtcp2 and nghttp3, the binding uses the system's libraries. Otherwise
+Debian 13's are downloaded and copied next to the binding. GnuTLS always comes from the system that runs it.
+Unknown arguments, such as -fsanitize=address, go to the C compiler. CC and CPPFLAGS apply as usual.
 """
 
 from __future__ import annotations
 
+import argparse
+import hashlib
+import os
+import shlex
 import shutil
 import subprocess
 import sys
 import sysconfig
+from collections.abc import Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import debian_archive
 
 ROOT = Path(__file__).resolve().parent.parent
-WORK = ROOT / "out/http3"
-APT_SOURCES = """\
-deb http://deb.debian.org/debian trixie main
-deb http://deb.debian.org/debian-security trixie-security main
+SOURCES = ("lb/net/quic.pyx", "lb/net/quic_libraries.pxd")
+LIBRARY_DIR = "quic.libs"  # The binding looks for its libraries here first.
+DEBIAN_ARCHITECTURES = {"x86_64-linux-gnu": "amd64", "aarch64-linux-gnu": "arm64"}
+# Debian 13's package -> the library in it. These libraries also run on Debian 12.
+QUIC_LIBRARIES = {
+    "libngtcp2-16": "libngtcp2.so.16",
+    "libngtcp2-crypto-gnutls8": "libngtcp2_crypto_gnutls.so.8",
+    "libnghttp3-9": "libnghttp3.so.9",
+}
+QUIC_HEADERS = ("libngtcp2-dev", "libngtcp2-crypto-gnutls-dev", "libnghttp3-dev")
+# The binding is linked against Debian 12's GnuTLS, so that it needs nothing newer.
+GNUTLS_PACKAGES = ("libgnutls30", "libgnutls28-dev")
+SYSTEM_HEADERS_PROBE = """\
+#include <nghttp3/nghttp3.h>
+#include <ngtcp2/ngtcp2_crypto_gnutls.h>
+#if NGTCP2_VERSION_NUM < 0x010b00 || NGHTTP3_VERSION_NUM < 0x010800
+#error
+#endif
 """
-PACKAGES = (
-    *("libngtcp2-16", "libngtcp2-dev", "libngtcp2-crypto-gnutls8", "libngtcp2-crypto-gnutls-dev"),
-    *("libnghttp3-9", "libnghttp3-dev"),
+NO_LIBRARIES = (
+    "The libraries for HTTP/3 are missing, so it cannot be built. Install the development packages of"
+    " ngtcp2 1.11 or newer with its GnuTLS helper, nghttp3 1.8 or newer, and GnuTLS. On Ubuntu for x86-64"
+    " or ARM64, you can instead install debian-archive-keyring, and the build then downloads Debian's."
 )
-SONAMES = ("libngtcp2.so.16", "libngtcp2_crypto_gnutls.so.8", "libnghttp3.so.9")
+COMPILER_FLAGS = (
+    *("-O2", "-shared", "-fPIC", "-fstack-protector-strong", "-Wl,-z,relro,-z,now"),
+    # Unlike RUNPATH, RPATH also applies to the libraries' own dependencies.
+    f"-Wl,--disable-new-dtags,-rpath,$ORIGIN/{LIBRARY_DIR}",
+)
 
 
-def run(*command: str | Path, cwd: Path = ROOT) -> None:
-    """Run a command, and fail if it fails."""
-    subprocess.run(command, cwd=cwd, check=True, stdout=subprocess.DEVNULL)
+def source_stamp() -> str:
+    """Return the text by which a binding shows that it was built from the current source."""
+    digest = hashlib.sha256(b"".join((ROOT / name).read_bytes() for name in SOURCES))
+    return f"accord-source-{digest.hexdigest()}"
 
 
-def unpack_libraries() -> Path:
-    """Download and unpack `PACKAGES`, and return their `/usr`. apt verifies Debian's signatures."""
-    shutil.rmtree(WORK, ignore_errors=True)
-    (WORK / "lists/partial").mkdir(parents=True)
-    (WORK / "sources.list").write_text(APT_SOURCES)
-    settings = {
-        "Dir::Cache": WORK,
-        "Dir::Etc::SourceList": WORK / "sources.list",
-        "Dir::Etc::SourceParts": "-",
-        "Dir::State::Lists": WORK / "lists",
-        "Dir::State::status": "/dev/null",
-    }
-    apt = ("apt-get", *(f"--option={name}={value}" for name, value in settings.items()))
-    run(*apt, "update", "--error-on=any")
-    run(*apt, "download", *PACKAGES, cwd=WORK)
-    for package in WORK.glob("*.deb"):
-        run("dpkg-deb", "--extract", package, WORK)
-    return WORK / "usr"
+def is_current(binding: Path) -> bool:
+    """Whether the built `binding` has the current source."""
+    return source_stamp().encode() in binding.read_bytes()
+
+
+def compiler() -> list[str]:
+    """Return the C compiler's command. Exit if it or Python's headers are missing."""
+    command = shlex.split(os.environ.get("CC") or "cc")
+    include = sysconfig.get_path("include")
+    if not shutil.which(command[0]) or not Path(include, "Python.h").exists():
+        sys.exit(
+            "A C compiler or Python's headers are missing, so HTTP/3 cannot be built."
+            " On Debian, install gcc, libc6-dev and python3-dev."
+        )
+    return [*command, *shlex.split(os.environ.get("CPPFLAGS", "")), f"-I{include}"]
+
+
+def system_has_libraries() -> bool:
+    """Whether the C compiler finds recent enough headers."""
+    command = [*compiler(), "-E", "-"]
+    probe = subprocess.run(command, input=SYSTEM_HEADERS_PROBE, text=True, capture_output=True, check=False)
+    return probe.returncode == 0
+
+
+def download_libraries(downloads: Path) -> tuple[Path, Path]:
+    """Unpack Debian's packages below `downloads`, if necessary. Return the headers and the libraries."""
+    triplet = sysconfig.get_config_var("MULTIARCH")
+    if triplet not in DEBIAN_ARCHITECTURES or not debian_archive.can_download():
+        sys.exit(NO_LIBRARIES)
+    architecture = DEBIAN_ARCHITECTURES[triplet]
+    root = downloads / architecture
+    if not (root / "packages.txt").exists():  # It is written last.
+        urls = [
+            *debian_archive.unpack([*QUIC_LIBRARIES, *QUIC_HEADERS], "13", architecture, root),
+            *debian_archive.unpack(GNUTLS_PACKAGES, "12", architecture, root),
+        ]
+        (root / "packages.txt").write_text("\n".join(urls) + "\n")
+    return root / "usr/include", root / "usr/lib" / triplet
+
+
+def copy_licences(root: Path, packages: Sequence[str], destination: Path) -> None:
+    """Copy the copyright files of Debian packages that are unpacked in `root`."""
+    destination.mkdir(exist_ok=True)
+    for package in packages:
+        shutil.copy(root / "usr/share/doc" / package / "copyright", destination / f"{package}.txt")
+
+
+def build(output: Path, downloads: Path | None, flags: Sequence[str] = ()) -> Path:
+    """
+    Build the binding into the directory `output`, and return its path.
+
+    `downloads` keeps Debian's packages between builds. If it is None, the system's libraries are used.
+    """
+    command = compiler()
+    binding, bundled = output / f"quic{sysconfig.get_config_var('EXT_SUFFIX')}", output / LIBRARY_DIR
+    # A failed build must not leave the old binding, and running processes must keep their files intact.
+    binding.unlink(missing_ok=True)
+    shutil.rmtree(bundled, ignore_errors=True)
+    output.mkdir(parents=True, exist_ok=True)
+    if downloads:
+        headers, libraries = download_libraries(downloads)
+        # The map keeps the location of the headers out of the binding, which must be reproducible.
+        command += [f"-I{headers}", f"-L{libraries}", f"-ffile-prefix-map={headers}=."]
+        bundled.mkdir()
+        for name in QUIC_LIBRARIES.values():
+            shutil.copy(libraries / name, bundled)
+        copy_licences(headers.parents[1], [*QUIC_LIBRARIES], bundled / "licenses")
+    with TemporaryDirectory() as directory:
+        source, stamp = Path(directory, "quic.c"), source_stamp()
+        run(sys.executable, "-m", "cython", "-I", ".", SOURCES[0], "-o", source)
+        with source.open("a") as file:
+            file.write(f'\nconst char accord_source_stamp[] = "{stamp}";\n')
+        run(
+            *(*command, *COMPILER_FLAGS, f"-ffile-prefix-map={directory}=.", *flags, source),
+            *("-lngtcp2", "-lngtcp2_crypto_gnutls", "-lnghttp3", "-lgnutls", "-o", binding),
+        )
+    return binding
+
+
+def run(*command: str | Path) -> None:
+    """Run a command in the source directory. Exit if it fails."""
+    if status := subprocess.run(command, cwd=ROOT, check=False).returncode:
+        sys.exit(f"{command[0]} exited with status {status}, so HTTP/3 was not built")
 
 
 def main() -> None:
-    """Build the binding. Any arguments are passed to the C compiler."""
-    usr, bundled = unpack_libraries(), ROOT / "lb/net/quic.libs"
-    libraries = usr / "lib" / sysconfig.get_config_var("MULTIARCH")
-    shutil.rmtree(bundled, ignore_errors=True)
-    bundled.mkdir()
-    for name in SONAMES:
-        shutil.copy(libraries / name, bundled)
-    run(sys.executable, "-m", "cython", "-I", ".", "lb/net/quic.pyx", "-o", WORK / "quic.c")
-    run(
-        *("cc", "-O2", "-shared", "-fPIC", "-fstack-protector-strong", *sys.argv[1:], WORK / "quic.c"),
-        *(f"-I{usr}/include", f"-I{sysconfig.get_path('include')}", f"-L{libraries}"),
-        *("-lngtcp2", "-lngtcp2_crypto_gnutls", "-lnghttp3", "-lgnutls"),
-        # Unlike RUNPATH, RPATH also applies to the libraries' own dependencies.
-        "-Wl,--disable-new-dtags,-rpath,$ORIGIN/quic.libs",
-        *("-o", f"lb/net/quic{sysconfig.get_config_var('EXT_SUFFIX')}"),
-    )
+    """Build the binding and print its path, or check one."""
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--output", type=Path, default=ROOT / "lb/net", help="the binding's directory")
+    parser.add_argument("--downloads", type=Path, default=ROOT / "out/http3", help="where to keep packages")
+    parser.add_argument("--always-download", action="store_true", help="ignore the system's libraries")
+    parser.add_argument("--check", type=Path, metavar="BINDING", help="only fail if this binding is stale")
+    options, flags = parser.parse_known_args()
+    if options.check:
+        if not is_current(options.check):
+            sys.exit(f"{options.check} was built from another version of {SOURCES[0]}; run `make http3`")
+        return
+    use_system = not options.always_download and system_has_libraries()
+    print(build(options.output.absolute(), None if use_system else options.downloads.absolute(), flags))
 
 
 if __name__ == "__main__":

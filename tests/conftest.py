@@ -7,6 +7,7 @@ import gc
 import inspect
 import os
 import re
+import subprocess
 import sys
 import threading
 import traceback
@@ -14,7 +15,9 @@ import warnings
 from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from time import monotonic
 
@@ -23,6 +26,7 @@ import uvloop
 from hypothesis import HealthCheck, settings
 
 from lb.ipc.event_loop import EventLoop
+from lb.net.quic_support import missing_http3_reason
 
 HERE = Path(__file__).parent
 
@@ -156,6 +160,27 @@ def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
     if item.path != _file.path:
         _file.begin(item.path)
     yield
+
+
+@pytest.hookimpl(specname="pytest_runtest_setup", tryfirst=True)
+def pytest_require_http3(item: pytest.Item) -> None:
+    """Skip an HTTP/3 test if the optional binding was not built. Fail if it is required, broken or stale."""
+    if not item.get_closest_marker("http3"):
+        return
+    if find_spec("lb.net.quic") is None and os.environ.get("ACCORD_HTTP3") != "1":
+        pytest.skip("run `make http3`")
+    if problem := http3_problem():
+        pytest.fail(problem, pytrace=False)
+
+
+@cache
+def http3_problem() -> str:
+    """Return why the binding cannot be tested, or "" if it can."""
+    if reason := missing_http3_reason():
+        return f"{reason}; run `make http3`"
+    binding = str(import_module("lb.net.quic").__file__)
+    command = [sys.executable, str(HERE.parent / "packaging/build_http3.py"), "--check", binding]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

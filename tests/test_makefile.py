@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 STAMP = ".installed"
-TARGETS = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+TARGETS = re.findall(r"^([a-z0-9-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
 SMOKE_SECONDS_MAX = 3600
 # Target -> its variables for a short run, and text that the run prints.
 SHORT_RUNS = {
@@ -36,7 +36,7 @@ GENERATORS = ("compat-list", "docs", "fmt", "transcripts")
 DEMOS = ("run", "demo-cluster")
 # Target -> the file that runs it. The release checklist in CONTRIBUTING.md has the longest runs.
 RUN_BY = {
-    **dict.fromkeys(("lint", "types", "site", "test", "load-short", "test-compiled"), ".ci/run"),
+    **dict.fromkeys(("lint", "types", "site", "http3", "test", "load-short", "test-compiled"), ".ci/run"),
     **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
     **dict.fromkeys(("sign", "publish", "publish-image"), "tests/test_publishing.py"),
     **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/test_makefile.py"),

@@ -15,6 +15,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import trustme
 from hatchling.build import get_requires_for_build_wheel
 from packaging.requirements import Requirement
 
@@ -28,6 +29,7 @@ def clean_environment() -> dict[str, str]:
     environment = {key: value for key, value in os.environ.items() if not key.startswith("LB_")}
     environment.pop("PYTHONPATH", None)
     environment["ACCORD_COMPILE"] = "0"  # `make test-compiled` covers the compiled wheel.
+    environment["ACCORD_HTTP3"] = "0"
     return environment
 
 
@@ -103,6 +105,54 @@ def test_wheel_contains_every_module(wheel: Path) -> None:
     assert ours <= names
 
 
+def test_packages_have_the_source_of_the_http3_binding_but_never_a_built_one(tmp_path: Path) -> None:
+    """This copy has no .gitignore, which would also exclude the built files."""
+    sources = ("lb/net/quic.pyx", "lb/net/quic_libraries.pxd")
+    scripts = ("packaging/build_http3.py", "packaging/debian_archive.py")
+    others = ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", "lb/__init__.py", "conf", "plugins")
+    run("cp", "--recursive", "--parents", *sources, *scripts, *others, tmp_path, cwd=ROOT)
+    (tmp_path / "lb/net/quic.libs").mkdir()
+    (tmp_path / "lb/net/quic.libs/libngtcp2.so.16").touch()
+    (tmp_path / "lb/net/quic.cpython-311-x86_64-linux-gnu.so").touch()
+
+    run(sys.executable, "-m", "hatchling", "build", cwd=tmp_path)
+
+    with (
+        tarfile.open(the_one(tmp_path, "dist/*.tar.gz")) as sdist,
+        zipfile.ZipFile(the_one(tmp_path, "dist/*-py3-none-any.whl")) as wheel,
+    ):
+        in_sdist = [name.partition("/")[2] for name in sdist.getnames()]
+        assert {*sources, *scripts} <= {*in_sdist}
+        assert not [name for name in (*in_sdist, *wheel.namelist()) if re.search(r"\.so\b", name)]
+
+
+def test_build_fails_if_http3_is_requested_but_cannot_be_built(tmp_path: Path) -> None:
+    environment = clean_environment() | {"ACCORD_HTTP3": "1", "CC": "no-such-compiler"}
+    command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
+
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+
+    assert done.returncode != 0
+    assert "install gcc" in done.stderr
+    assert not [*tmp_path.iterdir()]
+
+
+def test_installation_without_http3_says_how_to_get_it(installed: Path, tmp_path: Path) -> None:
+    trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(tmp_path / "tls.pem")
+    (tmp_path / "lb.toml").write_text(
+        '[listener.web]\naddress = ":8443"\ntls = { cert = "tls.pem", key = "tls.pem" }\nhttp3 = true\n'
+        '[upstream.app]\nbackends = "127.0.0.1:3000"\n'
+    )
+
+    done = subprocess.run(
+        [installed / "lb", "check"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+
+    assert done.returncode != 0
+    assert "ACCORD_HTTP3=1 pipx install" in done.stdout + done.stderr
+    assert run(installed / "lb", "version", cwd=tmp_path).endswith(", without HTTP/3\n")
+
+
 def test_build_hook_lists_only_existing_modules() -> None:
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
 
@@ -153,11 +203,12 @@ def test_only_tested_compiler_versions_build_the_wheel() -> None:
 def test_build_dependencies_match_runtime_dependencies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a wheel from pip's isolated build is slower than the benchmarked one."""
     monkeypatch.setenv("ACCORD_COMPILE", "1")
+    monkeypatch.setenv("ACCORD_HTTP3", "1")
     monkeypatch.chdir(ROOT)
 
     asked = {Requirement(each).name for each in get_requires_for_build_wheel()}
 
-    assert {"mypy", "orjson", "uvloop"} <= asked
+    assert {"cython", "mypy", "orjson", "uvloop"} <= asked
 
 
 def test_the_sdist_is_enough_to_build_from(built: Path, tmp_path: Path) -> None:

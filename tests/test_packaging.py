@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import tomllib
 from fnmatch import fnmatch
+from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
 from textwrap import dedent
@@ -117,6 +119,44 @@ def test_sbom_lists_installed_and_declared_packages() -> None:
     versions = {each["name"]: each["version"] for each in sbom["components"]}
 
     assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", version("uvloop"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("binding", "required", "outcome"),
+    [
+        ("missing", "", "1 skipped"),
+        ("missing", "1", "built without HTTP/3"),
+        ("broken", "", "cannot be loaded"),
+        ("stale", "", "was built from another version"),
+    ],
+)
+def test_http3_tests_are_skipped_only_if_the_binding_is_absent_and_optional(
+    tmp_path: Path, binding: str, required: str, outcome: str
+) -> None:
+    """A plugin makes `lb.net.quic` come from the temporary directory, whatever the checkout has."""
+    (tmp_path / "redirect.py").write_text(
+        f"import lb.config.load, lb.ipc.event_loop\nlb.net.__path__[:] = [{str(tmp_path)!r}]\n"
+    )
+    if binding != "missing":
+        (tmp_path / ("quic.so" if binding == "broken" else "quic.py")).write_text("# An old binding.\n")
+    environ = {**os.environ, "ACCORD_HTTP3": required, "PYTHONPATH": str(tmp_path)}
+    environ.pop("PYTEST_XDIST_WORKER", None)
+    test = f"{__file__}::test_binding_is_built_from_the_current_source"
+    command = [sys.executable, "-m", "pytest", "-p", "redirect", "-p", "no:cacheprovider", test]
+
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+
+    assert outcome in done.stdout
+    assert (done.returncode == 0) == ("skipped" in outcome)
+
+
+@pytest.mark.http3
+def test_binding_is_built_from_the_current_source() -> None:
+    binding = Path(str(import_module("lb.net.quic").__file__))
+    sources = [(ROOT / "lb/net" / name).read_bytes() for name in ("quic.pyx", "quic_libraries.pxd")]
+
+    assert hashlib.sha256(b"".join(sources)).hexdigest().encode() in binding.read_bytes()
 
 
 def test_release_inputs_are_pinned_by_hash() -> None:

@@ -21,12 +21,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint types site, test, load-short test-compiled]
+        targets: [lint types site, http3 test, load-short test-compiled]
     # The tests install Debian 12 packages, and create namespaces and mounts.
     container:
       image: python:3.11-bookworm
       options: --init --privileged
     env:
+      # The HTTP/3 tests must fail instead of being skipped if the binding is missing.
+      ACCORD_HTTP3: "1"
       # The checkout belongs to the runner's user, but the container runs as root.
       GIT_CONFIG_COUNT: "1"
       GIT_CONFIG_KEY_0: safe.directory

@@ -12,6 +12,7 @@ from lb import __version__
 from lb.cli.options import output_option
 from lb.cli.output import print_result
 from lb.ipc.build_id import is_compiled
+from lb.net.quic_support import missing_http3_reason
 
 # click's own script uses bash's word splitting, which breaks addresses at each colon.
 BASH_SCRIPT = """\
@@ -47,7 +48,8 @@ class ColonAwareBashComplete(BashComplete):
 def version() -> None:
     """Print the version and build information.
 
-    Shows whether this build is compiled or pure Python, and the Python and OpenSSL versions.
+    Shows whether this build is compiled or pure Python, the Python and OpenSSL versions, and whether
+    HTTP/3 is available.
 
     \b
     Examples:
@@ -56,8 +58,9 @@ def version() -> None:
     python, compiled = platform.python_version(), is_compiled()
     tls = " ".join(OPENSSL_VERSION.split()[:2])  # Omit the release date.
     kind = "compiled" if compiled else "pure Python"
-    line = f"lb {__version__} ({kind}), Python {python}, {tls}"
-    data = {"version": __version__, "python": python, "openssl": tls, "compiled": compiled}
+    http3 = not missing_http3_reason()
+    line = f"lb {__version__} ({kind}), Python {python}, {tls}, {'with' if http3 else 'without'} HTTP/3"
+    data = {"version": __version__, "python": python, "openssl": tls, "compiled": compiled, "http3": http3}
     print_result(data, lambda: click.echo(line))
 
 

@@ -3,6 +3,13 @@
 from __future__ import annotations
 
 from importlib import import_module
+from typing import Final
+
+HOW_TO_GET_HTTP3: Final = (
+    "use the standalone bundle, the container image or the Debian 13 package, or run"
+    " `ACCORD_HTTP3=1 pipx install --force .` in Accord's source directory"
+    " (see docs/tutorials/installation.md)"
+)
 
 
 def missing_http3_reason() -> str:

@@ -131,6 +131,12 @@ def test_supervisor_imports_few_modules() -> None:
     assert heavy.isdisjoint(loaded)
 
 
+@pytest.mark.http3
+def test_version_says_that_http3_is_available() -> None:
+    assert run("version").stdout.endswith(", with HTTP/3\n")
+    assert json_of(run("version", "-o", "json"))["http3"] is True
+
+
 def test_version_is_printed() -> None:
     assert run("version").stdout.startswith(f"lb {__version__} (pure Python), Python 3.")
     assert run("--version").stdout == f"lb {__version__}\n"

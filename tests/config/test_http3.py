@@ -81,7 +81,7 @@ def test_without_the_binding_the_error_says_where_to_get_it(
     [problem] = workdir.errors(f"{SHOP}http3 = true")
 
     assert (problem.line, "without HTTP/3" in problem.message) == (4, True), problem
-    assert "http3.md" in problem.hint
+    assert "ACCORD_HTTP3=1" in problem.hint
 
 
 def write_public_certificate(workdir: ConfigDir) -> str:

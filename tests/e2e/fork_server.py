@@ -31,6 +31,8 @@ from lb.supervisor.fork_server import _double_fork
 from lb.support.linux import close_fds_except, open_pidfd, set_process_title, set_subreaper
 
 ROOT = Path(__file__).resolve().parents[2]
+# Daemons run the package that the tests import, which is the wheel in `make test-compiled`.
+IMPORT_PATH = Path(lb.__file__).resolve().parents[1]
 IMPORTED = ("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker")
 WORDS_BYTES_MAX = 128 * 1024
 ROOM = "-" * 1024  # Space for the command line that `ps` shows for a fork.
@@ -74,7 +76,7 @@ class ForkServer:
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
-                env={**os.environ, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"},
+                env={**os.environ, "PYTHONPATH": f"{IMPORT_PATH}{os.pathsep}{ROOT / 'tests'}"},
             )
         self.belongings = {
             f"process {self._process.pid}",
@@ -116,7 +118,7 @@ _servers: list[ForkServer] = []
 
 def fork_server() -> ForkServer:
     """Return this process's fork server, replacing it if the package has changed on disk."""
-    written = max(path.stat().st_mtime_ns for path in (ROOT / "lb").rglob("*.py"))
+    written = max(path.stat().st_mtime_ns for path in (IMPORT_PATH / "lb").rglob("*.py"))
     if _servers and _servers[0].written != written:
         _servers.pop().end()
     if not _servers:
@@ -156,7 +158,7 @@ def become(words: list[str], directory: str, environ: dict[str, str], to: list[i
     sys.stderr = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
     os.environ.clear()
     os.environ.update(environ)
-    sys.path[:2] = [directory, str(ROOT)]
+    sys.path[:2] = [directory, str(IMPORT_PATH)]
     sys.argv = ["lb", *words]
     set_process_title([sys.executable, "-m", "lb.cli", *words])
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job inherits SIG_IGN.

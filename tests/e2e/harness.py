@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from e2e.fork_server import Fork, fork_server
+from e2e.fork_server import IMPORT_PATH, Fork, fork_server
 from lb.control.worker_links import QUERY_TIMEOUT_S
 from lb.proxy.sockets.deadlines import TICK_S
 from waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
@@ -79,7 +79,7 @@ def started(
         stderr=err,
         start_new_session=True,
         pass_fds=fds,
-        env={**os.environ, "PYTHONPATH": str(ROOT), **environ},
+        env={**os.environ, "PYTHONPATH": str(IMPORT_PATH), **environ},
     )
 
 

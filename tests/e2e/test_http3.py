@@ -21,16 +21,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+import pycurl
 import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
 from e2e.conftest import Make
 from e2e.harness import WAIT_TIMEOUT_S, Daemon, until
-from lb.net.quic_support import missing_http3_reason
 
-pycurl = pytest.importorskip("pycurl")
-pytestmark = pytest.mark.skipif(bool(missing_http3_reason()), reason="run `make http3`")
+pytestmark = pytest.mark.http3
 
 HTTP3_ONLY = 31
 MIB = 1 << 20

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pycurl
 import trustme
 
 from e2e.conftest import Make
@@ -13,7 +14,7 @@ from e2e.programs import lb
 from e2e.test_acme import Web
 from e2e.test_host_certificates import file_of, site_config
 from e2e.test_host_certificates import web as web  # noqa: PLC0414  # A fixture.
-from e2e.test_http3 import assert_no_errors, fetch, pycurl
+from e2e.test_http3 import assert_no_errors, fetch
 from e2e.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
 
 
