@@ -15,6 +15,7 @@ from lb.admin.peer_calls import ask_all_members
 from lb.admin.read_endpoints import upstream_entry
 from lb.balance.canary_analysis import GROUPS, Analysis, StepCounts, analyze, groups_for_percentage
 from lb.cluster.transport.rpc import Call
+from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.worker_messages import DeploysQuery
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
 from lb.model import Health
@@ -147,7 +148,9 @@ def _report(
             return ""
         return f"{backend.key}: {status.reason or 'no health check has passed yet'}"[:PROBLEM_LENGTH_MAX]
 
-    problems = [problem(each) for each in new_backends(entry, deploy)]
+    new = new_backends(entry, deploy)
+    problems = [_reason_not_deployable(each) or problem(each) for each in new]
+    healthy = {each.address for each, found in zip(new, problems, strict=True) if not found}
     configured = instance.config.upstream.get(upstream)
     is_divided = upstream in instance.snapshot.host_rules.divided
     return DeployReport(
@@ -155,11 +158,20 @@ def _report(
         is_complete=is_complete,
         is_configured=configured is not None and not configured.primary and not is_divided,
         has_healthy_old=not all(map(problem, old_backends(entry, deploy))),
-        healthy_new=problems.count(""),
+        healthy_new=len(healthy),  # Backends with different names can be the same server.
         problems=tuple(filter(None, problems))[:PROBLEMS_MAX],
         in_flight=sum(row["in_flight"] for row in rows),
         counters=_sum_counters([row["counters"] for row in rows if row["step"] == [deploy.id, deploy.step]]),
     )
+
+
+def _reason_not_deployable(backend: BackendEntry) -> str:
+    """Return why a backend that has joined the new version cannot replace an old one, or ""."""
+    if backend.backup:
+        return f"{backend.key}: it is a backup"[:PROBLEM_LENGTH_MAX]
+    if needs_resolving(backend.address):
+        return f"{backend.key}: it is resolved through DNS or Kubernetes"[:PROBLEM_LENGTH_MAX]
+    return ""
 
 
 def _sum_counters(lists: Sequence[Sequence[int]]) -> list[int]:

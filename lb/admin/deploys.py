@@ -24,15 +24,22 @@ from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import deploy_summary_dict, require_upstream, upstream_entry
 from lb.admin.register_token import insufficient_role_error
 from lb.admin.write_endpoints import WriteHandlers, parse_address
-from lb.config.addresses import parse_listen_address
 from lb.config.http_types import RequestHashKey
-from lb.config.schema import Config
 from lb.ipc.backend_endpoints import needs_resolving
-from lb.ipc.dial_policy import endpoint_ip, is_endpoint_allowed
+from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check
+from lb.model import HTTPS
+from lb.net.listen_table import ListenTable
 from lb.registry import BackendEntry, ChangeStamp, to_full_dict
-from lb.registry.deploys import AbortDeploy, DeploySettings, DeployStage, PromoteDeploy, StartDeploy
-from lb.support.host_port import split_host_port
+from lb.registry.deploys import (
+    STEPS_MAX,
+    AbortDeploy,
+    DeploySettings,
+    DeployStage,
+    PromoteDeploy,
+    StartDeploy,
+)
+from lb.registry.validate import EDITS_MAX
 
 PATH: Final = "/v1/deploys/{upstream}"
 FIELDS: Final = ("addresses", "label", "expect", "steps", "step_time", "health_timeout", "by")
@@ -145,13 +152,16 @@ class DeployHandlers:
     def _check_addresses(self, command: StartDeploy) -> None:
         """Raise ApiProblem if Accord must not send requests to one of the new addresses."""
         instance, name = self._instance, command.upstream
+        # This instance would pass its own health checks for as long as the old backends serve.
+        listeners = instance.config.listener.items()
+        own = ListenTable({address: key for key, each in listeners for address in each.address})
         for address in command.settings.addresses:
             if command.networks is not None and not is_endpoint_allowed(address, command.networks):
                 raise insufficient_role_error(
                     f"{address} is outside this token's allowed networks",
                     "add the address to the token's `networks`",
                 )
-            if not command.force and _is_own_listener(instance.config, address):
+            if not command.force and own.owner_of(address.removeprefix(HTTPS)):
                 raise ApiProblem(
                     "conflict",
                     f"{address} is a listener of this instance, so requests could loop",
@@ -164,19 +174,14 @@ class DeployHandlers:
                 raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
 
 
-def _is_own_listener(config: Config, address: str) -> bool:
-    """Whether a backend is this instance. It would pass its health checks while the old backends serve."""
-    same, ip = {address}, endpoint_ip(address)
-    if ip is not None and ip.is_loopback:
-        port = split_host_port(address)[1]
-        same |= {str(parse_listen_address(f"{host}:{port}")) for host in ("", "0.0.0.0", "[::]")}
-    return any(same.intersection(each.address) for each in config.listener.values())
-
-
 def _parse_settings(body: Mapping[str, Any]) -> DeploySettings:
     addresses, steps, label = body.get("addresses", []), body.get("steps", [10, 50]), body.get("label")
     if not isinstance(addresses, list) or not isinstance(steps, list):
         raise ApiProblem("bad-request", '"addresses" and "steps" must be lists')
+    if len(addresses) > EDITS_MAX or len(steps) > STEPS_MAX:  # Checking them all would block the controller.
+        raise ApiProblem(
+            "bad-request", f"a deploy can have at most {EDITS_MAX:,} addresses and {STEPS_MAX} steps"
+        )
     if (label is None) == ("expect" in body) or not (
         label is None or (isinstance(label, str) and "=" in label)
     ):

@@ -13,6 +13,7 @@ from typing import Final
 UNIX: Final = "unix:"  # The placeholder address of a Unix socket client.
 _MAPPED: Final = "::ffff:"  # The prefix of an IPv4 peer's address on a dual-stack socket.
 _MAPPED_BITS: Final = 96
+_UNIQUE_LOCAL: Final = IPv6Network("fc00::/7")  # RFC 4193
 
 
 def unmap_ipv4(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
@@ -43,6 +44,18 @@ def client_network(address: str) -> str:
         return address
     ip = parse_client_ip(address)
     return str(IPv6Address(int(ip) >> 64 << 64) if ip.version == 6 else ip)
+
+
+def subscriber_network(address: str) -> str:
+    """
+    Like `client_network`, but return a public IPv6 address's /48, all of which one subscriber may have.
+
+    A private IPv6 address is returned whole, because the hosts of a private network often share a /64.
+    """
+    if ":" not in address or address == UNIX:
+        return address
+    ip = parse_client_ip(address)
+    return str(IPv6Address(int(ip) >> 80 << 80) if ip.version == 6 and ip not in _UNIQUE_LOCAL else ip)
 
 
 def normalise_peer_ip(name: str) -> str:

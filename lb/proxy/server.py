@@ -21,7 +21,7 @@ from lb.http1.forwarding import MAX_FORWARDS_METHODS, is_forwarding_loop
 from lb.http1.start_lines import mask_userinfo, request_line_for_log
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import DENIED, NO_RESPONSE, NO_ROUTE, Listener, Respond, Route
-from lb.net.ip import UNIX, client_network
+from lb.net.ip import UNIX, client_network, subscriber_network
 from lb.plugin import Table
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.bodies.buffer_store import BufferBudget
@@ -434,10 +434,12 @@ class ProxyServer(AdmissionServer):
         key = self._hash_key(source, info, target, fields) if source else b""
         if deploy is None:
             return key
-        if deploy.plan.split_by == "request":
+        split_by = deploy.plan.split_by
+        if split_by == "request":
             return deploy.key_for(self.worker.rng.randbytes(4), key)
-        client = self._hash_key(deploy.plan.split_by, info, target, fields) or _client_address_hash_key(info)
-        return deploy.key_for(client, key)
+        client = b"" if split_by == "client_ip" else self._hash_key(split_by, info, target, fields)
+        # Each group has a vote, so a client must not reach several by changing its IPv6 address.
+        return deploy.key_for(client or subscriber_network(info.address).encode(), key)
 
     def _hash_key(self, source: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:
         """Return the request's value for `source`, which is a `split_by` or `hash_key` setting."""

@@ -92,7 +92,7 @@ def without_undecided_backends(backup: Registry) -> Registry:
             kept = dict(upstreams[name].backends)
             for backend in new_backends(upstreams[name], deploy):
                 if backend.key in deploy.reused:
-                    kept[backend.key] = _drained(backend)
+                    kept[backend.key] = drained(backend)
                 else:
                     del kept[backend.key]
             upstreams[name] = replace(upstreams[name], backends=kept)
@@ -146,7 +146,7 @@ def _enter(deploy: Deploy, stage: DeployStage, edit: UpstreamEdit) -> Deploy:
             raise RefusalError(RefusalCode.WOULD_EMPTY, f"{edit.name} has no active new backend")
         old = old_backends(edit.before, deploy)
         for backend in old:
-            edit.put(backend.key, _drained(backend))
+            edit.put(backend.key, drained(backend))
         return replace(after, replaced=tuple(each.key for each in old))
     if stage is DeployStage.SUCCEEDED:
         replaced = map(edit.get, deploy.replaced)  # An operator may have enabled one again.
@@ -161,10 +161,11 @@ def _retire(edit: UpstreamEdit, backends: Iterable[BackendEntry], kept: Containe
     listed = edit.last_applied.declared if edit.last_applied else {}
     for backend in backends:
         stays = backend.ttl or backend.key in listed or backend.key in kept
-        edit.put(backend.key, _drained(backend) if stays else None)
+        edit.put(backend.key, drained(backend) if stays else None)
 
 
-def _drained(backend: BackendEntry) -> BackendEntry:
+def drained(backend: BackendEntry) -> BackendEntry:
+    """Return the backend as permanently drained."""
     return make_permanent(replace(backend, state=State.DRAINING), ("state",))
 
 

@@ -160,11 +160,21 @@ def check_deploy(upstream: str, deploy: Deploy) -> None:
 def _abort_running(
     current: Mapping[str, Deploy], saved: Mapping[str, Deploy], at: float
 ) -> dict[str, Deploy]:
-    """End all deploys at a restore, because it replaces the backends that they compare."""
-    return {
-        upstream: replace(deploy, stage=DeployStage.ABORTED, reason="") if deploy.is_running else deploy
-        for upstream, deploy in {**saved, **current}.items()
-    }
+    """
+    End the deploys at a restore, because it replaces the backends that they compare.
+
+    A deploy whose new backends have taken over in the backup continues to drain. Aborting it would
+    mark its label as failed, and keep the only remaining version from registering again.
+    """
+    rows = {**saved, **current}
+    for upstream, deploy in rows.items():
+        in_backup = saved.get(upstream)
+        has_taken_over = (
+            in_backup is not None and in_backup.id == deploy.id and in_backup.stage is DeployStage.DRAINING
+        )
+        if deploy.is_undecided or (deploy.is_running and not has_taken_over):
+            rows[upstream] = replace(deploy, stage=DeployStage.ABORTED, reason="")
+    return rows
 
 
 DEPLOYS = Table(

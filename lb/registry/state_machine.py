@@ -42,7 +42,7 @@ from lb.registry.commands import (
     UpstreamCommand,
     command_digest,
 )
-from lb.registry.deploy_changes import is_from_failed_deploy, plan_deploy_change
+from lb.registry.deploy_changes import drained, is_from_failed_deploy, plan_deploy_change
 from lb.registry.deploys import DEPLOYS, DeployCommand
 from lb.registry.host_backends import (
     ExpireHosts,
@@ -229,10 +229,13 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
 
 
 def _drain_if_from_failed_deploy(registry: Registry, edit: UpstreamEdit, command: PutBackend) -> None:
+    """Drain a backend that gets the label of a failed deploy, even if it reuses an old backend's key."""
+    deploy, before = registry.deploys.get(edit.name), edit.before.backends.get(command.key)
+    if command.fields.state is not None or (before is not None and is_from_failed_deploy(deploy, before)):
+        return  # An operator has chosen its state.
     added = _require_backend(edit, command.key)
-    has_default_state = command.key not in edit.before.backends and command.fields.state is None
-    if has_default_state and is_from_failed_deploy(registry.deploys.get(edit.name), added):
-        edit.put(command.key, replace(added, state=State.DRAINING))
+    if is_from_failed_deploy(deploy, added):
+        edit.put(command.key, drained(added))
 
 
 def _with_new_or_no_lease(edit: UpstreamEdit, entry: BackendEntry, ttl: float) -> BackendEntry:

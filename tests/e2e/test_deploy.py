@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import Backend, Daemon, ask, under_load
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, ask, connection_to, under_load
 from lb.cli.root import lb
 from lb.errors import ExitCode
 from waiting import until
@@ -147,6 +148,64 @@ def test_abort_drains_labelled_backends(shared: Shared, backends: list[Backend])
 
     assert serving(instance) == {"a"}
     assert run_lb(instance, "deploy", "app").exit_code == ExitCode.ABORTED
+    # Its lease would otherwise expire during a later test, and trigger the mass-expiry guard there.
+    assert instance.admin(f"/v1/upstreams/app/backends/{new.address}", "DELETE").status == 200
+
+
+def test_one_ipv6_subscriber_has_one_vote(shared: Shared, backends: list[Backend]) -> None:
+    instance = shared(config_of(backends[:1], HEALTH, 'trusted_proxies = ["127.0.0.1"]'))
+    start(instance, addresses=[backends[1].address], step_time="1h")
+
+    def groups_after_requests_from(pattern: str) -> int:
+        for number in range(1, 40):
+            instance.ask(fields={"X-Forwarded-For": pattern.format(number)})
+        return int(instance.admin(PATH).json()["current"]["old"]["groups"])
+
+    assert groups_after_requests_from("2001:db8:1:{0}::{0}") == 1
+    assert groups_after_requests_from("2001:db8:{}::1") > 20
+    assert groups_after_requests_from("fd00::{}") > 50
+    assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
+
+
+def test_a_busy_client_cannot_set_the_baseline(shared: Shared, backends: list[Backend]) -> None:
+    instance = shared(config_of(backends[:1], HEALTH))
+    start(instance, addresses=[backends[1].address], step_time="1h")
+
+    with closing(connection_to(instance.port, WAIT_TIMEOUT_S)) as connection:  # It stays on one worker.
+        for _ in range(100):
+            connection.request("GET", "/")
+            connection.getresponse().read()
+
+    baseline = instance.admin(PATH).json()["current"]["old"]
+    assert (baseline["requests"], baseline["p90_ms"]) == (100, None)
+    assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
+
+
+def test_backups_host_names_and_aliases_do_not_count_as_new_backends(
+    shared: Shared, backends: list[Backend]
+) -> None:
+    old, new = backends
+    instance = shared(config_of([old], HEALTH))
+    start(instance, label="release=2", expect=2, steps=[])
+    registered: dict[str, dict[str, Any]] = {
+        "first": {"address": new.address},
+        "alias": {"address": new.address},
+        "spare": {"address": old.address, "backup": True},
+        "named": {"address": new.address.replace("127.0.0.1", "localhost")},
+    }
+    for name, fields in registered.items():
+        body = fields | {"ttl": "1m", "labels": {"release": "2"}}
+        assert instance.admin(f"/v1/upstreams/app/backends/{name}", "PUT", body=body).status == 201
+
+    expected = [
+        "1 of 2 new backends are healthy on a",
+        "spare: it is a backup",
+        "named: it is resolved through DNS or Kubernetes",
+    ]
+    until(lambda: instance.admin(PATH).json()["problems"] == expected, "the reasons for waiting")
+    assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
+    for name in registered:  # They would outlast the reload for the next test.
+        assert instance.admin(f"/v1/upstreams/app/backends/{name}", "DELETE").status == 200
 
 
 def test_expired_leases_roll_a_deploy_back(shared: Shared, backends: list[Backend]) -> None:
@@ -210,6 +269,7 @@ def test_bad_input_is_refused_and_changes_nothing(shared: Shared, backends: list
         {"addresses": [new.address, new.address]},
         {"addresses": [new.address, f"127.0.0.1:{instance.admin_port}"]},
         {"addresses": [f"127.0.0.1:{instance.port}"]},
+        {"addresses": [f"0.0.0.0:{instance.port}"]},
         {"addresses": ["app.example.org:80"]},
         {"addresses": [7]},
         {"label": "release=2"},
@@ -226,6 +286,7 @@ def test_bad_input_is_refused_and_changes_nothing(shared: Shared, backends: list
     for body in bodies:
         assert instance.admin(PATH, "POST", body=body).status in (400, 409, 422), body
 
+    assert "at most 1,000 addresses" in instance.admin(PATH, "POST", body={"addresses": ["?"] * 1_001}).text
     assert instance.admin("/v1/status").headers["x-revision"] == revision
 
 

@@ -111,3 +111,28 @@ def test_a_refusal_changes_nothing(earlier: list[Command], command: Command, cod
     assert reply.refusal is not None
     assert reply.refusal.code is code
     assert (after.upstreams, after.deploys) == (before.upstreams, before.deploys)
+
+
+def test_a_failed_label_starts_drained_under_the_key_of_an_old_backend() -> None:
+    running = apply_accepted(with_backends(A), put(B, release("1")), start(label=("release", "2")))
+
+    recreated = apply_accepted(running, ABORT, put(B, release("2")))
+    assert states(recreated)[B] == "draining"
+
+    enabled = apply_accepted(recreated, patch(B, BackendFields(state=State.ACTIVE)), put(B, release("2")))
+    assert states(enabled)[B] == "active"
+
+
+def test_a_restore_does_not_fail_a_label_that_has_taken_over_in_the_backup() -> None:
+    before = with_backends(A)
+    draining = advance(
+        apply_accepted(before, start(label=("release", "2")), put(B, release("2"))), DeployStage.DRAINING
+    )
+    restore = Restore(content=to_dict(draining), by=BY, at=2_000.0)
+
+    for current in (before, draining):
+        after = advance(apply_accepted(current, restore, put(C, release("2"))), DeployStage.SUCCEEDED)
+        assert states(after) == {A: "draining", B: "active", C: "active"}
+
+    undone = apply_accepted(draining, Restore(content=to_dict(before), by=BY, at=2_000.0))
+    assert undone.deploys["app"].stage is DeployStage.ABORTED

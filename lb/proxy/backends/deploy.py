@@ -85,7 +85,10 @@ class LiveDeploy:
 
     def _record_latency(self, group: int, offset: int, seconds: float, now: float) -> None:
         bucket = int(LATENCY_BUCKETS_PER_DOUBLING * log2(max(seconds / LATENCY_MIN_S, 1.0)))
-        self.latencies[offset + min(bucket, LATENCY_BUCKETS - 1)] += 1
+        # The baseline defines what is slow. It takes only a group's requests number 1, 2, 4, 8 and so on,
+        # so that a busy client cannot move it.
+        if self.plan.step or self.counts.requests[group].bit_count() == 1:
+            self.latencies[offset + min(bucket, LATENCY_BUCKETS - 1)] += 1
         if self.plan.slow_s and now >= self._second_half_at:
             self.counts.timed[group] += 1
             self.counts.slow[group] += seconds > self.plan.slow_s
