@@ -14,6 +14,7 @@ from aiohttp import web
 from pydantic import Field
 
 from lb.admin import api_types as api
+from lb.admin.access import CALLER
 from lb.admin.cluster_figures import ALL_INSTANCES
 from lb.admin.controller_api import ControllerApi
 from lb.admin.middleware import JsonResponse, parse_seconds, respond
@@ -44,6 +45,7 @@ class ListRequests(Call[MemberRequests], method="list_requests"):
     selection: Selection
     wanted: RequestFilter
     follower: Annotated[str, Field(max_length=FOLLOWER_CHARS_MAX)]
+    token: str
 
 
 class RequestListHandlers:
@@ -62,7 +64,7 @@ class RequestListHandlers:
     async def list(self, request: web.Request) -> JsonResponse[api.Requests]:
         """List recent failed or slow requests, or follow all requests."""
         instance = self._instance
-        call = _parse_call(request.query, self._select_member(request))
+        call = _parse_call(request.query, self._select_member(request), request[CALLER].token)
         if call.member == instance.name:
             replies = Replies({instance.name: await self.local_requests(call)}, {})
         else:
@@ -84,7 +86,7 @@ class RequestListHandlers:
     async def local_requests(self, call: ListRequests) -> MemberRequests:
         """Peer call: return this instance's matching requests."""
         name, limit = self._instance.name, _row_limit(call.selection)
-        query = RequestListQuery(call.selection, call.wanted, limit, call.follower)
+        query = RequestListQuery(call.selection, call.wanted, limit, call.follower, call.token)
         lists = await self._instance.query_workers(query) if call.member in (ALL_INSTANCES, name) else []
         merged = merge_request_lists(lists, limit)
         merged["matched"] = {f"{name}/{buffer}": count for buffer, count in merged["matched"].items()}
@@ -113,7 +115,7 @@ def _row_limit(selection: Selection) -> int:
     return TAIL_REQUESTS_MAX if selection == "tail" else ROWS_MAX
 
 
-def _parse_call(query: Mapping[str, str], member: str) -> ListRequests:
+def _parse_call(query: Mapping[str, str], member: str, token: str) -> ListRequests:
     selection, follower = query.get("select", "failed"), query.get("follower", "")
     if selection not in get_args(Selection):
         raise ApiProblem(
@@ -133,7 +135,7 @@ def _parse_call(query: Mapping[str, str], member: str) -> ListRequests:
         client=_parse_client(query.get("client", "")),
         min_duration_s=parse_seconds(query.get("min_duration") or None, "min_duration") or 0.0,
     )
-    return ListRequests(member, cast("Selection", selection), wanted, follower)
+    return ListRequests(member, cast("Selection", selection), wanted, follower, token)
 
 
 def _parse_statuses(text: str) -> str:

@@ -119,12 +119,17 @@ class RequestFilter(Message):
 
 
 class RequestListQuery(WorkerQuery[RequestList]):
-    """List the newest `limit` matching requests. `follower` identifies a tail between its polls."""
+    """
+    List the newest `limit` matching requests.
+
+    `follower` identifies a tail between its polls, and `token` is the name of the token that runs it.
+    """
 
     selection: Selection
     wanted: RequestFilter
     limit: int
     follower: str = ""
+    token: str = ""
 
 
 class ClientsQuery(WorkerQuery[ClientTraffic]):

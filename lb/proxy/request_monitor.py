@@ -8,7 +8,7 @@ someone follows the requests, `due_s` is negative, so that every request is sele
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from heapq import nlargest
 from itertools import chain
@@ -84,7 +84,7 @@ class RequestMonitor:
         self._sample = TimeSample(SLOW_S)
         self._samples: deque[TimeSample] = deque([self._sample], maxlen=SAMPLE_PERIODS_MAX)
         self._period = 0
-        self.tails: dict[tuple[str, RequestFilter], Tail] = {}
+        self.tails: dict[tuple[str, str, RequestFilter], Tail] = {}
 
     def add(self, record: Record, attempt_offset_s: float, *, long_lived: bool) -> None:
         """
@@ -137,15 +137,24 @@ class RequestMonitor:
 
     def poll_tail(self, query: RequestListQuery, now: float) -> Tail | None:
         """Start a tail or extend its lease. Return None if there are too many others."""
-        key = query.follower, query.wanted
+        key = query.token, query.follower, query.wanted
         tail = self.tails.get(key)
         if tail is None:
-            if len(self.tails) >= TAILS_MAX:
+            if len(self.tails) >= TAILS_MAX and not self._make_room_for(query.token):
                 return None
             tail = self.tails[key] = Tail(query.wanted, now)
             self.due_s = -1.0
         tail.expires = now + TAIL_LEASE_S
         return tail
+
+    def _make_room_for(self, token: str) -> bool:
+        """End the newest tail of the token that has the most, if it has at least two more than `token`."""
+        counts = Counter(key[0] for key in self.tails)
+        busiest, count = counts.most_common(1)[0]
+        if count < counts[token] + 2:
+            return False
+        del self.tails[[key for key in self.tails if key[0] == busiest][-1]]
+        return True
 
     def slow_requests(self, now: float) -> list[Record]:
         """Return the retained slow requests of the last `SLOW_WINDOW_S`."""

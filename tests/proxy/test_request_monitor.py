@@ -89,3 +89,16 @@ def test_too_many_tails_are_refused_and_the_others_continue() -> None:
 
     assert monitor.poll_tail(tail_query("late"), 1.0) is None
     assert monitor.poll_tail(tail_query("0"), 1.0) is tails[0] is not None
+
+
+def test_tokens_share_the_tails_evenly_when_there_are_too_many() -> None:
+    monitor = RequestMonitor()
+
+    def running(token: str) -> list[int]:
+        queries = (
+            RequestListQuery("tail", RequestFilter(), 1, str(each), token) for each in range(TAILS_MAX)
+        )
+        return [int(query.follower) for query in queries if monitor.poll_tail(query, 0.0)]
+
+    assert len(running("first")) == TAILS_MAX
+    assert running("second") == running("first") == running("second") == list(range(TAILS_MAX // 2))
