@@ -254,6 +254,7 @@ def _caller_from_token(token: Token, request: web.Request) -> Caller:
         tuple(token.networks),
         token.weight_max,
         tuple(token.sites),
+        token.hosts_max if token.role == "register" else 0,
     )
 
 

@@ -79,4 +79,6 @@ def authorize_host_labels(instance: ControllerApi, caller: Caller, command: Back
         check_site_scope(caller, site)
         check_valid_names(site, names)
         check_site_accepts(instance, site, names)
-    return replace(command, site=site, own_only=caller.role == "register")
+    return replace(
+        command, site=site, own_only=caller.role == "register", hosts_max=caller.hosts_max if site else 0
+    )

@@ -187,7 +187,8 @@ class HostHandlers:
         check_valid_names(site, names)
         if kind is PutHosts:
             check_site_accepts(self._instance, site, names)
-        return await self._writes.write(request, kind(site=site, names=names, own_only=own_only, **common))
+        command = kind(site=site, names=names, own_only=own_only, hosts_max=caller.hosts_max, **common)
+        return await self._writes.write(request, command)
 
 
 def _may_see(caller: Caller, host: Host) -> bool:

@@ -49,6 +49,7 @@ class Caller:
     networks: tuple[str, ...] = ()
     weight_max: int = 0
     sites: tuple[str, ...] = ()
+    hosts_max: int = 0
 
     @property
     def name(self) -> str:

@@ -10,6 +10,7 @@ from lb.config.http_types import HostPattern, Network
 from lb.config.secrets import BearerToken
 from lb.config.section import File, NameStr, OneOrMany, Section, restart_only_setting, setting
 from lb.config.value_types import Choice, Integer, ListenAddress, quote_value, value_error
+from lb.registry.hosts import HOSTS_MAX
 from lb.registry.validate import WEIGHT_MAX
 
 ROLES = ("read", "register", "deploy", "write", "admin")
@@ -61,6 +62,9 @@ class Token(Section):
     )
     weight_max: Annotated[int, Integer(1, WEIGHT_MAX)] = setting(
         100, 'Maximum weight that a "register" token can give a backend.'
+    )
+    hosts_max: Annotated[int, Integer(1, HOSTS_MAX)] = setting(
+        10_000, 'Maximum number of host names that a "register" token can have, in all of its `sites`.'
     )
 
     @model_validator(mode="after")

@@ -140,6 +140,12 @@ def _check_token_store_and_kubernetes(config: Config) -> Iterator[IneffectiveSet
                 f"weight_max has no effect on a token with role {token.role}",
                 'remove it, or set role = "register"',
             )
+        if not token.sites and non_default_keys(token, "hosts_max"):
+            yield IneffectiveSetting(
+                ("admin", "tokens", index, "hosts_max"),
+                "hosts_max has no effect on a token without sites",
+                'remove it, or set role = "register" and sites',
+            )
     cluster = config.cluster
     if cluster is not None and cluster.store and (cluster.store_password or cluster.store_password_file):
         store = parse_store_url(cluster.store)

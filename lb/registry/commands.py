@@ -157,10 +157,12 @@ class BackendCommand(UpstreamCommand):
     Attributes:
         site: The site that has `own_backends` in this upstream, according to the proposer's config.
         own_only: Backends of a host name can be changed only by the token that added the name.
+        hosts_max: As in `SiteHostCommand`.
     """
 
     site: str = ""
     own_only: bool = False
+    hosts_max: int = 0
 
     def backend_edits(self) -> tuple[tuple[str, BackendFields | None], ...]:
         """Return the key of each backend with the fields to write, or with None if it is removed."""
@@ -504,11 +506,11 @@ def command_digest(command: Command) -> str:
     Return a digest of the client's request, to detect reuse of an idempotency key.
 
     The digest omits values that may legitimately differ in a retry: the time, the receiving member,
-    that member's `active_min`, `used_by` and `voters`.
+    that member's `active_min`, `hosts_max`, `used_by` and `voters`.
     """
     data = command_to_dict(command)
     data["by"] = {**data.get("by", {}), "member": ""}
     return digest({name: value for name, value in data.items() if name not in _MAY_DIFFER})
 
 
-_MAY_DIFFER = frozenset({"at", "active_min", "idempotency_key", "used_by", "voters"})
+_MAY_DIFFER = frozenset({"at", "active_min", "hosts_max", "idempotency_key", "used_by", "voters"})

@@ -10,7 +10,7 @@ A name that a label has added is temporary: it expires `VACANT_S` after its last
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import ClassVar, Final
 
 from lb.model import HOST_LABEL
@@ -35,11 +35,12 @@ from lb.registry.host_commands import (
     SiteHostCommand,
     apply_host_command,
     canonical_host_name,
+    token_share,
     write_hosts,
 )
 from lb.registry.state import Registry
 from lb.registry.upstream_edit import UpstreamEdit
-from lb.registry.values import BackendEntry
+from lb.registry.values import BACKENDS_MAX, BackendEntry
 from lb.support.fast_dataclass import dataclass, replace
 
 NAMES_WITH_BACKENDS_MAX: Final = 2_000  # Each has its own balancer in every worker.
@@ -118,13 +119,51 @@ def claim_hosts(registry: Registry, command: BackendCommand, edit: UpstreamEdit)
             edit.put(key, replace(entry, host=name))
         if name and not (before and before.host == name):
             claimed[name] = None
-    return _add_names(registry, command, tuple(claimed)) if claimed else registry
+    if not claimed:
+        return registry
+    after = _add_names(registry, command, tuple(claimed))
+    if command.hosts_max:
+        _check_token_shares(registry, after, command.token_name, claimed, edit)
+    return after
+
+
+def _check_token_shares(
+    before: Registry, after: Registry, token: str, claimed: Iterable[str], edit: UpstreamEdit
+) -> None:
+    """Raise `RefusalError` if a token would leave too few names or backends for the others."""
+    names_max, backends_max = token_share(NAMES_WITH_BACKENDS_MAX), token_share(BACKENDS_MAX)
+    known = names_tied_to_backends(before)
+    names = known.union(claimed)
+    if len(names) <= names_max and edit.size <= backends_max:
+        return
+    owned = {name for name in names if (host := after.hosts.get(name)) and host.owner == token}
+    added = edit.size - len(edit.before.backends)
+    if len(owned) > names_max and len(names) > len(known):
+        problem = f"{names_max:,} host names with their own backends"
+    elif (
+        added > 0 and added + sum(each.host in owned for each in edit.before.backends.values()) > backends_max
+    ):
+        problem = f"{backends_max:,} backends in upstream {edit.name}"
+    else:
+        return
+    raise RefusalError(
+        RefusalCode.TOO_MANY,
+        f'the token "{token}" can have at most {problem}',
+        "remove those that are no longer needed, or use a further token",
+    )
 
 
 def _add_names(registry: Registry, command: BackendCommand, names: tuple[str, ...]) -> Registry:
     # An image can supply the label, so not even a write token takes another token's name unless forced.
     own_only = command.own_only or not command.force
-    put = PutHosts(site=command.site, names=names, own_only=own_only, by=command.by, at=command.at)
+    put = PutHosts(
+        site=command.site,
+        names=names,
+        own_only=own_only,
+        hosts_max=command.hosts_max,
+        by=command.by,
+        at=command.at,
+    )
     try:
         hosts = write_hosts(registry.hosts, put)
     except RefusalError as error:

@@ -106,11 +106,13 @@ class SiteHostCommand(HostCommand):
     Base class of the commands that a client sends for names of one site.
 
     `own_only` restricts the command to the names that its token added, as for a `register` token.
+    `hosts_max` is the most names that the token may have, or 0 if it has no limit of its own.
     """
 
     site: str
     names: tuple[str, ...]
     own_only: bool = False
+    hosts_max: int = 0
 
     def existing_hosts(self, hosts: HostTable) -> dict[str, Host]:
         """Return the listed names that the site has. Refuse if it has none, or if one is foreign."""
@@ -324,17 +326,33 @@ def write_hosts(hosts: HostTable, command: HostCommand) -> HostTable:
     if len(after) > max(limit, len(hosts)):
         raise RefusalError(RefusalCode.TOO_MANY, f"the limit of {HOSTS_MAX:,} host names has been reached")
     if isinstance(command, PutHosts):
-        _check_shard_sizes(hosts, after, command.names)
+        _check_room(after, command, [name for name in command.names if name not in hosts])
     return after
 
 
-def _check_shard_sizes(before: HostTable, after: HostTable, names: Iterable[str]) -> None:
-    for name in names:
-        if name not in before and len(after.shards[shard_of(name)]) > SHARD_HOSTS_MAX:
+def token_share(limit: int) -> int:
+    """Return how much of a limit that all tokens share one token with `hosts_max` may use."""
+    return limit // 2
+
+
+def _check_room(after: HostTable, command: PutHosts, added: Collection[str]) -> None:
+    """Raise `RefusalError` if the names that were `added` exceed the token's limit or fill a shard."""
+    token, hosts_max = command.token_name, command.hosts_max
+    if added and 0 < hosts_max < len(after) and after.count_owned(token) > hosts_max:
+        raise RefusalError(
+            RefusalCode.TOO_MANY,
+            f'the token "{token}" can have at most {hosts_max:,} host names',
+            "remove names that are no longer needed, or raise the token's hosts_max",
+        )
+    for name in added:
+        shard = shard_of(name)
+        if len(after.shards[shard]) > SHARD_HOSTS_MAX or (
+            hosts_max and after.count_owned(token, [shard]) > token_share(SHARD_HOSTS_MAX)
+        ):
             raise RefusalError(
                 RefusalCode.TOO_MANY,
-                f"{name} cannot be added, because at most {SHARD_HOSTS_MAX:,} host names can have the same"
-                " hash, which happens only if they were chosen for that",
+                f"{name} cannot be added, because too many host names have the same hash, which happens"
+                " only if they were chosen for that",
                 "look for generated names with `lb host list`, and remove them",
             )
 

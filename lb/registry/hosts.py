@@ -10,7 +10,8 @@ The table never holds a private key. Each member stores the certificates in its 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Final
 
@@ -160,11 +161,12 @@ class HostTable(Mapping[str, Host]):
             remains the same object.
     """
 
-    __slots__ = ("_count", "shards")
+    __slots__ = ("_count", "_owners", "shards")
 
     def __init__(self, shards: tuple[Mapping[str, str], ...] = (_NO_ROWS,) * SHARDS) -> None:
         self.shards = shards
         self._count = sum(map(len, shards))
+        self._owners: dict[int, Counter[str]] = {}  # By shard index, for the shards that were counted.
 
     def __getitem__(self, name: str) -> Host:
         return Host.decode(self.shards[shard_of(name)][name])
@@ -203,7 +205,21 @@ class HostTable(Mapping[str, Host]):
                 copies[index][name] = row
         if not copies:
             return self
-        return HostTable(tuple(copies.get(index, shard) for index, shard in enumerate(self.shards)))
+        after = HostTable(tuple(copies.get(index, shard) for index, shard in enumerate(self.shards)))
+        after._owners = self._owners.copy()
+        for index in copies:
+            after._owners.pop(index, None)
+        return after
+
+    def count_owned(self, owner: str, shards: Iterable[int] = range(SHARDS)) -> int:
+        """Return how many names a token has added. Only the shards that have changed are read again."""
+        total = 0
+        for index in shards:
+            if index not in self._owners:
+                rows = self.shards[index].values()
+                self._owners[index] = Counter(row.split(_SEPARATOR, 2)[1] for row in rows)
+            total += self._owners[index][owner]
+        return total
 
     def names_changed_since(self, before: HostTable) -> Iterator[str]:
         """Yield the names that were added, changed or removed. Unchanged shards cost nothing."""

@@ -272,3 +272,12 @@ def test_config_errors(tmp_path: Path, text: str, error: str) -> None:
         load(str(tmp_path / "lb.toml"), {})
 
     assert error in str(raised.value)
+
+
+def test_hosts_max_limits_a_register_token(admin_api: AdminHarness) -> None:
+    configure(admin_api, CONFIG + TOKENS.replace('sites = "plain"', 'sites = "plain", hosts_max = 1'))
+    blog = SHOP.replace("shop", "blog")
+
+    assert admin_api.ask("PUT", SHOP, {}, Authorization=ONE).status == 201
+    assert "hosts_max" in admin_api.ask("PUT", blog, {}, Authorization=ONE).plain["hint"]
+    assert admin_api.ask("PUT", blog, {}, Authorization=TWO).status == 201

@@ -76,6 +76,7 @@ def config_with(settings: str) -> str:
         ("access_log = { fields = 'header:accept', reveal = 'accept' }", "is not masked by default"),
         ("access_log = { fields = 'header:cookie', reveal = 'cookie', redact = 'cookie' }", "also in redact"),
         ("access_log.output = 'syslog:server=10.0.0.1'", "not a valid log destination"),
+        ("admin.tokens = { name = 'a', token = 'a', role = 'write', hosts_max = 5 }", "hosts_max has no"),
         ("admin.tokens = { name = 'a', token = 'a', role = 'write', weight_max = 5 }", "weight_max has no"),
         ("kubernetes = { server = 'http://127.0.0.1:8001', ca = 'a.pem' }", "ca has no effect"),
         (CLUSTER + "cluster.store = 'etcd://a'; cluster.store_password = 'a'", "has no user name"),

@@ -152,3 +152,30 @@ def test_restore_in_batches_never_leaves_a_backend_without_its_name(registry: Re
 
     restored = accepted(restored, put("late", "late.example.org", ONE), *batches)
     assert set(restored.hosts) == {*hosts, "late.example.org"}
+
+
+@pytest.mark.parametrize(
+    ("limit", "hosts_max", "host", "problem"),
+    [
+        (None, 1, "new.example.org", "at most 1 host names"),
+        ("NAMES_WITH_BACKENDS_MAX", 9, "new.example.org", "at most 1 host names with their own backends"),
+        ("BACKENDS_MAX", 9, BLOG, "at most 1 backends"),
+    ],
+)
+def test_a_limited_token_leaves_room_for_the_others(
+    registry: Registry,
+    monkeypatch: pytest.MonkeyPatch,
+    limit: str | None,
+    hosts_max: int,
+    host: str,
+    problem: str,
+) -> None:
+    if limit:
+        monkeypatch.setattr(host_backends, limit, 3)
+    one = ONE | {"hosts_max": hosts_max}
+
+    refusal = apply(registry, put("new", host, one))[1].refusal
+
+    assert refusal is not None
+    assert problem in refusal.detail
+    accepted(registry, put("blog", BLOG, one), put("new", "new.example.org", one | {"by": Actor("three")}))

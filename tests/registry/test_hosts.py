@@ -255,3 +255,24 @@ def test_large_backup_is_validated_before_its_first_command() -> None:
 
     with pytest.raises(RefusalError):
         split_restore(restore(to_dict(replace(WITH_SHOP, hosts=hosts))), hosts)
+
+
+def test_hosts_max_counts_only_the_names_of_its_token() -> None:
+    def put(*names: str) -> PutHosts:
+        return PutHosts(**about(*names, token="small (CN=a)", hosts_max=2))
+
+    full = apply_accepted(WITH_SHOP, put("a.example", "b.example"))
+
+    assert refusal_code_fast(WITH_SHOP, put("a.example", "b.example", BLOG)) is RefusalCode.TOO_MANY
+    assert refusal_code_fast(full, put(BLOG)) is RefusalCode.TOO_MANY
+    apply_accepted(full, PutHosts(**about("a.example", token="small", hosts_max=1)))
+    apply_accepted(full, RemoveHosts(**about("a.example")), put(BLOG))
+
+
+def test_a_limited_token_leaves_room_in_each_shard() -> None:
+    candidates = (f"n{each}.example" for each in count())
+    *names, last = islice((name for name in candidates if shard_of(name) == 0), SHARD_HOSTS_MAX // 2 + 1)
+    half = apply_accepted(Registry("0" * 32), PutHosts(**about(*names, hosts_max=10_000)))
+
+    assert refusal_code_fast(half, PutHosts(**about(last, hosts_max=10_000))) is RefusalCode.TOO_MANY
+    apply_accepted(half, PutHosts(**about(last, token="other", hosts_max=10_000)))
