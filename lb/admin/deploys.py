@@ -92,6 +92,7 @@ class DeployHandlers:
         )
         self._check_can_deploy(command)
         self._check_addresses(command)
+        self._check_labelled_backends(command)
         return await self._writes.write(request, command)
 
     @Operation("POST", PATH + "/promote", Permission.DEPLOY, params="note wait key")
@@ -172,6 +173,18 @@ class DeployHandlers:
             )
             if denial.all:
                 raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
+
+    def _check_labelled_backends(self, command: StartDeploy) -> None:
+        """Raise ApiProblem if a label would let a token enable an operator's backend outside its networks."""
+        if command.networks is None:
+            return
+        for backend in upstream_entry(self._instance, command.upstream).backends.values():
+            is_enabled = command.settings.selects(backend) and not backend.ttl and not backend.backup
+            if is_enabled and not is_endpoint_allowed(backend.address, command.networks):
+                raise insufficient_role_error(
+                    "the label selects a permanent backend outside this token's allowed networks",
+                    "add its address to the token's `networks`, or remove that backend",
+                )
 
 
 def _parse_settings(body: Mapping[str, Any]) -> DeploySettings:

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from e2e.conftest import Make, Shared, config_of
-from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, ask, connection_to, under_load
+from e2e.harness import TOKEN, WAIT_TIMEOUT_S, Backend, Daemon, ask, connection_to, under_load
 from lb.cli.root import lb
 from lb.errors import ExitCode
 from waiting import until
@@ -316,7 +316,8 @@ def test_a_deploy_token_is_limited_to_its_upstreams_and_networks(
     old, new = backends
     token = "ci-0123456789abcdef0123456789"
     scope = f'name = "ci", token = "{token}", role = "deploy", upstreams = "app", networks = "127.0.0.1/32"'
-    instance = daemon(f"tokens = [{{ {scope} }}]\n{config_of([old], HEALTH)}")
+    operator, ops = f'name = "ops", token = "{TOKEN}", role = "write"', {"Authorization": f"Bearer {TOKEN}"}
+    instance = daemon(f"tokens = [{{ {scope} }}, {{ {operator} }}]\n{config_of([old], HEALTH)}")
     instance.launch()
     until(lambda: instance.ask().status == 200, "the start")
 
@@ -327,7 +328,14 @@ def test_a_deploy_token_is_limited_to_its_upstreams_and_networks(
     assert status_of("/v1/deploys/other", "POST") == status_of("/v1/deploys/other", "GET") == 403
     assert status_of(PATH + "?force=true", "POST") == 403
     assert status_of(PATH, "POST", "127.0.0.2:80") == status_of(PATH, "POST", "unix:/run/a.sock") == 403
+    drained = {"state": "draining", "labels": {"zone": "b"}}
+    assert (
+        instance.admin("/v1/upstreams/app/backends/127.0.0.2:80", "PUT", body=drained, fields=ops).status
+        == 201
+    )
     env = {"LB_ADMIN": f"127.0.0.1:{instance.admin_port}", "LB_TOKEN": token}
+    by_label = CliRunner().invoke(lb, ["deploy", "app", "--label=zone=b", "--expect=1", "--detach"], env=env)
+    assert "outside this token's allowed networks" in f"{by_label.output}{by_label.exception}"
     result = CliRunner().invoke(lb, ["deploy", "app", "--now", new.address], env=env)
     assert result.exit_code == ExitCode.OK, result.output
     assert serving(instance) == {"b"}
