@@ -67,7 +67,7 @@ BASE: dict[str, Any] = {
     "upstream": {"x": {"backends": {"address": "127.0.0.1:1"}}},
 }
 CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "s" * 16}
-TOKEN = {"name": "a", "role": "register", "upstreams": "x"}
+TOKEN = {"name": "a", "role": "register", "upstreams": "x", "sites": "y"}
 RFC2136 = {"provider": "rfc2136", "server": "127.0.0.1:1", "key_name": "a"}
 HTTPS = {"backends": "https://127.0.0.1:1", "health": {"path": "/"}}
 SITE = {"host": "a", "tls": False, "upstream": "x"}
