@@ -108,6 +108,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "listener.pass_client_cert": {
         "listener": {"x": {"tls": PAIR, "client_auth": "request", "client_ca": "a.pem"}}
     },
+    "listener.http3_port": {"listener": {"x": {"tls": PAIR, "http3": True}}},
     "listener.proxy_protocol": {"listener": {"x": {"trusted_proxies": "127.0.0.1"}}},
     "listener.replace_errors": {"listener": {"x": {"error_pages": {"400": "a", "599": "a"}}}},
     "listener.limits.request_line": {"listener": {"x": {"limits": {"header_size": "1MiB"}}}},
@@ -331,7 +332,10 @@ def test_no_key_is_left_out() -> None:
     assert {key for key in keys if not any(each.startswith(f"{key}.") for each in keys)} == set(FIELDS)
 
 
-@pytest.mark.parametrize("key", FIELDS)
+@pytest.mark.parametrize(
+    "key",
+    [pytest.param(key, marks=[pytest.mark.http3] if key.endswith("http3_port") else []) for key in FIELDS],
+)
 def test_accepted_values_work_in_the_controller_and_a_worker(config_runner: ConfigRunner, key: str) -> None:
     context = CONTEXTS.get(max((each for each in CONTEXTS if key.startswith(each)), key=len, default=""), {})
     parts = key.split(".")
