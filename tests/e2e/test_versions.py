@@ -29,6 +29,7 @@ def test_old_data_directory_and_config_are_loaded(daemon: Make, tmp_path: Path, 
     one.start()
 
     assert seen_by(one) == read(left / "seen.json")
+    assert one.admin("/v1/deploys/checked").json()["stage"] == "aborted"
     assert one.admin("/v1/upstreams/app/backends/10.0.0.9:80", "PUT", body={}).status == 201
     one.send(signal.SIGTERM)
     assert one.wait() == 0

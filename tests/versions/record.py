@@ -24,7 +24,7 @@ from typing import Any, Final
 import pytest
 from _pytest.mark import ParameterSet
 
-from e2e.harness import ROOT, TOKEN, Daemon, HttpResponse, copy_of_package
+from e2e.harness import ROOT, TOKEN, Daemon, HttpResponse, copy_of_package, until
 from lb import __version__
 
 HERE: Final = Path(__file__).parent
@@ -40,12 +40,21 @@ upstream = { app = "75%", next = "25%" }
 backends = ["10.0.0.1:80", { address = "10.0.0.2:80", name = "two", weight = 3 }]
 [upstream.next]
 backends = ["10.0.1.1:80"]
+[upstream.checked]
+backends = ["127.0.0.1:1"]
+health = { path = "/" }
+[site.customers]
+tls = false
+upstream = "checked"
+runtime_hosts.allow = "*.example.com"
 """
 # The fields to record. Times, ports and build details depend on the machine and are omitted.
 KEPT: Final = {
     "/v1/upstreams": ("upstreams", ("upstream", "address", "name", "weight", "state", "backup", "labels")),
     "/v1/locks": ("locks", ("name", "owner", "token")),
     "/v1/splits": ("splits", ("route", "shares")),
+    "/v1/hosts": ("hosts", ("name", "site", "state", "owner")),
+    "/v1/status": ("maintenance", ("site", "allow")),
 }
 
 
@@ -121,6 +130,12 @@ def write_everything(one: Daemon) -> None:
     done(one.admin("/v1/locks/backup", "PUT", body={"owner": "cron", "ttl": "1h"}))
     done(one.admin("/v1/splits/shop", "PUT", body={"shares": {"app": "50%", "next": "50%"}}))
     done(one.admin("/v1/clients/203.0.113.7/block?for=1h", "PUT"))
+    done(one.admin("/v1/sites/customers/hosts/shop.example.com", "PUT", body={}))
+    done(one.admin("/v1/sites/customers/maintenance", "PUT", body={"allow": ["10.0.0.0/8"]}))
+    done(one.admin("/v1/deploys/checked", "POST", body={"addresses": ["127.0.0.1:2"]}))
+    done(one.admin("/v1/deploys/checked/abort", "POST", body={}))
+    until(lambda: one.admin("/v1/deploys/checked").json()["stage"] == "aborted", "the end of the deploy")
+    until(lambda: "127.0.0.1:2" not in one.admin("/v1/upstreams/checked").text, "the backend's removal")
 
 
 def record_data(directory: Path) -> None:
