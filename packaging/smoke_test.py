@@ -152,7 +152,7 @@ def smoke_test(command: Sequence[str]) -> str:
 
 
 def check_plugin_libraries(port: int) -> None:
-    """Send a request through each library that a bundled plugin uses."""
+    """Send a request through each library that a built-in plugin uses."""
     for user in ("bcrypt", "argon2"):
         credentials = b64encode(f"{user}:x".encode()).decode()
         status = get(port, "/basic", {"Authorization": f"Basic {credentials}"}).status

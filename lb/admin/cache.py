@@ -139,7 +139,7 @@ def parse_tags(value: Any) -> tuple[str, ...]:
 
 
 def parse_purge_path(value: object) -> str:
-    """Parse a purge path and normalize it in the same way as route paths."""
+    """Parse a purge path and normalise it in the same way as route paths."""
     text = parse_config_value_or_400(PathPattern(), value, "path")
     if text[:1] == "~":
         hint = (

@@ -145,7 +145,7 @@ class ClusterHandlers:
         if not isinstance(to, str):
             raise ApiProblem(
                 "bad-request",
-                '"to" must be the URL of a store to migrate the cluster state to, or "members"'
+                '"to" must be the URL of a store to migrate the registry to, or "members"'
                 " to keep that state on the cluster members themselves",
             )
         if not isinstance(password, str):
@@ -193,7 +193,7 @@ class ClusterHandlers:
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ApiProblem(
                 "bad-request",
-                f"the request body is not a valid backup of the cluster state ({error!r})",
+                f"the request body is not a valid backup of the registry ({error!r})",
                 "create one with `lb cluster backup`",
             ) from None
         for rollout in registry.rollouts:  # Restored rollouts take effect without a vote.

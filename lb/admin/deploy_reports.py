@@ -72,7 +72,7 @@ class DeployView:
     missing: Sequence[str]
 
     def step_result(self, *, is_step_over: bool = False) -> StepResult:
-        """Sum the members' counters, and analyze the current step."""
+        """Sum the members' counters, and analyse the current step."""
         totals = _sum_counters([each.counters for each in self.reports.values()])
         counts = StepCounts(*(totals[at * GROUPS : (at + 1) * GROUPS] for at in range(COLUMNS)))
         latencies, percentage = totals[COLUMNS * GROUPS :], self.deploy.percentage

@@ -199,7 +199,7 @@ CLOSE_DETAILS = {
         "this event stream fell behind, and the next events are no longer retained: "
         "read the current state, then resume from its revision"
     ),
-    "reset": "the cluster state was replaced, so this event stream cannot continue: read "
+    "reset": "the registry was replaced, so this event stream cannot continue: read "
     "the current state, then resume from its revision",
     "no-leader": "this instance has lost contact with the cluster leader and receives no new events",
     "unauthorized": "the token that opened this stream was removed or no longer has read access",
@@ -340,7 +340,7 @@ class EventHandlers:
                 f"revision {start} has been compacted; the oldest available revision is {log.compacted + 1}"
             )
         else:
-            detail = f"revision {start} does not exist yet; the cluster state is at revision {log.newest}"
+            detail = f"revision {start} does not exist yet; the registry is at revision {log.newest}"
         raise ApiProblem(
             "compacted",
             detail,

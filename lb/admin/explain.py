@@ -217,7 +217,7 @@ def _explain_http_request(
     stopping: bool,
 ) -> dict[str, Any]:
     config, host, path = decoded.config, result["host"], result["path"]
-    # Workers compare the readiness path before normalizing it.
+    # Workers compare the readiness path before normalising it.
     is_ready_probe = path == listener.ready_path and "?" not in request.url
     try:
         path = result["path"] = normalise_path(path)

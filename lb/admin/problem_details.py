@@ -47,7 +47,7 @@ PROBLEM_KINDS = {
     "lock-held": ProblemKind(409, "The lock is held by another owner"),
     "lock-lost": ProblemKind(409, "The lock was lost"),
     "needs-upgrade": ProblemKind(409, "Some members must be upgraded first"),
-    "store-migrated": ProblemKind(409, "The cluster state was migrated to another store"),
+    "store-migrated": ProblemKind(409, "The registry was migrated to another store"),
     "unsupported-with-store": ProblemKind(409, "Not supported with an external store"),
     "compacted": ProblemKind(410, "The requested revisions are not available"),
     "precondition-failed": ProblemKind(412, "Precondition failed"),

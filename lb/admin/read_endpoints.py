@@ -171,7 +171,7 @@ class ReadHandlers:
             "generation": status.generation,
             "source": status.source,
             "files": list(status.files),
-            # Serializing takes a second with thousands of upstreams.
+            # Serialising takes a second with thousands of upstreams.
             "config": cast(Any, orjson.Fragment(await run_in_thread(config.model_dump_json))),
         }
         return respond(data, ETag=f'"{status.generation}"')

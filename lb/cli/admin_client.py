@@ -441,7 +441,7 @@ def make_admin_client(text: str) -> AdminClient:
 
 
 def normalize_admin_address(text: str) -> str:
-    """Normalize a URL, address or Unix socket address to `host:port` or `unix:/path`."""
+    """Normalise a URL, address or Unix socket address to `host:port` or `unix:/path`."""
     if text.startswith("unix:"):
         path = "/" + text.removeprefix("unix:").lstrip("/")
         return f"unix:{path}"

@@ -247,7 +247,7 @@ def bump_revision() -> None:
       lb cluster bump-revision
     """
     data = _send_cluster_op(api.Revision, "POST", "/v1/cluster/bump-revision", {})
-    print_result(data, f"bumped the cluster state to revision {data['revision']}")
+    print_result(data, f"bumped the registry to revision {data['revision']}")
 
 
 def is_healthy(data: api.Cluster) -> bool:

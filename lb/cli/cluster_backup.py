@@ -35,7 +35,7 @@ UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore do
 def backup(file: str) -> None:
     """Back up backends and other runtime state to a file.
 
-    The registry is the replicated record of backends and their state. This command saves this
+    The registry holds the backends and the other runtime changes. This command saves this
     instance's copy, so it works without a quorum. It requires an API token or the admin Unix
     socket.
 
@@ -95,12 +95,12 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         message = (
             "nothing was changed: this was a dry run"
             if changes
-            else "nothing to restore: the cluster state already matches the backup"
+            else "nothing to restore: the registry already matches the backup"
         )
         print_result({"changes": changes, "dry_run": dry_run}, message)
         return
     confirm(
-        "This replaces the cluster state (backends and other runtime changes) with the "
+        "This replaces the registry (backends and other runtime changes) with the "
         f"contents of {file}: {_summarize_backup(saved)}.",
         yes,
     )

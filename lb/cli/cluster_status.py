@@ -37,7 +37,7 @@ def describe_cluster(status: api.ClusterDetails) -> Iterator[str]:
             yield (f"this instance has stopped applying cluster changes: {status['detail'] or 'see its log'}")
             yield from _describe_stale_routing(status)
         case other:
-            yield (f"{other}: {status['detail'] or 'this version of the CLI does not recognize that state'}")
+            yield (f"{other}: {status['detail'] or 'this version of the CLI does not recognise that state'}")
 
 
 def format_cluster_summary(cluster: api.ClusterSummary) -> str:
@@ -95,9 +95,9 @@ def _describe_healthy(status: api.ClusterDetails) -> Iterator[str]:
     voters = [each for each in members if each["role"] == "voter"]
     match len(voters):
         case _ if status["store"]:
-            yield f"the cluster state is stored in {status['store']}"
+            yield f"the registry is stored in {status['store']}"
         case 0 | 1:
-            yield "one voter: the cluster state is available only while that voter is running"
+            yield "one voter: the registry is available only while that voter is running"
         case 2:
             yield "two voters: the cluster cannot tolerate a failure; add a third voter"
         case count:

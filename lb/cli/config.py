@@ -242,8 +242,8 @@ def doc(key: str) -> None:
 def sync(dry_run: bool) -> None:
     """Apply the backends in this instance's config to the cluster.
 
-    Use this command if a reload reports that the config file's backends differ from the registry
-    (the replicated record of backends and their state). It uses the running config and does not
+    Use this command if a reload reports that the config file's backends differ from the registry.
+    It uses the running config and does not
     read the file again, so reload first.
 
     \b

@@ -47,8 +47,8 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
     Without options, lists the past month's changes to this instance and its cluster, with the time
     and author of each.
 
-    With --follow or --from, prints one event per revision of the registry (the replicated record of
-    backends and their state). With -o json, prints one JSON object per line.
+    With --follow or --from, prints one event per revision of the registry.
+    With -o json, prints one JSON object per line.
 
     \b
     Examples:

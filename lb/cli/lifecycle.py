@@ -70,7 +70,7 @@ CERTS_LISTED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
 def status(wait: str | None, member: str | None, within: float | None) -> None:
     """Show the status of the instance, or wait until it is ready.
 
-    Shows readiness, config, workers, cluster state, traffic, and any backends with problems. The
+    Shows readiness, config, workers, the cluster, traffic, and any backends with problems. The
     exit status is 1 if the instance is not ready.
 
     Traffic is summed over all cluster members, unless you use --instance or --wait. Everything else,
@@ -271,7 +271,7 @@ def is_local_lb_process(pid: int) -> bool:
     """
     Return whether `pid` is an `lb run` process on this machine.
 
-    The PID of a remote or containerized instance may belong to an unrelated local process.
+    The PID of a remote or containerised instance may belong to an unrelated local process.
     """
     try:
         argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")

@@ -135,7 +135,7 @@ def check(file: str, settings: str) -> None:
       lb plugin check plugins/my_filter.py --settings 'blocked = ["/admin"]'
     """
     try:
-        found = read_plugin_file(file, bundled=True)
+        found = read_plugin_file(file, builtin=True)
         module = load_module(found.to_dict())
         names = [name for kind, name in found.names if kind == "plugin"]
         others = [each for each in found.names if each[0] != "plugin"]

@@ -116,7 +116,7 @@ class RootGroup(LazyGroup):
         "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),
         "store": (
             "store_migration:store",
-            "Move the cluster state to or from an external store such as etcd.",
+            "Move the registry to or from an external store such as etcd.",
         ),
         "cluster": ("cluster:cluster", "Inspect the cluster, manage its members, and back up or recover it."),
         "deploy": ("deploy:deploy", "Replace an upstream's backends in steps, with automatic rollback."),

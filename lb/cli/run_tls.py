@@ -135,7 +135,7 @@ def build_tls_setup(
 
 
 def _normalize_name(text: str) -> str:
-    """Validate and normalize a host name, wildcard or IP address."""
+    """Validate and normalise a host name, wildcard or IP address."""
     name = text.lower().removesuffix(".")
     try:
         return str(ipaddress.ip_address(name.removeprefix("[").removesuffix("]")))

@@ -17,7 +17,7 @@ MIGRATE_TIMEOUT_S = 25.0
 
 @click.group(cls=SuggestingCommandGroup)
 def store() -> None:
-    """Move the cluster state to or from an external store such as etcd.
+    """Move the registry to or from an external store such as etcd.
 
     \b
     Examples:
@@ -50,9 +50,9 @@ def store() -> None:
 )
 @note_option
 def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
-    """Move the cluster state to an external store such as etcd, or back to the members' disks.
+    """Move the registry to an external store such as etcd, or back to the members' disks.
 
-    The cluster state consists of the backends and other runtime data. After it is copied, update
+    The registry holds the backends and other runtime data. After it is copied, update
     cluster.store in each instance's config file and reload the instance.
 
     Until then, writes are refused and the instances keep routing with their current backends.
@@ -79,7 +79,7 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     ).data
     message = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
-        message = f"migration cancelled: the cluster state stays where it is, at revision {data['revision']}"
+        message = f"migration cancelled: the registry stays where it is, at revision {data['revision']}"
     elif to == "members":
         message = "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
     print_result(data, message)

@@ -47,7 +47,7 @@ class HashComparison:
         if not self.undecided:
             return ""
         return (
-            f"cluster state mismatch: the registries of {own_name} and "
+            f"registry mismatch: the registries of {own_name} and "
             f"{', '.join(self.others)} differ at revision "
             f"{self.undecided}, and neither version has a majority of "
             "voters: compare the output of "

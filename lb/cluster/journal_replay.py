@@ -230,7 +230,7 @@ class JournalState:
             replay._writers = dict(header["writers"])
         except (KeyError, ValueError, TypeError) as error:
             raise UnreadableSnapshotError(
-                f"cannot read the saved cluster state (snapshot) in the external store: {error!r}"
+                f"cannot read the saved registry (snapshot) in the external store: {error!r}"
             ) from None
         return replay
 

@@ -85,7 +85,7 @@ class LeaderTasks:
         self._active_intents: tuple[Override, ...] = ()
         self._members: Mapping[int, Member] = {}  # The membership at the last call to `on_registry_change`.
         self._wakeup: asyncio.Future[None] = self._loop.create_future()
-        self._membership_lock = asyncio.Lock()  # Serializes membership changes.
+        self._membership_lock = asyncio.Lock()  # Serialises membership changes.
         self._tasks = RestartingTasks()
         # These tasks are separate so that leases still expire while a membership change waits for a
         # quorum.
@@ -301,7 +301,7 @@ class LeaderTasks:
             MemberChange.PROMOTE, learner, Actor(member=self._own_name, source="cluster")
         )
         log.info(
-            "member %s has caught up with the cluster state and is now a voter (it counts toward the quorum)",
+            "member %s has caught up with the registry and is now a voter (it counts toward the quorum)",
             learner.name,
         )
 

@@ -245,7 +245,7 @@ class ClusterMember:
         before, self._store = self._store, _store_settings(config)
         if self._store != before and self.halted is None:
             log.info(
-                "cluster state location changed: now using %s",
+                "registry location changed: now using %s",
                 config.store or "the Raft log on the members' own disks",
             )
             self.bootstrap = StoreBootstrap(self) if config.store else Bootstrap(self)
@@ -420,7 +420,7 @@ class ClusterMember:
         Stop using the log. Save what is readable as the last good registry, which outlives it.
         """
         if not await self.active.save_salvaged(await asyncio.to_thread(self.files.salvage_registry)):
-            reason += "; first, save the cluster state on another disk with `lb cluster backup FILE`"
+            reason += "; first, save the registry on another disk with `lb cluster backup FILE`"
         self._stop_participating("damaged", reason)
 
     def _stop_participating(self, state: str, detail: str) -> None:

@@ -217,7 +217,7 @@ class IdentityAndLogFiles:
         self.write(identity)
         if self.has_log:
             log.info(
-                "the cluster state is now in an external store, so this instance's Raft log was moved to %s",
+                "the registry is now in an external store, so this instance's Raft log was moved to %s",
                 self.move_log_aside("migrated"),
             )
 

@@ -164,7 +164,7 @@ class MemberMonitor:
         if found.outvoted:
             names = ", ".join(found.others)
             reason = (
-                f"this member's cluster state differs from that of most voters ({names}) "
+                f"this member's registry differs from that of most voters ({names}) "
                 "at revision "
                 f"{found.outvoted}: a disk was restored to an older state, or this is a bug that "
                 "you should report"
@@ -200,7 +200,7 @@ class MemberMonitor:
             if (known := self._highest_reported_revision()) > replica.registry.revision:
                 log.error(
                     "the cluster may have lost changes: a member has seen revision %d of "
-                    "the cluster state, which is missing from the cluster log",
+                    "the registry, which is missing from the cluster log",
                     known,
                 )
                 by = Actor(member=cluster.name, source="cluster")
@@ -356,7 +356,7 @@ def describe_clock_skew(reports: Mapping[str, StatusReport], wall: float) -> str
         if abs(seconds) >= CLOCK_SKEW_MIN_S
     ]
     return (
-        f"member clocks differ from this instance's clock: {', '.join(parts)}; synchronize them with NTP"
+        f"member clocks differ from this instance's clock: {', '.join(parts)}; synchronise them with NTP"
         if parts
         else ""
     )

@@ -43,10 +43,10 @@ async def migrate_registry(cluster: ClusterMember, to: str, by: Actor, password:
     """
     config, moved = cluster.config(), cluster.require_replica().registry.migrated_to
     if to == (EMBEDDED_LOG if config is None or config.store is None else config.store):
-        raise RefusedError("conflict", f"the cluster state is already stored in {to}")
+        raise RefusedError("conflict", f"the registry is already stored in {to}")
     if moved and to not in ("", moved):  # Some instances may have switched already.
         hint = "run `lb store migrate --undo` first"
-        raise RefusedError("conflict", f"the cluster state was migrated to {moved}", hint)
+        raise RefusedError("conflict", f"the registry was migrated to {moved}", hint)
     if to == EMBEDDED_LOG or (not to and moved in ("", EMBEDDED_LOG)):
         return await _commit_new_location(cluster, to, by)
     url = to or moved

@@ -92,7 +92,7 @@ def diagnose_from_report(report: IdentityReport, local: ClusterIdAndStore) -> Me
     """Diagnose a member of this cluster from its own report."""
     if report.store and report.store != local.store:
         return MemberDiagnosis(
-            f"the cluster state was migrated to {report.store}: set cluster.store to that value on "
+            f"the registry was migrated to {report.store}: set cluster.store to that value on "
             "this instance too, and run `lb reload`"
         )
     if report.halted:

@@ -72,7 +72,7 @@ from lb.storage.storage_thread import StorageThread, SyncResult
 log = logging.getLogger(__name__)
 
 TICK_S = 0.02  # Seconds per Raft tick.
-ELECTION_TICKS = 50  # The randomized election timeout is one to two seconds.
+ELECTION_TICKS = 50  # The randomised election timeout is one to two seconds.
 HEARTBEAT_TICKS = 5
 ELECTION_TIMEOUT_S = TICK_S * ELECTION_TICKS
 # A follower that heard from its leader within this many ticks may sleep for two heartbeats.
@@ -582,7 +582,7 @@ class RaftReplica:
             if has_space:
                 self._disk.submit(persist)
             else:
-                log.error("not enough disk space for a snapshot of the cluster state: free disk space")
+                log.error("not enough disk space for a snapshot of the registry: free disk space")
                 self._loop.call_later(DISK_FULL_RETRY_S, put)
 
         def put() -> None:
@@ -600,7 +600,7 @@ class RaftReplica:
         if task.cancelled() or (error := task.exception()) is None:
             return
         self._loop.call_exception_handler(
-            {"message": "a snapshot of the cluster state failed; this is a bug", "exception": error}
+            {"message": "a snapshot of the registry failed; this is a bug", "exception": error}
         )
         # Later entries would otherwise be applied to the wrong state.
         self.halt("it could not install a snapshot", "report the traceback above, and restart this instance")

@@ -99,7 +99,7 @@ class Snapshotter:
 
         self._disk.save_snapshot(snapshot, done)
         if not await written:
-            log.error("not enough disk space for a snapshot of the cluster state: free disk space")
+            log.error("not enough disk space for a snapshot of the registry: free disk space")
             await asyncio.sleep(DISK_FULL_RETRY_S)
             self._entries_since += SNAPSHOT_ENTRIES  # Retry at the next applied entry.
         elif meta.index > self._log.snapshot_meta().index:
@@ -110,7 +110,7 @@ class Snapshotter:
         self.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler(
-                {"message": "a snapshot of the cluster state failed; this is a bug", "exception": error}
+                {"message": "a snapshot of the registry failed; this is a bug", "exception": error}
             )
 
     def _compact(self, *, keep_trailing: bool) -> None:

@@ -156,13 +156,11 @@ def decode_state(data: bytes) -> Registry:
     """Decode the output of `encode_state`. Raise UnreadableSnapshotError if this version cannot."""
     if not data or data[0] != DATA_FORMAT:
         raise UnreadableSnapshotError(
-            f"the saved cluster state (snapshot) has format {data[0] if data else 'none'}, but "
+            f"the saved registry (snapshot) has format {data[0] if data else 'none'}, but "
             f"this version reads format {DATA_FORMAT}",
             "run the version of Accord that wrote the snapshot",
         )
     try:
         return registry_from_dict(orjson.loads(decompress(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise UnreadableSnapshotError(
-            f"the saved cluster state (snapshot) is not valid: {error!r}"
-        ) from error
+        raise UnreadableSnapshotError(f"the saved registry (snapshot) is not valid: {error!r}") from error

@@ -212,7 +212,7 @@ class StoreBootstrap(Bootstrap):
 
 def _store_rollback_error(registry: Registry, known: str) -> StoreError:
     return StoreError(
-        f"the cluster state in the store went back to revision {registry.revision}, but "
+        f"the registry in the store went back to revision {registry.revision}, but "
         f"{known}: the store was "
         "restored from a backup or has lost writes",
         "to keep an instance's data, set cluster.store to a new path in the store and run `lb "

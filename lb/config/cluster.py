@@ -137,7 +137,7 @@ class Cluster(Section):
     )
     store: Annotated[str, StoreUrl()] | None = setting(
         None,
-        "URL of an external etcd, ZooKeeper or Redis store that holds the cluster state instead of"
+        "URL of an external etcd, ZooKeeper or Redis store that holds the registry instead of"
         " the embedded Raft/Paxos log. The scheme is etcd://, zookeeper:// or redis://. Put the"
         " password in store_password, not in the URL.",
         "etcd://10.0.0.9:2379,10.0.0.10:2379",

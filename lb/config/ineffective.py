@@ -276,7 +276,7 @@ def _check_trace_plugin_endpoint(entry: PluginEntry) -> Iterator[IneffectiveSett
 
 
 def _check_route_plugin(entry: PluginEntry, route: Route, config: Config) -> Iterator[IneffectiveSetting]:
-    """Check a bundled plugin against the route that it is on."""
+    """Check a built-in plugin against the route that it is on."""
     upstreams = [config.upstream[name] for name in route.upstream_names()]
     # A rewrite also has an effect through later plugins, and through the redirects that it reverses.
     only_rewrites = (

@@ -79,7 +79,7 @@ def list_keys() -> list[str]:
 
 
 def json_schema() -> dict[str, Any]:
-    """Return a JSON Schema of the file, including the bundled plugins' settings, for editors."""
+    """Return a JSON Schema of the file, including the built-in plugins' settings, for editors."""
     schema = _section_schema(Config)
     schema["title"] = "lb.toml"
     schema["properties"]["include"] = {
@@ -128,19 +128,19 @@ def _section_schema(top: type[Section], prefix: str = "") -> dict[str, Any]:
 
 
 def _add_plugin_settings_schemas(definitions: dict[str, Any]) -> list[str]:
-    """Make a plugin entry's schema depend on its `use`. Return the bundled plugins' names."""
-    bundled = discover_plugins([], [])
+    """Make a plugin entry's schema depend on its `use`. Return the built-in plugins' names."""
+    builtin = discover_plugins([], [])
     entry = definitions[PluginEntry.__name__]
     entry["allOf"] = []
-    for name in bundled.names("plugin"):
-        plugin = load_plugin_class(bundled.files["plugin", name].to_dict(), name)
+    for name in builtin.names("plugin"):
+        plugin = load_plugin_class(builtin.files["plugin", name].to_dict(), name)
         settings = _section_schema(build_settings_section(plugin), f"plugin.{name}.")
         settings["title"], settings["description"] = name, (plugin.__doc__ or "").strip()
         settings["properties"] |= dict.fromkeys(config_keys(PluginEntry), True)
         definitions |= settings.pop("$defs") | {f"plugin.{name}": settings}
         is_this_plugin = {"properties": {"use": {"const": name}}, "required": ["use"]}
         entry["allOf"].append({"if": is_this_plugin, "then": {"$ref": f"#/$defs/plugin.{name}"}})
-    return bundled.names("plugin")
+    return builtin.names("plugin")
 
 
 def _builtin_names_only_schema(plugin_names: list[str]) -> dict[str, Any]:

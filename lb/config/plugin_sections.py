@@ -73,7 +73,7 @@ class PluginEntry(SectionWithInternalFields):
 
     use: NameStr = setting(
         ...,
-        "Name of the plugin: a bundled plugin, one from plugins.dirs, or one listed in plugins.enable.",
+        "Name of the plugin: a built-in plugin, one from plugins.dirs, or one listed in plugins.enable.",
         "rate_limit",
     )
     on_error: Annotated[str, Choice(("closed", "open"))] = setting(

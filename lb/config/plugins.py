@@ -47,10 +47,10 @@ from lb.support.safe_open import (
 )
 
 FILES_MAX: Final = 1000  # Maximum files in all plugin directories together.
-BUNDLED_FILES_MAX: Final = 64  # Parsed files of bundled plugins that are kept for the next reload.
+BUILTIN_FILES_MAX: Final = 64  # Parsed files of built-in plugins that are kept for the next reload.
 ENTRY_POINT_GROUP: Final = "accord_lb.plugins"  # the entry point group
 _PACKAGE = Path(__file__).parent.parent
-_BUNDLED_DIRS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")
+_BUILTIN_DIRS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")
 _DECORATORS: Final = {"balancer", "health_check"}
 
 
@@ -129,25 +129,25 @@ class PluginValidationResult:
 def discover_plugins(
     directories: list[str], enable: list[str], protected: ProtectedFiles | None = None
 ) -> PluginCatalogue:
-    """Discover the bundled plugins, those in `directories`, and the entry points in `enable`."""
+    """Discover the built-in plugins, those in `directories`, and the entry points in `enable`."""
     known = PluginCatalogue()
-    for directory in _BUNDLED_DIRS:
+    for directory in _BUILTIN_DIRS:
         if directory.is_dir():
-            _scan_directory(directory, known, None, bundled=True)
+            _scan_directory(directory, known, None, builtin=True)
             break
     for index, name in enumerate(directories):
         at: KeyPath = ("plugins", "dirs", index)
         try:
             _check_directory_ownership(name)
-            _scan_directory(Path(name), known, protected, bundled=False)
+            _scan_directory(Path(name), known, protected, builtin=False)
         except PluginError as error:
             known.findings.append(ConfigErrorAtKey(at, error.message, error.hint))
     _add_entry_points(enable, known)
     return known
 
 
-def preload_bundled_plugins(config: Config) -> None:
-    """Parse the bundled plugins for later calls, if `config` has plugin entries. This runs none of them."""
+def preload_builtin_plugins(config: Config) -> None:
+    """Parse the built-in plugins for later calls, if `config` has plugin entries. This runs none of them."""
     if any(iter_plugin_entries(config.plugins, config.listener, config.route)):
         discover_plugins([], [])
 
@@ -320,7 +320,7 @@ def _embed_plugin_code_and_settings(
 
 
 def _scan_directory(
-    directory: Path, known: PluginCatalogue, protected: ProtectedFiles | None, *, bundled: bool
+    directory: Path, known: PluginCatalogue, protected: ProtectedFiles | None, *, builtin: bool
 ) -> None:
     try:
         names = sorted(each.name for each in os.scandir(directory) if each.name.endswith(".py"))
@@ -332,10 +332,10 @@ def _scan_directory(
         if len(known.paths_read) >= FILES_MAX:
             raise PluginError(f"there are more than {FILES_MAX} plugins")
         file = str(directory / name)
-        if not bundled:
+        if not builtin:
             known.paths_read.append(file)
         try:
-            found = read_plugin_file(file, bundled=bundled, protected=protected)
+            found = read_plugin_file(file, builtin=builtin, protected=protected)
         except PluginError as error:
             known.problems.append(plugin_error_to_diagnostic(error))
             continue
@@ -353,21 +353,21 @@ def _scan_directory(
 
 
 def read_plugin_file(
-    file: str, *, bundled: bool = False, protected: ProtectedFiles | None = None
+    file: str, *, builtin: bool = False, protected: ProtectedFiles | None = None
 ) -> PluginFile:
     """Read a plugin file and find its names without executing it. Raises PluginError."""
     try:
-        validate = None if bundled else partial(_check_ownership, file, "file")
+        validate = None if builtin else partial(_check_ownership, file, "file")
         source = read_regular_file(file, SOURCE_BYTES_MAX, validate, protected=protected)
     except OSError as error:
         raise PluginError(f"the plugin file cannot be read: {error.strerror}", file=file) from None
     if len(source) > SOURCE_BYTES_MAX:
         raise PluginError(f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file)
-    return (_parse_bundled_file if bundled else _parse_plugin_file)(file, source)
+    return (_parse_builtin_file if builtin else _parse_plugin_file)(file, source)
 
 
-@lru_cache(maxsize=BUNDLED_FILES_MAX)
-def _parse_bundled_file(file: str, source: bytes) -> PluginFile:
+@lru_cache(maxsize=BUILTIN_FILES_MAX)
+def _parse_builtin_file(file: str, source: bytes) -> PluginFile:
     return _parse_plugin_file(file, source)
 
 

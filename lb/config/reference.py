@@ -15,13 +15,13 @@ It is generated from the config schema by `make docs`.
 
 - `lb config doc KEY` describes one key, with examples.
 - `lb init` writes a commented config file, and `lb check` validates a config file.
-- `lb config schema` prints a JSON Schema for editors, which also covers the bundled plugins' settings.
+- `lb config schema` prints a JSON Schema for editors, which also covers the built-in plugins' settings.
 
 A dotted key is in a nested table: `limits.headers` can be written `limits = { headers = 50 }`.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
 String values can contain [environment variables](environment-variables.md).
-For the settings of each bundled plugin, see the [plugin reference](plugins.md).
+For the settings of each built-in plugin, see the [plugin reference](plugins.md).
 
 In a file that defines a listener and has no `include`, `plugins.dirs` or `plugins.enable`,
 the JSON Schema allows only built-in plugins, balancers and health check types.

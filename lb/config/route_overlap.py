@@ -30,7 +30,7 @@ _NESTED: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()\\[]*\)")
 
 
 def access_control(plugins: Iterable[PluginEntry]) -> list[PluginEntry]:
-    """Return the entries that may control access, which includes all plugins that are not bundled."""
+    """Return the entries that may control access, which includes all plugins that are not built in."""
     return [each for each in plugins if each.use not in NON_AUTH_PLUGINS]
 
 

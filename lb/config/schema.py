@@ -123,7 +123,7 @@ class Node(SectionWithInternalFields):
     )
     data_dir: String = restart_only_setting(
         "lb-data",
-        "Directory for persistent state, such as the registry (the replicated record of backends)."
+        "Directory for persistent state, such as the registry."
         " Defaults to $STATE_DIRECTORY if that is set. A relative path is relative to the config"
         " file.",
         "/var/lib/lb",
@@ -243,8 +243,7 @@ class Config(Section):
     serial: Annotated[int, Integer(0, 2**53)] | None = setting(
         None,
         "Version number of this config file. Increase it to let the config file of a new cluster"
-        " member change the backends that are already in the registry (the replicated record of"
-        " backends).",
+        " member change the backends that are already in the registry.",
     )
     node: Node = setting(
         Node(), "Settings of this instance, which are never shared with other cluster members."

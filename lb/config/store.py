@@ -1,4 +1,4 @@
-"""Settings for an external store (etcd, ZooKeeper or Redis) that holds the cluster state."""
+"""Settings for an external store (etcd, ZooKeeper or Redis) that holds the registry."""
 
 from __future__ import annotations
 

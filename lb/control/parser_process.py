@@ -42,7 +42,7 @@ from lb.config.load import (
     load,
     read_and_validate,
 )
-from lb.config.plugins import preload_bundled_plugins
+from lb.config.plugins import preload_builtin_plugins
 from lb.config.schema import Config
 from lb.config.secrets import DUMP_PLAINTEXT
 from lb.config.section import Section, cached_per_section
@@ -207,7 +207,7 @@ def validate_with_cache(request: ParseRequest, cache: LoadCache) -> ValidatedFil
             )
             # What the fork caches is lost with it, so fill these caches here.
             config_to_dict(validated.config)
-            preload_bundled_plugins(validated.config)
+            preload_builtin_plugins(validated.config)
     except Exception:
         return None
     return validated

@@ -47,7 +47,7 @@ class BackendOverrides:
         self.forced = forced
         message = f"forced {to} on this instance only"
         if to == AUTO:
-            message = f"no longer forced {before} and follows the cluster state again"
+            message = f"no longer forced {before} and follows the registry again"
         extra = {"upstream": upstream, "backend": key}
         log.warning("%s/%s is %s%s", upstream, key, message, why, extra=extra)
         self._on_change()

@@ -1,7 +1,7 @@
 """
 Path normalisation for routing and access control.
 
-Backends, redirects and logs get the path as received. Routes, plugins and external authorisation
+Backends, redirects and logs get the path as received. Routes, plugins and external authorization
 services see its normal form, so that an alternative spelling cannot bypass a rule. Servers still
 differ in how they read path parameters, encoded slashes and backslashes. A second form,
 `normalise_aggressively`, interprets all of those as the most aggressive servers do.

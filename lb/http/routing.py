@@ -60,7 +60,7 @@ AMBIGUOUS_VALUE: Final = (
     "a header, cookie or query parameter is ambiguous: a backend could read it as a value that belongs to a"
     " protected route; send it once, with the exact name, and without unnecessary percent-encoding"
 )
-# Bundled plugins that do not control access. Any other plugin is assumed to.
+# Built-in plugins that do not control access. Any other plugin is assumed to.
 NON_AUTH_PLUGINS: Final = frozenset((
     "compress", "cors", "fault", "headers", "mirror", "rate_limit", "redirect", "request_id",
     "rewrite", "sticky", "trace",

@@ -360,7 +360,7 @@ class Worker:
 
     def _apply_frames(self) -> Iterator[None]:
         """Apply the queued frames in order, and yield after each small step."""
-        assert self._server is not None, "internal error: the worker is not initialized"
+        assert self._server is not None, "internal error: the worker is not initialised"
         config = self._server.config
         while self._frames:
             message, body = self._frames.popleft()
@@ -409,7 +409,7 @@ class Worker:
             self._addresses = frozenset(
                 address for listener in change.config.listeners for address in listener.addresses
             )
-        assert self._server is not None, "internal error: the worker is not initialized"
+        assert self._server is not None, "internal error: the worker is not initialised"
         self._server.config.install(
             change.config,
             change.upstreams,

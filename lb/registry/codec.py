@@ -47,9 +47,7 @@ def decode_command(data: bytes) -> Command:
     try:
         return command_from_dict(_DECODE(_extract_json(data).decode()))
     except KeyError as error:
-        raise UnknownCommandError(
-            f"a cluster state change has a missing or unexpected field {error}"
-        ) from error
+        raise UnknownCommandError(f"a registry change has a missing or unexpected field {error}") from error
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise UnknownCommandError(str(error)) from error
 
@@ -73,7 +71,5 @@ def _extract_json(data: bytes) -> bytes:
     if tag == bytes([JSON]):
         return body
     if tag != bytes([COMPRESSED]):
-        raise UnknownCommandError(
-            f"a cluster state change has the unsupported format {tag.hex() or '(empty)'}"
-        )
+        raise UnknownCommandError(f"a registry change has the unsupported format {tag.hex() or '(empty)'}")
     return decompress(body, COMMAND_BYTES_MAX)

@@ -46,7 +46,7 @@ def registry_moved_reply(registry: Registry) -> Reply:
     """Build the reply that refuses a write to a registry that has moved."""
     refusal = Refusal(
         RefusalCode.MOVED,
-        f"the cluster state has moved to {registry.migrated_to}",
+        f"the registry has moved to {registry.migrated_to}",
         "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
         "migration with `lb store migrate --undo`",
     )

@@ -93,7 +93,7 @@ def registry_from_dict(data: JsonDict) -> Registry:
     """Build a registry from its JSON form. Raise ValueError if it needs a newer version."""
     if (level := data.get("feature_level", 1)) > FEATURE_LEVEL:
         raise ValueError(
-            f"the cluster state has feature level {level}, but this version supports up to {FEATURE_LEVEL}"
+            f"the registry has feature level {level}, but this version supports up to {FEATURE_LEVEL}"
         )
     return from_dict(Registry, data)
 

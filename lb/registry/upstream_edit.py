@@ -192,7 +192,7 @@ def check_size_limits(
     if new and len(registry.upstreams) + new - len(removed) > UPSTREAMS_MAX:
         raise RefusalError(
             RefusalCode.TOO_MANY,
-            f"the cluster state would exceed the limit of {UPSTREAMS_MAX} upstreams",
+            f"the registry would exceed the limit of {UPSTREAMS_MAX} upstreams",
             "use `lb upstream remove` to remove upstreams that are no longer in any config file",
         )
 

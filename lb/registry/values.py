@@ -61,7 +61,7 @@ class ChangeStamp:
 @dataclass(frozen=True, slots=True)
 class BackendEntry:
     """
-    The replicated record of one backend of an upstream.
+    One backend of an upstream, as the registry stores it.
 
     Attributes:
         ttl: If set, the backend is leased and expires after this many seconds without a renewal.

@@ -73,7 +73,7 @@ def read_log(files: FileSystem, path: str, *, ignore_sync_failure: bool = False)
             raise CorruptLog(
                 f"{path}/{snapshots[-1]}",
                 0,
-                "found a snapshot of the cluster state, but the Raft log that belongs to it is missing",
+                "found a snapshot of the registry, but the Raft log that belongs to it is missing",
             )
         raise NoLogError(f"there is no Raft log in {path}")
     replay = WalReplay()
@@ -151,7 +151,7 @@ def _read_newest_intact_snapshot(
             except CorruptLog as error:
                 notes.append(str(error))
                 continue
-            notes.append(f"{damage}; used {name} and the log after it to recover the cluster state")
+            notes.append(f"{damage}; used {name} and the log after it to recover the registry")
             return snapshot
         raise
 

@@ -56,34 +56,33 @@ def encode_snapshot_header(identity: LogIdentity, snapshot: Snapshot) -> bytes:
 def decode_snapshot(name: str, data: bytes, identity: LogIdentity) -> Snapshot:
     """Parse a snapshot file. Raise `CorruptLog` if it is corrupt or is not the expected one."""
     if len(data) < _HEADER.size:
-        raise CorruptLog(name, len(data), "the header of the cluster state snapshot is truncated")
+        raise CorruptLog(name, len(data), "the header of the registry snapshot is truncated")
     magic, version, kind, cluster, member, index, term, voters, learners, length, crc = _HEADER.unpack_from(
         data
     )
     start = _HEADER.size + 8 * (voters + learners)
     if magic != SNAPSHOT_MAGIC:
-        raise CorruptLog(name, 0, "the file is not a snapshot of the cluster state")
+        raise CorruptLog(name, 0, "the file is not a snapshot of the registry")
     if version != FORMAT or kind != CRC32C:
         raise CorruptLog(
             name,
             8,
-            f"the cluster state snapshot has format {version}.{kind}, but this version reads "
-            f"{FORMAT}.{CRC32C}",
+            f"the registry snapshot has format {version}.{kind}, but this version reads {FORMAT}.{CRC32C}",
         )
     if data[start : start + _CRC.size] != _CRC.pack(checksum(data[:start])):
-        raise CorruptLog(name, 0, "the cluster state snapshot is corrupt: header checksum mismatch")
+        raise CorruptLog(name, 0, "the registry snapshot is corrupt: header checksum mismatch")
     ids = struct.unpack_from(f"<{voters + learners}Q", data, _HEADER.size)
     meta = SnapMeta(index, term, ConfState(frozenset(ids[:voters]), frozenset(ids[voters:])))
     if LogIdentity(cluster, member) != identity or snapshot_name(meta) != name.rpartition("/")[2]:
         raise CorruptLog(
-            name, 0, "the cluster state snapshot does not match its file name or its position in the Raft log"
+            name, 0, "the registry snapshot does not match its file name or its position in the Raft log"
         )
     start += _CRC.size
     body = data[start:]
     if len(body) != length:
         raise CorruptLog(
-            name, len(data), f"the cluster state snapshot holds {len(body)} bytes instead of {length}"
+            name, len(data), f"the registry snapshot holds {len(body)} bytes instead of {length}"
         )
     if checksum(body) != crc:
-        raise CorruptLog(name, start, "the cluster state snapshot is corrupt: data checksum mismatch")
+        raise CorruptLog(name, start, "the registry snapshot is corrupt: data checksum mismatch")
     return Snapshot(meta, body)

@@ -91,7 +91,7 @@ def test_the_unix_socket_and_a_token_are_trusted(trusted: AdminHarness, tmp_path
             assert b"${SITE}" in each.get("/v1/cluster/backup", **headers).body
 
 
-def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
+def test_every_file_setting_of_a_builtin_plugin_is_recognised() -> None:
     """The check has only the rollout's text, so it relies on the names of the settings."""
     known, checked = discover_plugins([], []), []
     for name in known.names("plugin"):

@@ -95,7 +95,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
 @pytest.mark.parametrize(
     ("plain", "message"),
     [
-        (group(members=[member("a")]), "one voter: the cluster state is available only while"),
+        (group(members=[member("a")]), "one voter: the registry is available only while"),
         (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
         (group(members=[member("a"), member("b")]), "cannot tolerate a failure"),
         (group(members=[member("a"), member("d", "learner", lag=120)]), "d is a learner, 120 entries behind"),
@@ -121,7 +121,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
             "write-ahead log is damaged: raft/wal-7.log, at offset 4096",
         ),
         (group("halted", detail="an unknown command"), "an unknown command"),
-        (group("of-tomorrow"), "of-tomorrow: this version of the CLI does not recognize that state"),
+        (group("of-tomorrow"), "of-tomorrow: this version of the CLI does not recognise that state"),
     ],
 )
 def test_each_state_has_a_description(plain: api.Cluster, message: str) -> None:
@@ -131,7 +131,7 @@ def test_each_state_has_a_description(plain: api.Cluster, message: str) -> None:
 @pytest.mark.parametrize(
     ("state", "message"),
     [
-        ("ok", "the cluster state is stored in etcd://10.0.0.9"),
+        ("ok", "the registry is stored in etcd://10.0.0.9"),
         ("forming", "not registered in etcd://10.0.0.9 yet"),
         ("no-quorum", "etcd://10.0.0.9 is unavailable"),
     ],

@@ -152,7 +152,7 @@ def test_two_files_with_the_same_name(workdir: ConfigDir) -> None:
     ) in said(workdir)
 
 
-def test_name_clash_with_a_bundled_plugin(workdir: ConfigDir) -> None:
+def test_name_clash_with_a_builtin_plugin(workdir: ConfigDir) -> None:
     workdir.write(GOOD.replace('"a"', '"headers"'), "p/a.py")
     assert "p/a.py:7:5: error: plugin headers is defined twice" in said(workdir)
 

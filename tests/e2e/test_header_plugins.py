@@ -8,7 +8,7 @@ import pytest
 
 from e2e.conftest import Make, Shared
 from e2e.harness import Backend, Daemon, free_ports, until
-from e2e.test_bundled_plugins import Recorder, clean, recording
+from e2e.test_builtin_plugins import Recorder, clean, recording
 
 ASKED = "Access-Control-Request-Method"
 

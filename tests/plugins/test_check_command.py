@@ -1,4 +1,4 @@
-"""`lb plugin check` exercises every bundled plugin, including those that open connections."""
+"""`lb plugin check` exercises every built-in plugin, including those that open connections."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Raises(Plugin[None]):
         ("sticky", 'secret = "a secret of some length"'),
     ],
 )
-def test_bundled_plugins_pass_the_check(name: str, settings: str) -> None:
+def test_builtin_plugins_pass_the_check(name: str, settings: str) -> None:
     command = ["plugin", "check", str(PLUGIN_DIR / f"{name}.py"), "--settings", settings]
 
     done = CliRunner().invoke(lb, command)

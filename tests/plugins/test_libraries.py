@@ -1,4 +1,4 @@
-"""The libraries of the bundled plugins are dependencies, and a missing one is reported clearly."""
+"""The libraries of the built-in plugins are dependencies, and a missing one is reported clearly."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HASH = bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()
 URL = "http://127.0.0.1:9/"
 
 
-def test_every_library_of_a_bundled_plugin_is_a_required_dependency() -> None:
+def test_every_library_of_a_builtin_plugin_is_a_required_dependency() -> None:
     imports = re.compile(r'(?:^import |^from (?=\S+ import )|(?:library|import_module)[(,] ?")(\w+)', re.M)
     modules = {name for file in PLUGIN_DIR.glob("*.py") for name in imports.findall(file.read_text())}
     modules -= {*sys.stdlib_module_names, "lb", "yarl"}  # aiohttp requires yarl.

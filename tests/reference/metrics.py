@@ -44,7 +44,7 @@ The format is Prometheus text, or OpenMetrics if the `Accept` header requests it
 - The `alarm` label is one of {alarms}.
 - Histogram buckets have these upper bounds, in seconds: {bounds} and `+Inf`.
 
-In the descriptions, the *registry* is the replicated record of backends and their state.
+The [glossary](glossary.md) defines the terms in the descriptions.
 """
 
 

@@ -120,8 +120,8 @@ def coalesced_requests(proxy: Proxy, size: int = 10) -> Iterator[list[socket.soc
         yield socks
 
 
-def install_bundled(proxy: Proxy, name: str, settings: dict[str, Any]) -> WorkerConfig:
-    """Apply a bundled plugin to all requests, and return the new config."""
+def install_builtin(proxy: Proxy, name: str, settings: dict[str, Any]) -> WorkerConfig:
+    """Apply a built-in plugin to all requests, and return the new config."""
     source = (PLUGINS / f"{name}.py").read_bytes()
     digest = source_digest(source)
     plans = replace(

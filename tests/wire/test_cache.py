@@ -22,7 +22,7 @@ from wire.cache_harness import (
     caching,
     coalesced_requests,
     counting_script,
-    install_bundled,
+    install_builtin,
     purge,
 )
 from wire.harness import DEADLINE_S, Connection, read_all, read_response, response, response_script, until
@@ -481,7 +481,7 @@ def test_identity_header_set_by_a_plugin_separates_entries() -> None:
 def test_cors_plugin_applies_to_hits_as_it_does_to_misses() -> None:
     fields = b"Cache-Control: public, max-age=60", b"Access-Control-Allow-Origin: *"
     with caching(counting_script(*fields)) as (proxy, _):
-        install_bundled(proxy, "cors", {"origins": ["https://a.example"]})
+        install_builtin(proxy, "cors", {"origins": ["https://a.example"]})
         responses = [ask(proxy, "/", "Origin: https://evil.example") for _ in range(2)]
         assert [body(each) for each in responses] == [b"1", b"1"]
         assert not [each for each in responses if b"Allow-Origin" in each]
@@ -490,7 +490,7 @@ def test_cors_plugin_applies_to_hits_as_it_does_to_misses() -> None:
 def test_sticky_cookie_is_not_cached() -> None:
     secret = {"secret": ["0123456789abcdef"]}
     with caching(counting_script(b"Cache-Control: public, max-age=60")) as (proxy, origin):
-        install_bundled(proxy, "sticky", secret)
+        install_builtin(proxy, "sticky", secret)
         first, second = ask(proxy), ask(proxy)
         assert b"Set-Cookie: lb_sticky=" in first
         assert b"fwd=miss; stored" in first  # Stored without the cookie.
@@ -503,7 +503,7 @@ def test_sticky_cookie_is_not_cached() -> None:
 def test_response_with_a_session_header_is_not_cached() -> None:
     fields = b"Cache-Control: public, max-age=60", b"X-Visit: 7"
     with caching(counting_script(*fields)) as (proxy, _):
-        install_bundled(proxy, "sticky", {"secret": ["0123456789abcdef"], "header": "x-visit"})
+        install_builtin(proxy, "sticky", {"secret": ["0123456789abcdef"], "header": "x-visit"})
         assert body(ask(proxy)) != body(ask(proxy))
         assert b'detail="the x-visit header identifies a session"' in ask(proxy)
 
@@ -521,7 +521,7 @@ def test_client_rejected_by_a_plugin_gets_no_cached_response(
 ) -> None:
     with caching(counting_script(b"Cache-Control: public, max-age=60")) as (proxy, _):
         assert body(ask(proxy)) == body(ask(proxy)) == b"1"
-        install_bundled(proxy, name, settings)
+        install_builtin(proxy, name, settings)
         ask(proxy)
         assert ask(proxy).startswith(b"HTTP/1.1 " + status)
 

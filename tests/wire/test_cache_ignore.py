@@ -21,7 +21,7 @@ from wire.cache_harness import (
     body,
     caching,
     counting_script,
-    install_bundled,
+    install_builtin,
 )
 from wire.harness import LISTENER, Proxy
 from wire.plugin_harness import install
@@ -73,7 +73,7 @@ def test_post_keeps_ignored_values_and_invalidates_the_shared_entry() -> None:
 @pytest.mark.parametrize("elsewhere", [False, True], ids=["same route", "other route"])
 def test_sticky_cookie_does_not_prevent_caching(elsewhere: bool) -> None:
     with caching(counting_script(MINUTE)) as (proxy, _):
-        plans = install_bundled(proxy, "sticky", {"secret": ["0123456789abcdef"], "cookie": "pin"})
+        plans = install_builtin(proxy, "sticky", {"secret": ["0123456789abcdef"], "cookie": "pin"})
         cookie = ask(proxy, "/first").partition(b"Set-Cookie: ")[2].partition(b";")[0].decode()
         if elsewhere:
             other = Route("other", path="/other", upstream="app", plugins=plans.plugins)

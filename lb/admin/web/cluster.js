@@ -117,7 +117,7 @@ function drawUnusable(responding) {
 function inOrder(state) {
   const voters = state.members.filter((member) => member.role === "voter").length;
   if (state.detail) return state.detail;
-  if (state.store) return `the cluster state is stored in ${state.store}`;
+  if (state.store) return `the registry is stored in ${state.store}`;
   if (voters < 2) return "1 voter: no redundancy";
   if (voters === 2) return "2 voters: both are needed for a quorum";
   return `${voters} voters: ${state.failure_tolerance} can fail without losing the quorum`;

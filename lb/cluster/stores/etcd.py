@@ -172,13 +172,13 @@ class EtcdJournal:
                 return StoredSnapshot(manifest["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
             if manifest["name"] == seen:  # A different name means that the snapshot was replaced.
                 raise StoreError(
-                    "parts of the cluster state snapshot in etcd are missing", "restore etcd from a backup"
+                    "parts of the registry snapshot in etcd are missing", "restore etcd from a backup"
                 )
             seen = manifest["name"]
         return None
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
-        assert len(data) <= SNAPSHOT_BYTES_MAX, "internal error: the cluster state is too large for etcd"
+        assert len(data) <= SNAPSHOT_BYTES_MAX, "internal error: the registry is too large for etcd"
         name = f"{position:020}-{secrets.token_hex(8)}"
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):

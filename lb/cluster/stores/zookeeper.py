@@ -212,7 +212,7 @@ class ZooKeeperJournal:
             manifest = json.loads(text)
             if manifest["name"] == incomplete:  # A different name means that the snapshot was replaced.
                 raise StoreError(
-                    "parts of the cluster state snapshot in ZooKeeper are missing",
+                    "parts of the registry snapshot in ZooKeeper are missing",
                     "restore ZooKeeper from a backup",
                 )
             names = [self._chunk_path(manifest["name"], number) for number in range(manifest["chunks"])]

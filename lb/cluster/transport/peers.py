@@ -148,7 +148,7 @@ class PeerTransport:
         self._inbound: dict[int, PeerConnection] = {}  # Latest inbound connection by member ID.
         self._send_conns: dict[int, PeerConnection] = {}  # The connection that `send` uses for each ID.
         self._connections: set[PeerConnection] = set()
-        self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialed.
+        self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialled.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._running = 0
         self._logged: dict[tuple[str, str], None] = {}

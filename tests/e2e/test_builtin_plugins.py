@@ -1,4 +1,4 @@
-"""Bundled plugins in a running daemon: in combination, across workers and across reloads."""
+"""Built-in plugins in a running daemon: in combination, across workers and across reloads."""
 
 from __future__ import annotations
 
