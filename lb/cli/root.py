@@ -94,44 +94,66 @@ class LazyGroup(SuggestingCommandGroup):
 class RootGroup(LazyGroup):
     """The top-level `lb` group. It turns expected errors into a message and an exit status."""
 
+    # Help headings and their commands, with the everyday ones first.
+    SECTIONS: ClassVar[dict[str, dict[str, tuple[str, str]]]] = {
+        "Getting started": {
+            "demo": ("run:demo", "Run a local demo with sample backends, traffic and the dashboard."),
+            "init": ("config:init", "Write a sample config file with explanatory comments."),
+            "check": ("config:check", "Validate a config file and report all errors."),
+            "run": ("run:run", "Start an instance in the foreground."),
+        },
+        "Monitoring": {
+            "status": ("lifecycle:status", "Show the status of the instance, or wait until it is ready."),
+            "top": ("top:top", "Monitor traffic and manage backends in an interactive terminal view."),
+            "tail": ("requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
+            "slow": ("requests:slow", "Show the paths that take the most time, and recent slow requests."),
+            "explain": (
+                "explain:explain",
+                "Explain how a request would be routed, or how a recent request was handled.",
+            ),
+            "events": ("events:events", "Show recent changes, or follow changes as they happen."),
+        },
+        "Backends and traffic": {
+            "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
+            "upstream": (
+                "backends:upstream",
+                "List, show, export or remove upstreams, or switch their primary.",
+            ),
+            "deploy": ("deploy:deploy", "Replace an upstream's backends in steps, with automatic rollback."),
+            "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
+            "host": ("hosts:host", "Add, list or remove the host names of sites at runtime."),
+            "maintenance": ("maintenance:maintenance", "Turn a site's maintenance mode on or off."),
+            "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
+            "cache": ("cache:cache", "Purge cached responses on all instances."),
+            "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),
+        },
+        "Configuration and lifecycle": {
+            "config": ("config:config", "Show, compare and look up configuration settings."),
+            "reload": ("lifecycle:reload", "Reload the config file without dropping requests."),
+            "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),
+            "upgrade": ("upgrade:upgrade", "Switch to the installed version without dropping requests."),
+            "stop": ("lifecycle:stop", "Shut down the instance gracefully."),
+        },
+        "Tools": {
+            "plugin": ("plugin:plugin", "List, test and create plugins."),
+            "completion": ("version_and_completion:completion", "Print a shell completion script."),
+            "version": ("version_and_completion:version", "Print the version and build information."),
+        },
+        "Cluster and storage": {
+            "cluster": (
+                "cluster:cluster",
+                "Inspect the cluster, manage its members, and back up or recover it.",
+            ),
+            "lock": ("lock:lock", "Manage distributed locks."),
+            "store": (
+                "store_migration:store",
+                "Move the registry to or from an external store such as etcd.",
+            ),
+            "wal": ("wal:wal", "Verify or print a member's write-ahead log (WAL)."),
+        },
+    }
     LAZY_COMMANDS: ClassVar[dict[str, tuple[str, str]]] = {
-        "demo": ("run:demo", "Run a local demo with sample backends, traffic and the dashboard."),
-        "run": ("run:run", "Start an instance in the foreground."),
-        "init": ("config:init", "Write a sample config file with explanatory comments."),
-        "check": ("config:check", "Validate a config file and report all errors."),
-        "config": ("config:config", "Show, compare and look up configuration settings."),
-        "status": ("lifecycle:status", "Show the status of the instance, or wait until it is ready."),
-        "top": ("top:top", "Monitor traffic and manage backends in an interactive terminal view."),
-        "reload": ("lifecycle:reload", "Reload the config file without dropping requests."),
-        "stop": ("lifecycle:stop", "Shut down the instance gracefully."),
-        "upgrade": ("upgrade:upgrade", "Switch to the installed version without dropping requests."),
-        "explain": (
-            "explain:explain",
-            "Explain how a request would be routed, or how a recent request was handled.",
-        ),
-        "slow": ("requests:slow", "Show the paths that take the most time, and recent slow requests."),
-        "tail": ("requests:tail", "Follow the requests of all instances live, until Ctrl-C."),
-        "upstream": ("backends:upstream", "List, show, export or remove upstreams, or switch their primary."),
-        "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
-        "docker": ("docker:docker", "Register this host's Docker or Podman containers as backends."),
-        "store": (
-            "store_migration:store",
-            "Move the registry to or from an external store such as etcd.",
-        ),
-        "cluster": ("cluster:cluster", "Inspect the cluster, manage its members, and back up or recover it."),
-        "deploy": ("deploy:deploy", "Replace an upstream's backends in steps, with automatic rollback."),
-        "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
-        "host": ("hosts:host", "Add, list or remove the host names of sites at runtime."),
-        "maintenance": ("maintenance:maintenance", "Turn a site's maintenance mode on or off."),
-        "client": ("client_blocks:client", "List the busiest clients, and block or unblock clients."),
-        "cache": ("cache:cache", "Purge cached responses on all instances."),
-        "lock": ("lock:lock", "Manage distributed locks."),
-        "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),
-        "events": ("events:events", "Show recent changes, or follow changes as they happen."),
-        "plugin": ("plugin:plugin", "List, test and create plugins."),
-        "wal": ("wal:wal", "Verify or print a member's write-ahead log (WAL)."),
-        "completion": ("version_and_completion:completion", "Print a shell completion script."),
-        "version": ("version_and_completion:version", "Print the version and build information."),
+        name: entry for commands in SECTIONS.values() for name, entry in commands.items()
     }
     HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
     SUGGESTIONS: ClassVar[dict[str, str]] = {
@@ -155,6 +177,13 @@ class RootGroup(LazyGroup):
         **{each: f"backend {each}" for each in ("add", "drain", "enable", "disable", "remove")},
     }
     NEVER_SUGGESTED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands under their headings, with all descriptions in the same column."""
+        width = max(map(len, self.LAZY_COMMANDS))
+        for heading, commands in self.SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), line) for name, (_, line) in commands.items()])
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept the options that select an instance before the subcommand as well as after it."""

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import click
 import pytest
+from click.testing import CliRunner
 
-from lb.cli.root import LazyGroup
+from lb.cli.root import LazyGroup, lb
 from reference.cli import PAGE, commands, help_of, page
 
 COMMANDS = {each.command_path: each for each in commands()}
@@ -51,6 +52,19 @@ def test_command_lists_show_the_first_line_of_each_help() -> None:
         if isinstance(context.command, LazyGroup):
             for name, (_, summary) in context.command.LAZY_COMMANDS.items():
                 assert summary == help_of(COMMANDS[f"{path} {name}"].command)[0][0]
+
+
+def test_main_help_lists_each_command_once_in_groups() -> None:
+    _, *groups = CliRunner().invoke(lb, ["--help"]).output.partition("\nOptions:")[2].split("\n\n")
+
+    names = [re.findall(r"^  (\S+)", group, re.MULTILINE) for group in groups]
+
+    assert [f"lb {name}" for group in names for name in group] == [
+        path for path in COMMANDS if path.count(" ") == 1
+    ]
+    assert max(map(len, names)) <= 10, "a longer group is hard to scan"
+    assert "run" in names[0]
+    assert names[-1][-3:] == ["lock", "store", "wal"]
 
 
 def test_the_reference_page_is_current() -> None:

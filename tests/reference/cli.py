@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from lb.cli.root import lb
+from lb.cli.root import RootGroup, lb
 from lb.errors import EXIT_CODE_MEANINGS
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/cli.md"
@@ -56,13 +56,11 @@ def help_of(command: click.Command) -> tuple[list[str], list[str]]:
 
 def page() -> str:
     """Return the whole page as Markdown."""
-    root, *others = commands()
-    lines = [INTRODUCTION, "## Commands", "", "| Command | Description |", "|---|---|"]
-    for each in others:
-        if each.parent is root:
-            link = f"[`{each.command_path}`](#{each.command_path.replace(' ', '-')})"
-            lines.append(f"| {link} | {_inline(help_of(each.command)[0][0])} |")
-    for each in (root, *others):
+    lines = [INTRODUCTION, "## Commands"]
+    for heading, listed in RootGroup.SECTIONS.items():
+        lines += ["", f"| {heading} | Description |", "|---|---|"]
+        lines += [f"| [`lb {name}`](#lb-{name}) | {_inline(line)} |" for name, (_, line) in listed.items()]
+    for each in commands():
         lines += ["", *_section(each)]
     lines += ["", "## Exit codes", "", "| Code | Meaning |", "|---|---|"]
     lines += [f"| {code:d} | {meaning} |" for code, meaning in EXIT_CODE_MEANINGS.items()]
