@@ -31,7 +31,8 @@ TOTALS: Final = (
 )
 # Members exchange the increases of these counters and histograms.
 COUNTERS: Final = (
-    *("lb_requests_total", "lb_request_bytes_total", "lb_response_bytes_total", "lb_http2_streams_total"),
+    *("lb_requests_total", "lb_request_bytes_total", "lb_response_bytes_total"),
+    *("lb_http2_streams_total", "lb_http3_streams_total"),
     *("lb_backend_requests_total", "lb_backend_errors_total", "lb_failures_total"),
     *("lb_cache_requests_total", "lb_limit_rejections_total", "lb_queue_rejections_total"),
     *("lb_worker_shed_total", "lb_access_log_dropped_total", "lb_untrusted_forwarded_total"),

@@ -380,6 +380,7 @@ def _listener_rows(instance: ControllerApi, figures: Figures, instances: int) ->
     bytes_in = figures.rates("lb_request_bytes_total", "listener")
     bytes_out = figures.rates("lb_response_bytes_total", "listener")
     http2 = figures.rates("lb_http2_streams_total", "listener")
+    http3 = figures.rates("lb_http3_streams_total", "listener")
     for name, listener in instance.config.listener.items():
         uses = (*instance.config.plugins.use, *listener.plugins)
         yield {
@@ -394,6 +395,7 @@ def _listener_rows(instance: ControllerApi, figures: Figures, instances: int) ->
             "limited": int(reading.total("lb_limit_rejections_total", listener=name)),
             **rates_by_status_class({key: rate for key, rate in codes.items() if key[0] == name}),
             "http2": round(http2.get((name,), 0.0), 2),
+            "http3": round(http3.get((name,), 0.0), 2),
             "bytes_in": round(bytes_in.get((name,), 0.0)),
             "bytes_out": round(bytes_out.get((name,), 0.0)),
         }

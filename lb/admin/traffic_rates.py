@@ -64,6 +64,7 @@ def traffic_rates(figures: Figures) -> api.TrafficRates:
     return {
         **rates_by_status_class(figures.rates("lb_requests_total", "code")),
         "http2": round(figures.rate("lb_http2_streams_total"), 2),
+        "http3": round(figures.rate("lb_http3_streams_total"), 2),
         "connections": int(now.total("lb_connections")),
         "bytes_in": round(figures.rate("lb_request_bytes_total")),
         "bytes_out": round(figures.rate("lb_response_bytes_total")),

@@ -121,11 +121,13 @@ class TopViewState:
         )
         traffic = overview["traffic"]
         total = _total_rate(traffic)
-        http2 = f" ({traffic['http2']:.1f} over HTTP/2)" if traffic["http2"] else ""
+        rates = {"HTTP/2": traffic["http2"], "HTTP/3": traffic["http3"]}
+        used = ", ".join(f"{rate:.1f} over {name}" for name, rate in rates.items() if rate)
+        versions = f" ({used})" if used else ""
         cached = sum(route["cache_hits_per_s"] for route in overview["routes"])
         hits = f", {min(cached / total, 1):.0%} from the cache" if cached and total else ""
         yield Line(
-            f"{total:.1f} requests/s{http2}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
+            f"{total:.1f} requests/s{versions}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
             f" 5xx  p50 {format_ms(traffic['p50_ms'])}  p99 {format_ms(traffic['p99_ms'])} "
             f" {traffic['connections']} connections"
         )

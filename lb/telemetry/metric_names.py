@@ -174,10 +174,10 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_http2_streams_total": _counter("listener", "Requests received over HTTP/2."),
     "lb_http3_streams_total": _counter("listener", "Requests received over HTTP/3."),
     "lb_http2_resets_total": _counter(
-        "listener reason", "HTTP/2 client streams that were reset, by error code."
+        "listener reason", "HTTP/2 and HTTP/3 client streams that were reset, by error code."
     ),
     "lb_http2_goaways_total": _counter(
-        "listener reason", "HTTP/2 client connections that Accord closed with GOAWAY, by reason."
+        "listener reason", "HTTP/2 and HTTP/3 client connections that Accord closed with GOAWAY, by reason."
     ),
     "lb_tls_handshakes_total": _counter(
         "listener result version", "TLS handshakes with clients, by result and TLS version."

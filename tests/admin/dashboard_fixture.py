@@ -28,6 +28,7 @@ TRAFFIC: JsonDict = {  # The traffic of the responding instance.
     "p50_ms": 6.2,
     "p99_ms": 52.0,
     "http2": 870.2,
+    "http3": 106.3,
     "connections": 2214,
     "bytes_in": 640_000,
     "bytes_out": 22_300_000,
@@ -169,6 +170,7 @@ def listener(name: str, address: str, connections: int, total: float) -> JsonDic
         "limited": 17 if name == "secure" else 0,
         **rates(total),
         "http2": round(total * 0.8, 2) if name == "secure" else 0.0,
+        "http3": round(total * 0.1, 2) if name == "secure" else 0.0,
         "bytes_in": round(total * 600),
         "bytes_out": round(total * 21_000),
     }

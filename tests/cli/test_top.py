@@ -32,7 +32,7 @@ def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: TopViewSta
     lines = {line.row: line for line in screen.body_lines(120) if line.row}
 
     assert "lb-1  ready  leader lb-2" in head
-    assert "1062.9 requests/s (870.2 over HTTP/2), 20% from the cache" in head
+    assert "1062.9 requests/s (870.2 over HTTP/2, 106.3 over HTTP/3), 20% from the cache" in head
     assert "193.8 requests/s over HTTP/2" in " ".join(line.text for line in screen.body_lines(120))
     assert len(lines) == 9
     assert lines["api", "10.0.1.22:9000"].text.endswith("connection refused")

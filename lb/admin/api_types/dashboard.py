@@ -33,6 +33,7 @@ class ClientRates(StatusRates):
     """Rates per second, and the number of open client connections."""
 
     http2: float
+    http3: float
     connections: int
     bytes_in: int
     bytes_out: int

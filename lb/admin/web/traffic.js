@@ -54,6 +54,7 @@ const listeners = new Table("Listeners", [
   { title: "Limit", number: true, less: true, show: (each) => count(each.connections_max) },
   ...CLASSES,
   { title: "HTTP/2", number: true, less: true, hint: "Percentage of requests that use HTTP/2", show: (each) => shareOf(each.http2, sumOf(each)) },
+  { title: "HTTP/3", number: true, less: true, hint: "Percentage of requests that use HTTP/3", show: (each) => shareOf(each.http3, sumOf(each)) },
   { title: "In/s", number: true, show: (each) => formatBytes(each.bytes_in) },
   { title: "Out/s", number: true, show: (each) => formatBytes(each.bytes_out) },
   { title: "Refused", number: true, show: (each) => count(each.refused), hint: "Connections refused since the instance started" },
