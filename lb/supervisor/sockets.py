@@ -178,14 +178,16 @@ class ListenSockets:
         start.
         """
         if not bound.for_controller and not bound.shared:
-            if bound.indexes is not None:  # The old workers keep their UDP sockets.
-                first = first_free_index(bound.indexes.start, len(bound.indexes), self.slots)
+            if (old := bound.indexes) is not None:  # The old workers keep their UDP sockets.
+                first = first_free_index(old.start, len(old), self.slots)
                 bound.indexes = range(first, first + self.slots)
             while bound.indexes is None and len(bound.sockets) > self.slots:
                 bound.sockets.pop().close()
             try:
                 missing = (self.slots if bound.indexes is None else bound.indexes.stop) - len(bound.sockets)
                 bound.sockets += _bind_reuseport_sockets(parse_listen_address(address), missing, listen=False)
+                if old is not None:  # If steering is impossible, fail while the old version still serves.
+                    steer(bound.sockets, old.start, len(old))
             except OSError as error:
                 for sock in bound.sockets:
                     sock.close()
@@ -370,6 +372,9 @@ def _bind_error(address: str, error: OSError) -> StartError:
             options = "-uanp" if address.startswith(UDP_PREFIX) else "-tanp"
             reason = "another program is using that port"
             hint = f"find it with `ss {options} 'sport = :{port}'`, or choose another address"
+        case errno.ENOPROTOOPT if address.startswith(UDP_PREFIX):
+            reason = "this kernel or emulator cannot deliver HTTP/3 packets to the right worker"
+            hint = "remove http3, or set node.workers = 1 and restart instead of upgrading"
         case errno.EACCES | errno.EPERM if not unix:
             reason = "permission denied"
             hint = "ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or choose a higher port"

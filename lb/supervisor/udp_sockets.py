@@ -8,6 +8,7 @@ into the place of one that is closed. So the supervisor holds all of a group unt
 from __future__ import annotations
 
 import ctypes
+import errno
 import logging
 import socket
 import struct
@@ -50,8 +51,13 @@ def report_small_buffer(address: str, sock: socket.socket) -> None:
 
 
 def steer(group: list[socket.socket], first: int, count: int) -> None:
-    """Send new connections to the `count` sockets from index `first`."""
+    """Send new connections to the `count` sockets from index `first`. Raise OSError if that fails."""
     steps = steering_program(first, count, len(group))
     program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     option = struct.pack("HP", len(steps), ctypes.addressof(program))
-    group[0].setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, option)
+    try:
+        group[0].setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, option)
+    except OSError as error:
+        # Emulators such as QEMU lack the option, but a single socket receives everything anyway.
+        if error.errno != errno.ENOPROTOOPT or len(group) > 1:
+            raise

@@ -225,3 +225,16 @@ def test_non_local_address_is_reported() -> None:
         with pytest.raises(StartError, match="does not have that address") as reported:
             bound(ListenSockets(), address, retry_s=0)
         assert f"net.ipv{version}.ip_nonlocal_bind=1" in reported.value.hint
+
+
+def test_without_packet_steering_http3_is_limited_to_one_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+    """QEMU rejects the option as the kernel rejects an unknown one."""
+    monkeypatch.setattr("lb.supervisor.udp_sockets._SO_ATTACH_REUSEPORT_CBPF", 9999)
+    address, sockets = f"udp:127.0.0.1:{free_port()}", ListenSockets(slots=1)
+
+    with pytest.raises(StartError, match="to the right worker"):
+        bound(ListenSockets(slots=2), address)
+    assert bound(sockets, address) == [address]
+    with pytest.raises(StartError, match="to the right worker"):
+        ListenSockets(slots=1).adopt(address, sockets.bound[address])
+    sockets.close()
