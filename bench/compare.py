@@ -461,7 +461,7 @@ def versions(arguments: argparse.Namespace) -> str:
         if name.startswith("accord"):
             words = shlex.split(arguments.lb if name == "accord" else checkout_lb())
             done = subprocess.run([*words, "version"], capture_output=True, text=True, check=True)
-            notes.append(f"Accord on Python {platform.python_version()}: {done.stdout.strip()}")
+            notes.append(f"Accord on Python {platform.python_version()}: {done.stdout.splitlines()[0]}")
             continue
         flags, label = commands[name]
         done = subprocess.run([program(name), *flags], capture_output=True, text=True, check=False)

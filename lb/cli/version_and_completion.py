@@ -12,7 +12,7 @@ from lb import __version__
 from lb.cli.options import output_option
 from lb.cli.output import print_result
 from lb.ipc.build_id import is_compiled
-from lb.net.quic_support import missing_http3_reason
+from lb.net.quic_support import http3_library_versions
 
 # click's own script uses bash's word splitting, which breaks addresses at each colon.
 BASH_SCRIPT = """\
@@ -49,7 +49,7 @@ def version() -> None:
     """Print the version and build information.
 
     Shows whether this build is compiled or pure Python, the Python and OpenSSL versions, and whether
-    HTTP/3 is available.
+    HTTP/3 is available. If it is, a second line has the versions of its libraries.
 
     \b
     Examples:
@@ -58,10 +58,13 @@ def version() -> None:
     python, compiled = platform.python_version(), is_compiled()
     tls = " ".join(OPENSSL_VERSION.split()[:2])  # Omit the release date.
     kind = "compiled" if compiled else "pure Python"
-    http3 = not missing_http3_reason()
-    line = f"lb {__version__} ({kind}), Python {python}, {tls}, {'with' if http3 else 'without'} HTTP/3"
+    libraries = http3_library_versions()
+    http3 = bool(libraries)
+    text = f"lb {__version__} ({kind}), Python {python}, {tls}, {'with' if http3 else 'without'} HTTP/3"
+    if http3:
+        text += "\nHTTP/3 libraries: " + ", ".join(" ".join(each) for each in libraries.items())
     data = {"version": __version__, "python": python, "openssl": tls, "compiled": compiled, "http3": http3}
-    print_result(data, lambda: click.echo(line))
+    print_result({**data, "http3_libraries": libraries}, lambda: click.echo(text))
 
 
 @click.command()

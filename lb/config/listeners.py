@@ -37,7 +37,7 @@ from lb.config.value_types import (
     Size,
     value_error,
 )
-from lb.net.quic_support import HOW_TO_GET_HTTP3, missing_http3_reason
+from lb.net.quic_support import how_to_get_http3, missing_http3_reason
 
 CONNECTIONS_MAX = 1_000_000
 STREAMS_MAX = 4_096
@@ -260,7 +260,7 @@ class Listener(SectionWithInternalFields):
         if all(address.startswith("unix:") for address in self.address):
             return "http3 has no effect on a Unix socket", "remove http3, or add an IP address"
         if reason := missing_http3_reason():
-            return reason, f"remove http3, or {HOW_TO_GET_HTTP3}"
+            return reason, f"remove http3, or {how_to_get_http3(reason)}"
         return None
 
     @model_validator(mode="after")

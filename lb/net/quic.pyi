@@ -7,6 +7,9 @@ Times are monotonic nanoseconds. A path is the local and the remote address, eac
 from collections.abc import Iterable
 from typing import Protocol
 
+def library_versions() -> dict[str, str]:
+    """Return the version of each loaded library, by its name."""
+
 class ConnectionEnded(Exception):  # noqa: N818
     """The connection has ended, and only `close` remains to be called. The argument is the reason."""
 

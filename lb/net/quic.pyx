@@ -33,6 +33,14 @@ cdef nghttp3_callbacks http_callbacks
 cdef nghttp3_data_reader body_reader
 
 
+def library_versions():
+    return {
+        "ngtcp2": ngtcp2_version(0).version_str.decode(),
+        "nghttp3": nghttp3_version(0).version_str.decode(),
+        "GnuTLS": gnutls_check_version(NULL).decode(),
+    }
+
+
 class ConnectionEnded(Exception):
     pass
 

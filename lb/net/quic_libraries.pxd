@@ -18,6 +18,7 @@ cdef extern from "<gnutls/crypto.h>":
         GNUTLS_SERVER, GNUTLS_NO_TICKETS, GNUTLS_CRD_CERTIFICATE, GNUTLS_X509_FMT_PEM, GNUTLS_ALPN_MANDATORY
         GNUTLS_RND_RANDOM, GNUTLS_E_UNRECOGNIZED_NAME, GNUTLS_E_NO_APPLICATION_PROTOCOL
         GNUTLS_E_REQUESTED_DATA_NOT_AVAILABLE
+    const char *gnutls_check_version(const char *)
     const char *gnutls_strerror(int)
     int gnutls_rnd(int, void *, size_t)
     int gnutls_init(gnutls_session_t *, unsigned)
@@ -163,6 +164,9 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
         uint8_t *, size_t, uint32_t, ngtcp2_cid *, ngtcp2_cid *, ngtcp2_cid *, const uint8_t *, size_t)
     ssize_t ngtcp2_crypto_write_connection_close(
         uint8_t *, size_t, uint32_t, ngtcp2_cid *, ngtcp2_cid *, uint64_t, const uint8_t *, size_t)
+    ctypedef struct ngtcp2_info:
+        const char *version_str
+    const ngtcp2_info *ngtcp2_version(int)
 
 
 cdef extern from "<nghttp3/nghttp3.h>":
@@ -223,3 +227,6 @@ cdef extern from "<nghttp3/nghttp3.h>":
     int nghttp3_conn_submit_trailers(nghttp3_conn *, int64_t, nghttp3_nv *, size_t)
     int nghttp3_conn_submit_shutdown_notice(nghttp3_conn *)
     int nghttp3_conn_shutdown(nghttp3_conn *)
+    ctypedef struct nghttp3_info:
+        const char *version_str
+    const nghttp3_info *nghttp3_version(int)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-HOW_TO_GET_HTTP3: Final = (
+_GET_GNUTLS: Final = "install GnuTLS 3.7.2 or newer (libgnutls30 on Debian and Ubuntu, gnutls on RHEL)"
+_GET_BINDING: Final = (
     "use the standalone bundle, the container image or the Debian 13 package, or run"
     " `ACCORD_HTTP3=1 pipx install --force .` in Accord's source directory"
     " (see docs/tutorials/installation.md)"
@@ -21,3 +22,17 @@ def missing_http3_reason() -> str:
     except ImportError as error:
         return f"the libraries for HTTP/3 cannot be loaded: {error}"
     return ""
+
+
+def how_to_get_http3(reason: str) -> str:
+    """Return the remedy for a result of `missing_http3_reason`."""
+    return _GET_GNUTLS if "libgnutls.so" in reason else _GET_BINDING
+
+
+def http3_library_versions() -> dict[str, str]:
+    """Return the versions of the libraries for HTTP/3 by name, or nothing if it is unavailable."""
+    if missing_http3_reason():
+        return {}
+    from lb.net.quic import library_versions  # noqa: PLC0415  # The binding is optional.
+
+    return library_versions()

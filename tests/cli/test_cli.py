@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -133,8 +134,11 @@ def test_supervisor_imports_few_modules() -> None:
 
 @pytest.mark.http3
 def test_version_says_that_http3_is_available() -> None:
-    assert run("version").stdout.endswith(", with HTTP/3\n")
-    assert json_of(run("version", "-o", "json"))["http3"] is True
+    libraries = r"HTTP/3 libraries: ngtcp2 1\.\S+, nghttp3 1\.\S+, GnuTLS 3\.\S+"
+    data = json_of(run("version", "-o", "json"))
+
+    assert re.search(rf", with HTTP/3\n{libraries}\n$", run("version").stdout)
+    assert (data["http3"], [*data["http3_libraries"]]) == (True, ["ngtcp2", "nghttp3", "GnuTLS"])
 
 
 def test_version_is_printed() -> None:

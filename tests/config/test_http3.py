@@ -84,6 +84,18 @@ def test_without_the_binding_the_error_says_where_to_get_it(
     assert "ACCORD_HTTP3=1" in problem.hint
 
 
+def test_without_gnutls_the_error_says_to_install_it(
+    workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The standalone bundle has the binding, so the usual advice would not help."""
+    reason = "the libraries for HTTP/3 cannot be loaded: libgnutls.so.30: cannot open shared object file"
+    monkeypatch.setattr("lb.config.listeners.missing_http3_reason", lambda: reason)
+
+    [problem] = workdir.errors(f"{SHOP}http3 = true")
+
+    assert "install GnuTLS" in problem.hint
+
+
 def write_public_certificate(workdir: ConfigDir) -> str:
     """Write a certificate with the extension for Certificate Transparency, although its list is empty."""
     key, name, now = ec.generate_private_key(ec.SECP256R1()), x509.Name([]), datetime.now(UTC)
