@@ -49,6 +49,10 @@ STRESS_OPTIONS :=
 CERTIFICATES_OPTIONS :=
 HOSTS_OPTIONS :=
 TCP_OPTIONS :=
+HTTP3_OPTIONS :=
+# The HTTP/3 benchmark needs a newer Caddy than Debian 12's. micromamba installs it here.
+CONDA_CADDY := out/caddy/bin/caddy
+HTTP3_CADDY ?= $(CONDA_CADDY)
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client pebble
 
 .DEFAULT_GOAL := help
@@ -124,7 +128,7 @@ soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a lon
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
 	@packaging/debian/build.sh $(VENV) $(or $(DEB),out)
 
-release: $(VENV)/.installed $(BIN)/uv compiler-packages release-packages ## Build and test all release files in out/release/
+release: $(VENV)/.installed-dev $(BIN)/uv compiler-packages release-packages ## Build and test all release files in out/release/
 	$(BIN)/python packaging/release.py
 
 tag: $(VENV)/.installed ## Check the release prerequisites and tag this commit
@@ -189,6 +193,11 @@ bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (
 	$(BIN)/python bench/certificates.py --lb $(COMPILED)/venv/bin/lb $(CERTIFICATES_OPTIONS) >>$(RESULT) && echo >>$(RESULT)
 	$(BIN)/python bench/hosts.py --lb $(COMPILED)/venv/bin/lb $(HOSTS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
 	$(BIN)/python bench/tcp.py --lb $(COMPILED)/venv/bin/lb $(TCP_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
+	if [ "$(ACCORD_HTTP3)" != 0 ] && command -v $(HTTP3_CADDY) >/dev/null; then \
+	  $(BIN)/python bench/http3.py --lb $(COMPILED)/venv/bin/lb --caddy $(HTTP3_CADDY) $(HTTP3_OPTIONS) >out/part.md; \
+	else echo "HTTP/3 was not measured, because it needs a build with HTTP/3, and Caddy 2.11 or newer." \
+	  "To get Caddy, install micromamba or set HTTP3_CADDY to the program." >out/part.md; \
+	fi && { cat out/part.md; echo; } | tee -a $(RESULT)
 	for options in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary \
 	    --applications '--applications --log combined' '--applications --tls'; do \
 	  $(BIN)/python bench/compare.py $$options --lb $(COMPILED)/venv/bin/lb --only nginx,haproxy,caddy,accord,accord-pure \
@@ -296,6 +305,8 @@ release-packages:
 
 bench-packages:
 	@$(call have_programs,nginx haproxy caddy wrk ip h2load pebble) || $(call apt_install,$(BENCH_PACKAGES))
+	@[ $(HTTP3_CADDY) != $(CONDA_CADDY) ] || [ -x $(CONDA_CADDY) ] || ! command -v micromamba >/dev/null \
+	  || micromamba create --yes --quiet --prefix $(CURDIR)/out/caddy --channel conda-forge caddy=2.11
 
 # Servers are installed in /usr/sbin, which is not in everyone's PATH.
 have_programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)

@@ -107,14 +107,16 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
     return f"| {' | '.join([*cells, target])} |"
 
 
-def table_header(arguments: argparse.Namespace, builds: list[str]) -> str:
-    """Return a description of the setup, and the first two lines of the table."""
-    programs = versions(argparse.Namespace(only=[*PEERS, "accord"], lb=arguments.lb))
-    columns = [*PEERS, *builds, *(f"{build} / peer" for build in builds)]
+def table_header(lb: Path | None, builds: list[str], notes: str, ratio: str) -> str:
+    """
+    Return a description of the setup that ends with `notes`, and the first two lines of the table.
+
+    `ratio` is the title of a build's ratio column, with `{}` for the name of the build.
+    """
+    programs = versions(argparse.Namespace(only=[*PEERS, "accord"], lb=lb))
+    columns = [*PEERS, *builds, *map(ratio.format, builds)]
     return (
-        f"{datetime.date.today()}, {platform.machine()}, {cpu_model()}; {programs}.\n"
-        f"TLS 1.3, P-256, access logs on. Medians of {arguments.rounds} rounds, with quartiles. "
-        f"The certificate rows use {arguments.certificates} certificates, each with 2.5 routes.\n\n"
+        f"{datetime.date.today()}, {platform.machine()}, {cpu_model()}; {programs}.\n{notes}\n\n"
         f"| row | measurement | {' | '.join(columns)} | target |\n|---|---|{'---:|' * len(columns)}---|"
     )
 
@@ -161,7 +163,11 @@ def main() -> int:
     arguments = parse_arguments()
     with running_testbed(arguments) as (testbed, _):
         builds = list(testbed.builds)
-        print(table_header(arguments, builds), flush=True)
+        notes = (
+            f"TLS 1.3, P-256, access logs on. Medians of {arguments.rounds} rounds, with quartiles. "
+            f"The certificate rows use {arguments.certificates} certificates, each with 2.5 routes."
+        )
+        print(table_header(arguments.lb, builds, notes, "{} / peer"), flush=True)
         for name, samples in measure(testbed, arguments):
             print(format_row(name, samples, builds), flush=True)
     return 0

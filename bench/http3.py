@@ -3,15 +3,18 @@ Compare the CPU time of HTTP/3 reverse proxying in Accord and Caddy.
 
 Both use one core, write an access log, and take turns in each round. nginx and libcurl use another core.
 
-    make http3
-    python bench/http3.py --caddy PATH
+    python bench/http3.py --lb out/compiled/venv/bin/lb --caddy out/caddy/bin/caddy
+
+`make compiled bench-packages` builds and installs both programs.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -33,6 +36,7 @@ from tcp import start
 
 SIZES = {"1k": 1 << 10, "64k": 1 << 16, "1m": 1 << 20}
 HTTP3_ONLY = 31
+CADDY_VERSION_MIN = (2, 11)  # docs/decisions/0121 compares with this version.
 BACKEND = """{head}
 http {{
   {temp_paths}
@@ -98,6 +102,20 @@ def download(url: str, size: int, connections: int, streams: int, seconds: float
     return done
 
 
+def caddy_version(caddy: str) -> str:
+    """Return the version of the program `caddy`. Raise BenchError if it is missing or too old."""
+    output = ""
+    with contextlib.suppress(OSError):
+        output = subprocess.run([caddy, "version"], capture_output=True, text=True, check=False).stdout
+    found = re.match(r"v?((\d+)\.(\d+)\S*)", output)
+    if not found or (int(found[2]), int(found[3])) < CADDY_VERSION_MIN:
+        raise BenchError(
+            "{} is not Caddy {}.{} or newer, so HTTP/3 was not measured. Install micromamba, run"
+            " `make bench-packages`, and pass --caddy out/caddy/bin/caddy.".format(caddy, *CADDY_VERSION_MIN)
+        )
+    return found[1]
+
+
 def start_all(directory: Path, caddy: str, lb: list[str], stack: contextlib.ExitStack) -> dict[int, Server]:
     """Start the backend, and return Caddy and Accord in this order, by their ports."""
     directory.chmod(0o755)
@@ -131,6 +149,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=1.5, help="the duration of one proxy's turn")
     options = parser.parse_args()
     lb = [str(options.lb.absolute())] if options.lb else [sys.executable, "-m", "lb.cli"]
+    peer = f"Caddy {caddy_version(options.caddy)}"
 
     def measure(port: int, server: Server, name: str) -> float:
         before, url = server.cpu_seconds(), f"https://localhost:{port}/{name}"
@@ -139,7 +158,7 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         proxies = start_all(Path(directory), options.caddy, lb, stack)
-        print("| HTTP/3 proxying, CPU time | Caddy, µs | Accord, µs | x Caddy |\n|---|--:|--:|--:|")
+        print(f"| HTTP/3 proxying, CPU time | {peer}, µs | Accord, µs | x Caddy |\n|---|--:|--:|--:|")
         for name, size in SIZES.items():
             rounds = [[measure(*each, name) for each in proxies.items()] for _ in range(options.rounds)]
             caddy, accord = (statistics.median(times) for times in zip(*rounds, strict=True))

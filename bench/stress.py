@@ -12,15 +12,13 @@ All traffic uses loopback. bench/README.md explains the rows.
 from __future__ import annotations
 
 import argparse
-import datetime
-import platform
 import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from compare import comma_list, cpu_model, versions
-from edge import add_build_arguments, running_testbed
+from compare import comma_list
+from edge import add_build_arguments, running_testbed, table_header
 from edge_traffic.testbed import PEERS, Samples
 from proxy_configs import run_script
 from stress_rows import cost
@@ -84,17 +82,6 @@ def format_row(name: str, samples: Samples, builds: list[str]) -> str:
     return f"| {name} | {row.title} | {' | '.join(cells)} | {target}{', missed' if missed else ''} |"
 
 
-def table_header(arguments: argparse.Namespace, builds: list[str]) -> str:
-    """Return a description of the setup, and the first two lines of the table."""
-    programs = versions(argparse.Namespace(only=[*PEERS, "accord"], lb=arguments.lb))
-    columns = [*PEERS, *builds, *(f"{build}'s ratio" for build in builds)]
-    return (
-        f"{datetime.date.today()}, {platform.machine()}, {cpu_model()}; {programs}.\n"
-        f'Times are CPU time, and "many" is {arguments.size:,}. A ratio below 1 means that Accord is ahead.'
-        f"\n\n| row | measurement | {' | '.join(columns)} | target |\n|---|---|{'---:|' * len(columns)}---|"
-    )
-
-
 def parse_arguments() -> argparse.Namespace:
     """Read the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").strip().splitlines()[0])
@@ -113,7 +100,11 @@ def main() -> int:
     options = Options(arguments.rounds, arguments.size, arguments.seconds, arguments.cpu_share)
     with running_testbed(arguments) as (base, stack):
         testbed, builds = StressTestbed(base, options, stack), list(base.builds)
-        print(table_header(arguments, builds), flush=True)
+        notes = (
+            f'Times are CPU time, and "many" is {arguments.size:,}. '
+            "A ratio below 1 means that Accord is ahead."
+        )
+        print(table_header(arguments.lb, builds, notes, "{}'s ratio"), flush=True)
         results: cost.Results = {}
         for name in arguments.rows:
             try:

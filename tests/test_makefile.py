@@ -21,7 +21,7 @@ SHORT_RUNS = {
     "bench": (
         "OPTIONS='--rounds 1 --seconds 1 --size 1k --only nginx,accord' CERTIFICATES_OPTIONS='--sites 20'"
         " EDGE_OPTIONS='--rounds 1 --connections 100 --certificates 20' TCP_OPTIONS='--rounds 1 --seconds 1'"
-        " STRESS_OPTIONS='--rounds 1 --seconds 2 --size 20'",
+        " STRESS_OPTIONS='--rounds 1 --seconds 2 --size 20' HTTP3_OPTIONS='--rounds 1 --seconds 0.5'",
         "| accord |",
     ),
     "bench-cluster": ("OPTIONS='--only writes --seconds 1'", "etcd"),
@@ -192,7 +192,11 @@ def test_short_run_succeeds(target: str, checkout: Path, request: pytest.Fixture
     if target in {"bench", "instructions"}:
         variables += f" -o compiled COMPILED={request.getfixturevalue('compiled')}"
 
-    assert expected in shell(f"{MAKE} {target} {variables}", checkout)
+    output = shell(f"{MAKE} {target} {variables}", checkout)
+
+    assert expected in output
+    if target == "bench" and shutil.which("micromamba") and os.environ.get("ACCORD_HTTP3") != "0":
+        assert re.search(r"\| x Caddy \|\n.*\n(\| \d+ KiB \|.*\n){3}", output)
 
 
 @pytest.mark.long
