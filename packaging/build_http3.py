@@ -100,6 +100,12 @@ def download_libraries(downloads: Path) -> tuple[Path, Path]:
     return root / "usr/include", root / "usr/lib" / triplet
 
 
+def copied_package_urls(root: Path) -> list[str]:
+    """Return the package URLs of the libraries that a build copies from the unpacked packages in `root`."""
+    urls = (root / "packages.txt").read_text().split()
+    return [url for url in urls if url.removeprefix("deb/debian/").partition("@")[0] in QUIC_LIBRARIES]
+
+
 def copy_licences(root: Path, packages: Sequence[str], destination: Path) -> None:
     """Copy the copyright files of Debian packages that are unpacked in `root`."""
     destination.mkdir(exist_ok=True)

@@ -1,4 +1,8 @@
-"""Builds the standalone bundle, which needs only the C and C++ runtimes, and a container image."""
+"""
+Builds the standalone bundle and a container image.
+
+The bundle needs only the system's C and C++ runtimes, and its GnuTLS for HTTP/3.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +10,13 @@ import gzip
 import json
 import shutil
 import tarfile
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import debian_archive
 from architectures import Architecture
+from build_http3 import LIBRARY_DIR
 from release_tools import (
     OUT,
     ROOT,
@@ -25,12 +32,15 @@ from release_tools import (
 
 PYTHON = "3.13"
 INSTALL_DIR = "opt/accord-lb"
-# Debian packages for the image. Without the last, log checksums are computed in pure Python.
-RUNTIME_PACKAGES = ("libc6", "libgcc-s1", "libstdc++6")
-APT_SOURCES = """\
-deb http://deb.debian.org/debian bookworm main
-deb http://deb.debian.org/debian-security bookworm-security main
-"""
+IMAGE_RELEASE = "12"
+# Debian packages for the image. Without libstdc++6, log checksums are computed in pure Python.
+RUNTIME_PACKAGES = ("libc6", "libgcc-s1", "libstdc++6", "gcc-12-base")  # The last has their licences.
+# GnuTLS and its dependencies, for HTTP/3. The bundle uses the system's, so only the image has them.
+GNUTLS_RUNTIME_PACKAGES = (
+    *("libgnutls30", "libffi8", "libgmp10", "libhogweed6", "libidn2-0", "libnettle8", "libp11-kit0"),
+    *("libtasn1-6", "libunistring2"),
+)
+SITE_PACKAGES = f"python/lib/python{PYTHON}/site-packages"
 # Parts of the Python distribution that the daemon does not need: two thirds of its size.
 UNUSED_FILES = (
     *("bin/[!p]*", "bin/p[!y]*", "bin/py[!t]*", "bin/python*-config", "conda-meta", "etc", "include"),
@@ -61,9 +71,17 @@ main()
 """
 
 
-def build_bundle(native_python: Path, wheel: Path, architecture: Architecture) -> Path:
+@dataclass(frozen=True)
+class Http3Build:
+    """The HTTP/3 binding for the bundle's Python version and one architecture."""
+
+    binding: Path  # Its directory also has ngtcp2, nghttp3 and their licences.
+    package_urls: list[str]  # The Debian packages that these libraries come from.
+
+
+def build_bundle(native_python: Path, wheel: Path, http3: Http3Build, architecture: Architecture) -> Path:
     """
-    Assemble the bundle with `wheel` installed, and return its directory.
+    Assemble the bundle with `wheel` and `http3` installed, and return its directory.
 
     `native_python` has the bundle's Python version and runs on this machine.
     """
@@ -78,7 +96,12 @@ def build_bundle(native_python: Path, wheel: Path, architecture: Architecture) -
     target = ("--prefix", python, "--python-platform", architecture.wheel_platform, "--no-deps")
     install(native_python, *target, "--require-hashes", "--requirement", requirements)
     install(native_python, *target, wheel)
+    shutil.copytree(http3.binding.parent, base_dir / SITE_PACKAGES / "lb/net", dirs_exist_ok=True)
     conda_packages = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
+    for package in conda_packages:
+        if (licences := Path(package["extracted_package_dir"], "info/licenses")).exists():
+            shutil.copytree(licences, base_dir / "licenses" / package["name"])
+    shutil.copytree(http3.binding.with_name(LIBRARY_DIR) / "licenses", base_dir / "licenses/http3")
     remove_matching(python, UNUSED_FILES)
     # Drop the RECORD entries of the removed scripts, which depend on the build directory.
     run("sed", "-i", r"\|^\.\./|d", *python.glob("lib/python*/site-packages/*.dist-info/RECORD"))
@@ -88,9 +111,8 @@ def build_bundle(native_python: Path, wheel: Path, architecture: Architecture) -
     # Bytecode does not depend on the architecture.
     options = ("-q", "-j", "0", "-s", base_dir, "--invalidation-mode", "unchecked-hash")
     run(native_python, "-m", "compileall", *options, python)
-    write_sbom(
-        native_python, base_dir, [f"conda/{each['name']}@{each['version']}" for each in conda_packages]
-    )
+    conda_urls = [f"conda/{each['name']}@{each['version']}" for each in conda_packages]
+    write_sbom(native_python, base_dir, [*conda_urls, *http3.package_urls])
     (base_dir / "lb").write_text(LAUNCHER_SCRIPT)
     (base_dir / "lb").chmod(0o755)
     shutil.copy(ROOT / "LICENSE", base_dir)
@@ -108,47 +130,35 @@ def write_sbom(native_python: Path, base_dir: Path, extra: list[str]) -> None:
     path = base_dir / "sbom.cdx.json"
     existing = json.loads(path.read_text())["components"] if path.exists() else []
     packages = [*(each["purl"].removeprefix("pkg:") for each in existing), *extra]
-    environ = {"PYTHONPATH": str(base_dir / f"python/lib/python{PYTHON}/site-packages")}
+    environ = {"PYTHONPATH": str(base_dir / SITE_PACKAGES)}
     path.write_text(run(native_python, "-B", "-S", "packaging/sbom.py", *packages, environ=environ))
 
 
-def download_runtime_packages(directory: Path, architecture: Architecture) -> None:
-    """Download `RUNTIME_PACKAGES` into `directory`, without changing this machine's package lists."""
-    state = WORK / "apt" / architecture.debian
-    (state / "lists/partial").mkdir(parents=True, exist_ok=True)
-    (state / "sources.list").write_text(APT_SOURCES)
-    settings = {
-        "APT::Architecture": architecture.debian,
-        "APT::Architectures": architecture.debian,
-        "Dir::Cache": state,
-        "Dir::Etc::SourceList": state / "sources.list",
-        "Dir::Etc::SourceParts": "-",
-        "Dir::State::Lists": state / "lists",
-        "Dir::State::status": "/dev/null",
-    }
-    apt = ("apt-get", *(f"--option={name}={value}" for name, value in settings.items()))
-    run(*apt, "update", "--error-on=any")
-    run(*apt, "download", *RUNTIME_PACKAGES, cwd=directory)
+def unpack_runtime_packages(root: Path, architecture: Architecture) -> list[str]:
+    """Unpack the image's Debian packages with their licences, and return their package URLs."""
+    packages = (*RUNTIME_PACKAGES, *GNUTLS_RUNTIME_PACKAGES)
+    urls = debian_archive.unpack(packages, IMAGE_RELEASE, architecture.debian, root)
+    licences = {path.parent.name: path.read_bytes() for path in root.glob("usr/share/doc/*/copyright")}
+    shutil.rmtree(root / "usr/share")
+    for package, text in licences.items():
+        (root / "usr/share/doc" / package).mkdir(parents=True)
+        (root / "usr/share/doc" / package / "copyright").write_bytes(text)
+    # Debian's copyright files refer to these for the full texts.
+    shutil.copytree("/usr/share/common-licenses", root / "usr/share/common-licenses", symlinks=True)
+    return urls
 
 
 def build_image(native_python: Path, bundle_dir: Path, architecture: Architecture) -> Path:
     """
     Write a container image without using a container engine, and return its path.
 
-    Podman, Docker and Skopeo can load it. It contains Debian's C and C++ runtimes, the bundle and a
-    service user, but no shell.
+    Podman, Docker and Skopeo can load it. It contains Debian's C and C++ runtimes and GnuTLS, the
+    bundle and a service user, but no shell.
     """
     root = WORK / "image"
     shutil.rmtree(root, ignore_errors=True)
     root.mkdir()
-    download_runtime_packages(root, architecture)
-    debian_packages = []
-    for package in [*root.glob("*.deb")]:
-        show = ("--show", "--showformat=deb/debian/${Package}@${Version}")
-        debian_packages.append(run("dpkg-deb", *show, package))
-        run("dpkg-deb", "--extract", package, root)
-        package.unlink()
-    shutil.rmtree(root / "usr/share")
+    debian_packages = unpack_runtime_packages(root, architecture)
     shutil.copytree(bundle_dir, root / INSTALL_DIR, symlinks=True)
     write_sbom(native_python, root / INSTALL_DIR, debian_packages)
     for name, text in {
@@ -181,7 +191,7 @@ def write_image(layer: bytes, path: Path, architecture: Architecture) -> Path:
             ],
             "Entrypoint": ["lb"],
             "Cmd": ["run", "-c", "/etc/lb/lb.toml"],
-            "ExposedPorts": {"8080/tcp": {}, "9902/tcp": {}},
+            "ExposedPorts": {port: {} for port in ("8080/tcp", "8443/tcp", "8443/udp", "9902/tcp")},
             "Volumes": {"/var/lib/lb": {}},
         },
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{sha256_hex(gzip.decompress(layer))}"]},

@@ -7,6 +7,7 @@ services:
     build:
       context: ../out/release
       dockerfile: ../../packaging/Containerfile
+    # For a TLS listener on ":8443" with HTTP/3, add "8443:8443" and "8443:8443/udp".
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]

@@ -127,6 +127,9 @@ spec:
   selector: {app: lb}
   ports:
     - {name: web, port: 80, targetPort: web}
+    # For a TLS listener on ":8443" with http3 = true and http3_port = 443, add both of these:
+    # - {name: https, port: 443, targetPort: 8443}
+    # - {name: http3, port: 443, targetPort: 8443, protocol: UDP}
 ---
 apiVersion: v1
 kind: Service

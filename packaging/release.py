@@ -13,20 +13,29 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import bundle
+import debian_archive
 from architectures import ARCHITECTURES, NATIVE, PYTHONS, Architecture
+from build_http3 import copied_package_urls
 from release_tools import OUT, ROOT, WORK, install, make_tarball, run, sha256_hex
 
 BUILD_REQUIREMENTS = ("--require-hashes", "--requirement", ROOT / "requirements/release.txt")
 DEBIAN_RELEASES = {"3.11": "12", "3.13": "13"}  # Python version -> the Debian release that ships it
+HTTP3_RELEASES = ("13",)  # The Debian releases whose own ngtcp2 and nghttp3 are recent enough.
 CURRENT_PYTHON = "{}.{}".format(*sys.version_info)
+# Runs the `lb` of the root file system $0 in the current directory, with what a container engine mounts.
+CHROOT_SCRIPT = """\
+for path in /dev /proc "$PWD"; do /bin/mount --rbind -o X-mount.mkdir "$path" "$0$path"; done
+exec /usr/bin/unshare --root "$0" --wd "$PWD" /usr/bin/lb "$@"
+"""
 
 
 def main() -> None:
     """Build every artifact that this machine can, and report the missing ones."""
+    os.environ["ACCORD_HTTP3"] = "0"  # A manylinux wheel may not depend on the system's GnuTLS.
     architectures = find_architectures()
     pythons = find_pythons()
     for python in pythons.values():
@@ -71,7 +80,7 @@ def missing_files(directory: Path) -> dict[str, str]:
                 for name, number in DEBIAN_RELEASES.items()
             },
             f"*-linux-{each.name}.tar.gz": f"micromamba and Python {bundle.PYTHON}",
-            f"*-image-{each.name}.tar": "the standalone bundle and apt-get",
+            f"*-image-{each.name}.tar": "the standalone bundle",
         }
         for pattern, prerequisite in prerequisites.items():
             if not any(directory.glob(pattern)):
@@ -138,34 +147,61 @@ def build_compiled_wheel(python: Path, version: str, architecture: Architecture)
     return Path(shutil.move(repaired, OUT))
 
 
+def build_http3(version: str, architecture: Architecture) -> bundle.Http3Build:
+    """Build the HTTP/3 binding in the environment of `build_compiled_wheel`."""
+    directory = WORK / "http3"
+    shutil.rmtree(directory, ignore_errors=True)  # Earlier downloads may lack security fixes.
+    command = (WORK / f"build-{version}/bin/python", "packaging/build_http3.py", "--always-download")
+    options = ("--output", directory / "built", "--downloads", directory)
+    binding = run(*command, *options, environ=architecture.compiler_environment(version)).splitlines()[-1]
+    return bundle.Http3Build(Path(binding), copied_package_urls(directory / architecture.debian))
+
+
 def build_packages(
     python: Path, version: str, wheel: Path, architecture: Architecture
 ) -> Iterator[tuple[Path, str]]:
     """Build and test the files that contain `wheel`. Yield each one with the result of its test."""
-    if version in DEBIAN_RELEASES:
-        package = build_deb(python, wheel, DEBIAN_RELEASES[version], architecture)
-        yield package, check_deb(package, architecture)
-    if version == bundle.PYTHON and shutil.which("micromamba"):
-        bundle_dir = bundle.build_bundle(python, wheel, architecture)
+    release = DEBIAN_RELEASES.get(version)
+    has_bundle = version == bundle.PYTHON and shutil.which("micromamba") is not None
+    http3 = build_http3(version, architecture) if has_bundle or release in HTTP3_RELEASES else None
+    if release:
+        package = build_deb(
+            python, wheel, http3 if release in HTTP3_RELEASES else None, release, architecture
+        )
+        yield package, check_deb(package, release, architecture)
+    if has_bundle and http3:
+        bundle_dir = bundle.build_bundle(python, wheel, http3, architecture)
         archive = OUT / f"{bundle_dir.name}-linux-{architecture.name}.tar.gz"
         archive.write_bytes(make_tarball(bundle_dir, f"{bundle_dir.name}/"))
-        yield archive, smoke_test(unpack(archive) / "lb", architecture)
-        if shutil.which("apt-get"):
-            image = bundle.build_image(python, bundle_dir, architecture)
-            interpreter = f"/{bundle.INSTALL_DIR}/python/bin/python3"
-            yield image, check_in_chroot(WORK / "image", interpreter, architecture)
+        yield archive, check_bundle(archive, architecture)
+        image = bundle.build_image(python, bundle_dir, architecture)
+        yield image, check_in_chroot(WORK / "image", architecture, http3=True)
 
 
-def smoke_test(lb: Path, architecture: Architecture) -> str:
-    """Smoke-test the command `lb`, and return its version."""
-    return run(*architecture.runner, sys.executable, "packaging/smoke_test.py", lb).strip()
+def smoke_test(command: Sequence[str | Path], architecture: Architecture, *, http3: bool) -> str:
+    """
+    Smoke-test the `lb` that `command` starts, and return its version.
+
+    If `http3` is true, it must serve HTTP/3. Otherwise it must say how to get HTTP/3.
+    """
+    script = (sys.executable, "packaging/smoke_test.py", *(["--http3"] if http3 else []))
+    return run(*architecture.runner, *script, *command).strip()
+
+
+def check_bundle(archive: Path, architecture: Architecture) -> str:
+    """Smoke-test a standalone bundle with Debian's GnuTLS, which this machine lacks if it is emulated."""
+    root = WORK / "gnutls"
+    shutil.rmtree(root, ignore_errors=True)
+    debian_archive.unpack(bundle.GNUTLS_RUNTIME_PACKAGES, bundle.IMAGE_RELEASE, architecture.debian, root)
+    libraries = f"LD_LIBRARY_PATH={root}/usr/lib/{architecture.name}-linux-gnu"
+    return smoke_test(("/usr/bin/env", libraries, unpack(archive) / "lb"), architecture, http3=True)
 
 
 def check_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
     """Install a wheel in a clean environment with the tested versions, and smoke-test it."""
     requirements = ("--constraint", ROOT / "requirements/run.txt", wheel)  # uv verifies its hashes.
     created = create_venv("smoke-test", python, *requirements, architecture=architecture)
-    return smoke_test(created.parent / "lb", architecture)
+    return smoke_test([created.parent / "lb"], architecture, http3=False)
 
 
 def check_compiled_wheel(python: Path, version: str, wheel: Path, architecture: Architecture) -> str:
@@ -176,7 +212,7 @@ def check_compiled_wheel(python: Path, version: str, wheel: Path, architecture: 
     if "(compiled)" not in output:
         sys.exit(f"{wheel.name} is not compiled; `lb version` printed: {output}")
     if architecture.is_native and version == CURRENT_PYTHON:
-        print(run("make", "test-compiled", f"WHEEL={wheel}"), file=sys.stderr)
+        print(run("make", "test-compiled", f"WHEEL={wheel}", "ACCORD_HTTP3=1"), file=sys.stderr)
         output += "; passed `make test-compiled`"
     return output
 
@@ -190,31 +226,33 @@ def check_sdist(python: Path, sdist: Path) -> str:
     return check_wheel(python, wheel, NATIVE)
 
 
-def build_deb(python: Path, wheel: Path, release: str, architecture: Architecture) -> Path:
+def build_deb(
+    python: Path, wheel: Path, http3: bundle.Http3Build | None, release: str, architecture: Architecture
+) -> Path:
     """Build the package for a Debian release, and return its path."""
     command = ("packaging/debian/build.sh", sys.prefix, OUT)
     environ = {"WHEEL": str(wheel), "PYTHON": str(python), "RELEASE": release}
     environ |= {"ARCH": architecture.debian, "STRIP": architecture.tool("strip")}
+    environ["HTTP3_BINDING"] = str(http3.binding) if http3 else ""
     if not architecture.is_native:
         environ["WHEEL_PLATFORM"] = architecture.wheel_platform
     output = run(*command, environ=environ)
     return Path(output.splitlines()[-1])
 
 
-def check_deb(package: Path, architecture: Architecture) -> str:
+def check_deb(package: Path, release: str, architecture: Architecture) -> str:
     """Install a package in a minimal chroot of its Debian release, and smoke-test it there."""
-    [release] = re.findall(r"deb(\d+)_", package.name)
-    suite = {"12": "bookworm", "13": "trixie"}[release]
+    suite = debian_archive.SUITES[release]
     root = WORK / suite
     run("rm", "-rf", root)
     # This machine's apt installs the dependencies, because an emulated apt needs many minutes.
-    dependencies = run("dpkg-deb", "--field", package, "Depends").strip().replace(" ", "")
+    dependencies = re.sub(r"\(.*?\)|\s", "", run("dpkg-deb", "--field", package, "Depends"))
     options = ("--variant=essential", f"--architectures={architecture.debian}", f"--include={dependencies}")
     hooks = (f"copy-in {package} /", f'chroot "$1" dpkg --install /{package.name}')
     # mmdebstrap looks for QEMU only in the system's settings, but the runner provides it.
     options += ("--skip=check/qemu", *(f"--customize-hook={each}" for each in hooks))
     run(*architecture.runner, "mmdebstrap", *options, suite, root)
-    return check_in_chroot(root, "/usr/lib/accord-lb/bin/python", architecture)
+    return check_in_chroot(root, architecture, http3=release in HTTP3_RELEASES)
 
 
 def check_mixed_cluster(architectures: list[Architecture]) -> str:
@@ -241,20 +279,10 @@ def unpack(archive: Path) -> Path:
     return top_level
 
 
-def check_in_chroot(root: Path, python: str, architecture: Architecture) -> str:
-    """Smoke-test the `lb` in the root file system `root`, using chroot."""
-    shutil.copy(ROOT / "packaging/smoke_test.py", root / "smoke_test.py")
-    for name in ("dev", "proc"):  # A container engine would provide these.
-        (root / name).mkdir(exist_ok=True)
-    script = (
-        'mount --rbind /proc "$0/proc" && mount --rbind /dev "$0/dev"'
-        ' && exec chroot "$0" "$1" /smoke_test.py /usr/bin/lb'
-    )
-    try:
-        output = run(*architecture.runner, "unshare", "--mount", "sh", "-c", script, root, python)
-        return output.splitlines()[-1]
-    finally:
-        (root / "smoke_test.py").unlink()
+def check_in_chroot(root: Path, architecture: Architecture, *, http3: bool) -> str:
+    """Smoke-test the `lb` in the root file system `root`. The test's clients run outside it."""
+    command = ("/usr/bin/unshare", "--mount", "/bin/sh", "-ec", CHROOT_SCRIPT, root)
+    return smoke_test(command, architecture, http3=http3)
 
 
 if __name__ == "__main__":

@@ -1,17 +1,20 @@
 """
-Smoke test for an installed `lb`: `python packaging/smoke_test.py /path/to/lb …`.
+Smoke test for an installed `lb`: `python packaging/smoke_test.py [--http3] /path/to/lb …`.
 
 It creates and tests a plugin, starts a backend and `lb run`, sends ten requests, reloads to add
 routes, uses each plugin that needs a library, downloads a large static file, and stops `lb`. The
 command runs with no compiler on its PATH and nothing in its environment that refers to the checkout.
+With --http3, `lb` must also serve an HTTP/3 request. Otherwise it must say how to get HTTP/3.
 """
 
 from __future__ import annotations
 
+import argparse
 import hmac
 import http.client
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -24,9 +27,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 
+import pycurl
+import trustme
+
 READY_TIMEOUT_S = 300.0  # Under emulation, everything takes ten times as long.
 STOP_TIMEOUT_S = 60.0
 REQUESTS = 10
+CONFIG_ERROR_STATUS = 3
 STATIC_FILE_BYTES = 4 << 20  # Large enough to be streamed rather than read at once.
 CONFIG = """\
 [node]
@@ -40,6 +47,14 @@ address = "127.0.0.1:{port}"
 [upstream.app]
 backends = ["127.0.0.1:{backend}"]
 """
+HTTP3_LISTENER = """\
+[listener.secure]
+address = "127.0.0.1:{port}"
+upstream = "app"
+tls = {{ cert = "tls.pem", key = "tls.pem" }}
+http3 = true
+"""
+CURL_HTTP_VERSION_3ONLY = 31
 JWT_SECRET = "a secret that only the smoke test uses"
 # The password of both users is "x".
 ROUTES = f"""\
@@ -84,20 +99,13 @@ class Backend(BaseHTTPRequestHandler):
         """Suppress request logging."""
 
 
-def smoke_test(command: Sequence[str]) -> str:
+def smoke_test(command: Sequence[str], *, http3: bool) -> str:
     """Test the `lb` that `command` starts. Return its version, or fail with its output."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory())
-        bin_dir = Path(directory, "bin")
-        bin_dir.mkdir()
-        for name in ("sh", "env", "dirname", "readlink"):
-            (bin_dir / name).symlink_to(f"/usr/bin/{name}")
-        Path(directory, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
-        environ = {"PATH": str(bin_dir), "HOME": directory, "LANG": "C.UTF-8"}
-        if "QEMU_LD_PREFIX" in os.environ:  # Set by emulate.py.
-            environ["QEMU_LD_PREFIX"] = os.environ["QEMU_LD_PREFIX"]
+        environ = bare_environment(directory)
 
-        def lb(*arguments: str) -> str:
+        def lb(*arguments: str, status: int = 0) -> str:
             result = subprocess.run(
                 [*command, *arguments],
                 capture_output=True,
@@ -107,22 +115,29 @@ def smoke_test(command: Sequence[str]) -> str:
                 check=False,
                 timeout=READY_TIMEOUT_S,
             )
-            if result.returncode:
-                output = result.stdout + result.stderr
+            output = result.stdout + result.stderr
+            if result.returncode != status:
                 sys.exit(f"lb {' '.join(arguments)} exited with status {result.returncode}:\n{output}")
-            return result.stdout
+            return output if status else result.stdout
 
         version = lb("version")
+        assert ("with HTTP/3" if http3 else "without HTTP/3") in version, version
         lb("plugin", "new", "example")
         lb("plugin", "test")
         backend = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Backend))
         Thread(target=backend.serve_forever, daemon=True).start()
         stack.callback(backend.shutdown)
-        port, admin = free_ports(2)
+        port, admin, secure = free_ports(3)
         config = Path(directory, "lb.toml")
         ports = {"port": port, "admin": admin, "backend": backend.server_port}
         text = CONFIG.format(name="smoke-test", directory=directory, **ports)
-        config.write_text(text)
+        authority = trustme.CA()
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(f"{directory}/tls.pem")
+        config.write_text(text + HTTP3_LISTENER.format(port=secure))
+        if not http3:
+            error = lb("check", "-c", str(config), status=CONFIG_ERROR_STATUS)
+            assert re.search("(?s)built without HTTP/3.*ACCORD_HTTP3=1", error), error
+            config.write_text(text)
         log = stack.enter_context(Path(directory, "log").open("w+"))
         process = subprocess.Popen(
             [*command, "run", "-c", str(config)], env=environ, cwd=directory, stdout=log, stderr=log
@@ -133,22 +148,42 @@ def smoke_test(command: Sequence[str]) -> str:
             assert statuses == [200] * REQUESTS, statuses
             Path(directory, "public").mkdir()
             Path(directory, "public/large.bin").write_bytes(bytes(STATIC_FILE_BYTES))
-            config.write_text(text + ROUTES)
+            config.write_text(config.read_text() + ROUTES)
             lb("reload", "--admin", f"127.0.0.1:{admin}")
             wait_for(port, "/new", 204, process, Path(log.name))
             check_plugin_libraries(port)
             length = get(port, "/static/large.bin").getheader("Content-Length")
             assert length == str(STATIC_FILE_BYTES), f"the static file had a length of {length}"
-            process.terminate()
-            exit_status = process.wait(STOP_TIMEOUT_S)
-            output = Path(log.name).read_text()
-            assert exit_status == 0, f"lb run exited with status {exit_status}:\n{output}"
-            assert "Warning: " not in output, f"lb run logged a Python warning:\n{output}"
+            if http3:
+                check_http3(secure, authority, Path(log.name))
+            check_clean_stop(process, Path(log.name))
         finally:
             if process.poll() is None:
                 process.kill()
                 process.wait()
     return version.splitlines()[0]
+
+
+def bare_environment(directory: str) -> dict[str, str]:
+    """Prepare the home and working directory of `lb`, and return its environment variables."""
+    bin_dir = Path(directory, "bin")
+    bin_dir.mkdir()
+    for name in ("sh", "env", "dirname", "readlink"):
+        (bin_dir / name).symlink_to(f"/usr/bin/{name}")
+    Path(directory, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
+    environ = {"PATH": str(bin_dir), "HOME": directory, "LANG": "C.UTF-8"}
+    if "QEMU_LD_PREFIX" in os.environ:  # Set by emulate.py.
+        environ["QEMU_LD_PREFIX"] = os.environ["QEMU_LD_PREFIX"]
+    return environ
+
+
+def check_clean_stop(process: subprocess.Popen[bytes], log: Path) -> None:
+    """Stop `lb run`, which must exit with status 0 and have logged no Python warning."""
+    process.terminate()
+    exit_status = process.wait(STOP_TIMEOUT_S)
+    output = log.read_text()
+    assert exit_status == 0, f"lb run exited with status {exit_status}:\n{output}"
+    assert "Warning: " not in output, f"lb run logged a Python warning:\n{output}"
 
 
 def check_plugin_libraries(port: int) -> None:
@@ -162,6 +197,23 @@ def check_plugin_libraries(port: int) -> None:
     for coding in ("zstd", "br", "gzip"):
         used = get(port, "/compress", {"Accept-Encoding": coding}).getheader("Content-Encoding")
         assert used == coding, f"compress used {used} instead of {coding}"
+
+
+def check_http3(port: int, authority: trustme.CA, log: Path) -> None:
+    """Download a proxied response and the large file with libcurl, which may use only HTTP/3."""
+    handle = pycurl.Curl()
+    handle.setopt(pycurl.HTTP_VERSION, CURL_HTTP_VERSION_3ONLY)
+    handle.setopt(pycurl.CAINFO_BLOB, authority.cert_pem.bytes())
+    handle.setopt(pycurl.PROXY, "")
+    handle.setopt(pycurl.TIMEOUT, int(READY_TIMEOUT_S))
+    for path, expected in {"/": b"hello", "/static/large.bin": bytes(STATIC_FILE_BYTES)}.items():
+        handle.setopt(pycurl.URL, f"https://127.0.0.1:{port}{path}")
+        try:
+            body = handle.perform_rb()
+        except pycurl.error as error:
+            sys.exit(f"the HTTP/3 request for {path} failed: {error}. Log of lb run:\n{log.read_text()}")
+        assert body == expected, f"the HTTP/3 response for {path} starts with {body[:200]!r}"
+    handle.close()
 
 
 def json_web_token() -> str:
@@ -209,4 +261,9 @@ def poll_until(condition: Callable[[], object], processes: Sequence[subprocess.P
 
 
 if __name__ == "__main__":
-    print(smoke_test([os.path.abspath(sys.argv[1]), *sys.argv[2:]]))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--http3", action="store_true")
+    parser.add_argument("program", type=os.path.abspath)
+    parser.add_argument("arguments", nargs=argparse.REMAINDER)
+    options = parser.parse_args()
+    print(smoke_test([options.program, *options.arguments], http3=options.http3))

@@ -79,7 +79,8 @@ def test_image_uses_the_release_bundle_and_compiles_nothing() -> None:
     assert fnmatch(f"accord-lb-{__version__}-linux-aarch64.tar.gz", added)
     assert '-linux-"$(uname -m)".tar.gz' in text, "both bundles unpack into the same directory"
     assert not fnmatch(f"accord_lb-{__version__}.tar.gz", added), "that is the source"
-    assert not re.search("pip|gcc|apt", text)
+    assert not re.search("pip|gcc", text)
+    assert re.findall(r"apt-get install (?:--\S+ )*(.+?) &&", text) == ["libgnutls30"]
 
 
 @pytest.mark.long

@@ -5,6 +5,7 @@
 # WHEEL: an existing wheel to use. RELEASE, PYTHON: to build for another Debian release, that
 # release and an interpreter of its Python version. ARCH, WHEEL_PLATFORM, STRIP: to build for
 # another architecture, its names for dpkg and for uv, and its strip command.
+# HTTP3_BINDING: a binding from build_http3.py to add, which then uses Debian's libraries.
 set -eu
 umask 022
 cd "$(dirname "$0")/../.."
@@ -37,6 +38,15 @@ install="$install --link-mode copy --no-installer-metadata ${WHEEL_PLATFORM:+--p
 awk -f packaging/bundled_requirements.awk requirements/run.txt requirements/dev.txt >"$stage/bundled.txt"
 $install --require-hashes --requirement "$stage/bundled.txt"
 $install --no-index "$WHEEL"
+net=$root$home/lib/$target_python/site-packages/lb/net
+[ -z "${HTTP3_BINDING:-}" ] || cp "$HTTP3_BINDING" "$net/"
+depends="$target_python, libstdc++6"
+if [ -d "$net/quic.libs" ]; then  # The wheel has its own copies of ngtcp2 and nghttp3.
+  depends="$depends, libgnutls30 (>= 3.7.2)"
+elif [ -e "$net"/quic.*.so ]; then
+  depends="$depends, libgnutls30t64, libnghttp3-9 (>= 1.8.0), libngtcp2-16 (>= 1.11.0)"
+  depends="$depends, libngtcp2-crypto-gnutls8 (>= 1.11.0)"
+fi
 find "$root$home/bin" -type f ! -name lb -delete
 rm -rf "$root$home/include" "$root$home/.lock"
 # Remove references to the build directory, so that builds are reproducible.
@@ -79,7 +89,7 @@ Version: $version
 Architecture: $arch
 Maintainer: The Accord authors
 Installed-Size: $(du -sk "$root" | cut -f1)
-Depends: $target_python, libstdc++6
+Depends: $depends
 Recommends: logrotate
 Conflicts: live-build
 Section: net

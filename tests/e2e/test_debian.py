@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -37,11 +38,22 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 
 chmod 644 /etc/lb/example.pem
 """
 ASK = "curl --silent --insecure https://127.0.0.1/"
+ASK_HTTP3 = """\
+import pycurl
+handle = pycurl.Curl()
+options = {"URL": "https://127.0.0.1/", "HTTP_VERSION": 31, "SSL_VERIFYPEER": 0, "SSL_VERIFYHOST": 0}
+for name, value in options.items():  # Version 31 allows only HTTP/3.
+    handle.setopt(getattr(pycurl, name), value)
+print(handle.perform_rs(), end="")
+"""
 PID = "systemctl show --property MainPID --value lb"
 
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(os.geteuid() != 0 or cgroups() is None, reason="namespaces are for root"),
+]
 
-@pytest.mark.long
-@pytest.mark.skipif(os.geteuid() != 0 or cgroups() is None, reason="namespaces are for root")
+
 def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
     """Covers a key and a token readable only by root, replacement, rotation and removal."""
     (tmp_path / "machine").mkdir()
@@ -69,3 +81,27 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
         debian.run("dpkg -P accord-lb")
         left = debian.run("ls -d /etc/lb /var/lib/lb /var/log/lb /usr/bin/lb", good=False)
         assert left.count("No such file") == 4
+
+
+@pytest.mark.http3
+def test_the_sandbox_of_the_service_allows_http3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The unprivileged service binds UDP port 443 next to systemd's TCP port, and steers to two workers."""
+    monkeypatch.delenv("DEB_FILE", raising=False)
+    monkeypatch.setenv("ACCORD_COMPILE", "0")
+    monkeypatch.setenv("ACCORD_HTTP3", "1")
+    (tmp_path / "machine").mkdir()
+    package = build_debian_package(tmp_path)
+    config = CONFIG.replace('"127.0.0.1:443"', '"0.0.0.0:443"\nhttp3 = true')
+    ask = f"{sys.executable} /ask.py"
+    with machine(tmp_path / "machine") as debian:
+        debian.run(f"cp {package} /lb.deb; dpkg -i /lb.deb; {MAKE_KEYS}")
+        assert "libgnutls30" in debian.run("dpkg-deb --field /lb.deb Depends")
+        debian.put("/ask.py", ASK_HTTP3)
+        debian.put("/etc/lb/lb.toml", f"node.workers = 2\n{config}")
+        debian.put("/etc/systemd/system/lb.service.d/keys.conf", KEYS)
+        debian.put("/etc/default/lb", "LB_TOKEN_FILE=/etc/lb/ops.token\n")
+        debian.run("systemctl daemon-reload; systemctl enable --now lb.socket lb")
+        assert debian.run(ask) == "hello"
+        before = debian.run(PID)
+        debian.run(f"dpkg -i /lb.deb; until test $({PID}) != {before.strip()}; do sleep 0.1; done")
+        assert debian.run(ask) == "hello"
