@@ -56,6 +56,7 @@ class InstanceStatus:
         config_hash: A hash of the config sections that should match on all members.
         stopping: True from the first stop signal onwards.
         upgrade: An upgrade that failed or is in progress.
+        has_old_workers: Workers from before an upgrade are still finishing their requests.
         local_file_differs: While a rollout is active, whether the local config file differs from it.
     """
 
@@ -74,6 +75,7 @@ class InstanceStatus:
     stopping: bool = False
     certificates: Sequence[api.Certificate] = ()
     upgrade: api.UpgradeStatus | None = None
+    has_old_workers: bool = False
     local_file_differs: bool | None = None
 
 

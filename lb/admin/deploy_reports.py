@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Annotated, Final
@@ -18,10 +19,12 @@ from lb.cluster.transport.rpc import Call
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.worker_messages import DeploysQuery
 from lb.ipc.worker_reports import LATENCY_BUCKETS, LATENCY_BUCKETS_PER_DOUBLING, LATENCY_MIN_S, DeployCounters
-from lb.model import Health
+from lb.model import HTTPS, Health
+from lb.net.listen_table import ListenTable
 from lb.registry import BackendEntry
 from lb.registry.deploy_changes import new_backends, old_backends
 from lb.registry.deploys import RUNNING_MAX, Deploy, StepResult, VersionFigures
+from lb.registry.validate import EDITS_MAX
 
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200
@@ -61,6 +64,19 @@ class GetDeployReports(Call[DeployReports], method="deploy_reports"):
     """Get a member's view of the running deploys of these upstreams."""
 
     upstreams: Annotated[tuple[str, ...], Field(max_length=RUNNING_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
+class OwnListeners:
+    """The addresses that lead to a member's own listeners."""
+
+    addresses: tuple[str, ...]
+
+
+class FindListeners(Call[OwnListeners], method="find_listeners"):
+    """Ask a member which of these backend addresses lead to its own listeners."""
+
+    addresses: Annotated[tuple[str, ...], Field(max_length=EDITS_MAX)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +146,18 @@ async def local_deploy_reports(instance: ControllerApi, call: GetDeployReports) 
     return DeployReports(reports)
 
 
+async def local_listeners(instance: ControllerApi, call: FindListeners) -> OwnListeners:
+    """Return this instance's reply. Host names and invalid addresses lead to no listener."""
+    listeners = instance.config.listener.items()
+    table = ListenTable({address: name for name, each in listeners for address in each.address})
+    found = []
+    for address in call.addresses:
+        with suppress(ValueError):
+            if table.owner_of(address.removeprefix(HTTPS)):
+                found.append(address)
+    return OwnListeners(tuple(found))
+
+
 def _report(
     instance: ControllerApi,
     upstream: str,
@@ -160,7 +188,8 @@ def _report(
         has_healthy_old=not all(map(problem, old_backends(entry, deploy))),
         healthy_new=len(healthy),  # Backends with different names can be the same server.
         problems=tuple(filter(None, problems))[:PROBLEMS_MAX],
-        in_flight=sum(row["in_flight"] for row in rows),
+        # The workers from before an upgrade cannot be asked, so assume that they have such a request.
+        in_flight=sum(row["in_flight"] for row in rows) + instance.status().has_old_workers,
         counters=_sum_counters([row["counters"] for row in rows if row["step"] == [deploy.id, deploy.step]]),
     )
 

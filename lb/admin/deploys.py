@@ -10,7 +10,7 @@ from aiohttp import web
 from lb.admin import api_types as api
 from lb.admin.access import CALLER
 from lb.admin.controller_api import ControllerApi
-from lb.admin.deploy_reports import view_deploys
+from lb.admin.deploy_reports import FindListeners, local_listeners, view_deploys
 from lb.admin.middleware import (
     JsonResponse,
     parse_config_value_or_400,
@@ -20,6 +20,7 @@ from lb.admin.middleware import (
     respond,
 )
 from lb.admin.operation_decorator import Operation, Permission
+from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
 from lb.admin.read_endpoints import deploy_summary_dict, require_upstream, upstream_entry
 from lb.admin.register_token import insufficient_role_error
@@ -28,8 +29,6 @@ from lb.config.http_types import RequestHashKey
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import is_endpoint_allowed
 from lb.ipc.worker_config import has_health_check
-from lb.model import HTTPS
-from lb.net.listen_table import ListenTable
 from lb.registry import BackendEntry, ChangeStamp, to_full_dict
 from lb.registry.deploys import (
     STEPS_MAX,
@@ -92,6 +91,7 @@ class DeployHandlers:
         )
         self._check_can_deploy(command)
         self._check_addresses(command)
+        await self._check_for_loops(command)
         self._check_labelled_backends(command)
         return await self._writes.write(request, command)
 
@@ -153,26 +153,31 @@ class DeployHandlers:
     def _check_addresses(self, command: StartDeploy) -> None:
         """Raise ApiProblem if Accord must not send requests to one of the new addresses."""
         instance, name = self._instance, command.upstream
-        # This instance would pass its own health checks for as long as the old backends serve.
-        listeners = instance.config.listener.items()
-        own = ListenTable({address: key for key, each in listeners for address in each.address})
         for address in command.settings.addresses:
             if command.networks is not None and not is_endpoint_allowed(address, command.networks):
                 raise insufficient_role_error(
                     f"{address} is outside this token's allowed networks",
                     "add the address to the token's `networks`",
                 )
-            if not command.force and own.owner_of(address.removeprefix(HTTPS)):
-                raise ApiProblem(
-                    "conflict",
-                    f"{address} is a listener of this instance, so requests could loop",
-                    "use the application's address, or retry with --force",
-                )
             denial = instance.barred_endpoints(
                 name, BackendEntry(address, ChangeStamp(command.by, 0, command.at))
             )
             if denial.all:
                 raise ApiProblem("conflict", f"the backend would be {denial.reason}", "use another address")
+
+    async def _check_for_loops(self, command: StartDeploy) -> None:
+        """Raise ApiProblem for a member's listener, which passes health checks until the old backends go."""
+        if command.force or not command.settings.addresses:
+            return
+        call = FindListeners(command.settings.addresses)
+        replies = await ask_all_members(self._instance, call, local_listeners(self._instance, call))
+        for member, reply in replies.received.items():
+            if reply.addresses:
+                raise ApiProblem(
+                    "conflict",
+                    f"{reply.addresses[0]} is a listener of the instance {member}, so requests could loop",
+                    "use the application's address, or retry with --force",
+                )
 
     def _check_labelled_backends(self, command: StartDeploy) -> None:
         """Raise ApiProblem if a label would let a token enable an operator's backend outside its networks."""

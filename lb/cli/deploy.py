@@ -72,6 +72,7 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
     data = resolve_admin_client().get(api.Deploy, path)
     if detach or abort:
         print_result(data, _headline(data))
+        _print_purge_hints(data)
         return
     data = _follow(path, deploy_id or data["id"])
     print_result(data, lambda: _print_outcome(data), status=EXIT_CODES[data["stage"]])
@@ -141,7 +142,19 @@ def _print_outcome(data: api.Deploy) -> None:
         print_table(("STEP", "VERSION", "GROUPS", "REQUESTS", "P90"), rows)
     is_compared = any(step["analysis"] == "passed" for step in data["results"])
     if data["stage"] == "succeeded" and data["steps"] and not is_compared:
-        advice = "" if data["by"] == "request" else "; if there are only a few clients, use --by request"
-        echo_err(f"could not compare the versions, because no step had enough traffic{advice}")
+        echo_err(f"could not compare the versions, because {_reason_not_compared(data)}")
+    _print_purge_hints(data)
+
+
+def _reason_not_compared(data: api.Deploy) -> str:
+    percentages = {step["percentage"] for step in data["results"]} - {0}
+    if not percentages:
+        return "the deploy was promoted, or no old backend was healthy"
+    if data["by"] != "request":
+        return "no step had enough traffic; if there are only a few clients, use --by request"
+    return "--by request needs a step below 100%" if percentages == {100} else "no step had enough traffic"
+
+
+def _print_purge_hints(data: api.Deploy) -> None:
     for route in data["cached_routes"]:
         echo_err(f"responses of the new version may be cached; run `lb cache purge --route {route}`")

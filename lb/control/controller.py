@@ -26,7 +26,7 @@ from lb.admin import api_types as api
 from lb.admin.client_blocks import GetBusiestClients
 from lb.admin.cluster_figures import GetFigures, GetHistory
 from lb.admin.controller_api import InstanceStatus, PrimaryState, WorkerStatus
-from lb.admin.deploy_reports import GetDeployReports, local_deploy_reports
+from lb.admin.deploy_reports import FindListeners, GetDeployReports, local_deploy_reports, local_listeners
 from lb.admin.overview import GetSummary
 from lb.admin.peer_calls import VIEW_TIMEOUT_S, backend_rpc_handlers, query_members
 from lb.admin.request_history import FindRequest
@@ -261,6 +261,7 @@ class Controller:
             GetCertificate.handled_by(self._acme.share_certificate_with_peer),
             *self._host_orders.copies.rpc_handlers(),
             GetDeployReports.handled_by(functools.partial(local_deploy_reports, self)),
+            FindListeners.handled_by(functools.partial(local_listeners, self)),
             GetSummary.handled_by(admin.overview.summary),
             GetFigures.handled_by(admin.figures.own_figures),
             GetHistory.handled_by(admin.figures.own_history),
@@ -659,6 +660,7 @@ class Controller:
             stopping=self._stopping,
             certificates=self._certificates.status(),
             upgrade=self._supervisor.upgrading,
+            has_old_workers=self._supervisor.has_old_workers,
             local_file_differs=None if own is None else own.differs,
         )
 

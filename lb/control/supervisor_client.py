@@ -42,6 +42,7 @@ class SupervisorClient:
         self._request_ids = count(1)
         self._pending: dict[int, asyncio.Future[tuple[Any, list[int]]]] = {}
         self._workers: list[msg.SlotStatus] = []
+        self.has_old_workers = False
         self.metrics: dict[int, int] = {}  # Counter memory fds by slot (negative slot: retired).
         self._reading: MetricsSnapshot | None = None
         self._reading_slots: tuple[int, ...] = ()  # The slots that `_reading` covers.
@@ -67,8 +68,8 @@ class SupervisorClient:
                 self._on_response(message, fds)
             case msg.HandoverComplete():
                 self.upgrading = None
-            case msg.WorkerList(slots):
-                self._workers = slots
+            case msg.WorkerList(slots, has_old_workers):
+                self._workers, self.has_old_workers = slots, has_old_workers
             case msg.MetricsMemory(slots):
                 self._store_counter_fds(slots, fds)
 

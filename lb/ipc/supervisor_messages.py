@@ -223,6 +223,7 @@ class WorkerList(Message):
     """The state of all worker slots, which is sent at every change."""
 
     slots: list[SlotStatus]
+    has_old_workers: bool = False  # Workers from before an upgrade may still have requests.
 
 
 class Reload(Message):

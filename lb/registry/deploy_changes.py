@@ -74,14 +74,17 @@ def old_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
     ]
 
 
-def is_from_failed_deploy(deploy: Deploy | None, backend: BackendEntry) -> bool:
-    """Whether a backend has the label of a deploy that failed, as a restarted container of it does."""
-    return (
-        deploy is not None
-        and deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED)
-        and deploy.settings.label is not None
-        and deploy.settings.selects(backend)
-    )
+def is_retired(deploy: Deploy | None, backend: BackendEntry) -> bool:
+    """Whether a backend has the version that lost in a deploy by label, as a restarted container can."""
+    if deploy is None or deploy.settings.label is None or deploy.is_undecided:
+        return False
+    if deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED):
+        return deploy.settings.selects(backend)
+    if not backend.ttl or backend.backup:
+        return False
+    value = backend.labels.get(deploy.settings.label[0])
+    # Before an upstream's first deploy, its containers usually have no label.
+    return backend.key in deploy.replaced if value is None else value in deploy.replaced_values
 
 
 def without_undecided_backends(backup: Registry) -> Registry:
@@ -147,13 +150,26 @@ def _enter(deploy: Deploy, stage: DeployStage, edit: UpstreamEdit) -> Deploy:
         old = old_backends(edit.before, deploy)
         for backend in old:
             edit.put(backend.key, drained(backend))
-        return replace(after, replaced=tuple(each.key for each in old))
+        return replace(
+            after,
+            replaced=tuple(each.key for each in old),
+            replaced_values=_other_values(edit.before, deploy),
+        )
     if stage is DeployStage.SUCCEEDED:
         replaced = map(edit.get, deploy.replaced)  # An operator may have enabled one again.
         _retire(edit, (each for each in replaced if each is not None and each.state is State.DRAINING))
     else:
         _retire(edit, new_backends(edit.before, deploy), kept=frozenset(deploy.reused))
     return after
+
+
+def _other_values(upstream: UpstreamEntry, deploy: Deploy) -> tuple[str, ...]:
+    """Return the other values of the deploy's label, including those of backends that are drained already."""
+    if deploy.settings.label is None:
+        return ()
+    name, value = deploy.settings.label
+    values = {each.labels.get(name, value) for each in upstream.backends.values() if not each.backup}
+    return tuple(sorted(values - {value}))
 
 
 def _retire(edit: UpstreamEdit, backends: Iterable[BackendEntry], kept: Container[str] = ()) -> None:

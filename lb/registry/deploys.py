@@ -87,6 +87,7 @@ class Deploy(Row):
         step: The number of the current step, or 0 before the first.
         reused: The keys of the new backends that were in the upstream before, but drained.
         replaced: The keys of the old backends, once they are draining.
+        replaced_values: The values that the other backends then had for the deploy's label.
         reason: Why it ended early. It always comes from a command; see `state_hash`.
     """
 
@@ -97,6 +98,7 @@ class Deploy(Row):
     results: tuple[StepResult, ...] = ()
     reused: tuple[str, ...] = ()
     replaced: tuple[str, ...] = ()
+    replaced_values: tuple[str, ...] = ()
     reason: str = ""
 
     @property

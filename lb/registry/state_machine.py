@@ -42,7 +42,7 @@ from lb.registry.commands import (
     UpstreamCommand,
     command_digest,
 )
-from lb.registry.deploy_changes import drained, is_from_failed_deploy, plan_deploy_change
+from lb.registry.deploy_changes import drained, is_retired, plan_deploy_change
 from lb.registry.deploys import DEPLOYS, DeployCommand
 from lb.registry.host_backends import (
     ExpireHosts,
@@ -171,7 +171,7 @@ def _build_upstream_edit(registry: Registry, command: Command) -> UpstreamEdit:
     match command:
         case PutBackend():
             _put_backend(edit, command, stamp)
-            _drain_if_from_failed_deploy(registry, edit, command)
+            _drain_if_retired(registry, edit, command)
         case PatchBackend():
             _check_if_match(command, edit.before, command.key)
             _patch_or_remove_backend(edit, command.key, command.fields, command.at, command.duration_s)
@@ -228,13 +228,13 @@ def _put_backend(edit: UpstreamEdit, command: PutBackend, stamp: ChangeStamp) ->
     edit.backend_key = key
 
 
-def _drain_if_from_failed_deploy(registry: Registry, edit: UpstreamEdit, command: PutBackend) -> None:
-    """Drain a backend that gets the label of a failed deploy, even if it reuses an old backend's key."""
+def _drain_if_retired(registry: Registry, edit: UpstreamEdit, command: PutBackend) -> None:
+    """Drain a backend that registers with a retired version, even if it reuses another version's key."""
     deploy, before = registry.deploys.get(edit.name), edit.before.backends.get(command.key)
-    if command.fields.state is not None or (before is not None and is_from_failed_deploy(deploy, before)):
+    if command.fields.state is not None or (before is not None and is_retired(deploy, before)):
         return  # An operator has chosen its state.
     added = _require_backend(edit, command.key)
-    if is_from_failed_deploy(deploy, added):
+    if is_retired(deploy, added):
         edit.put(command.key, drained(added))
 
 

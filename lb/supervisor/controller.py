@@ -222,7 +222,10 @@ class ControllerManager:
             )
             for slot in self._instance.slots
         ]
-        controller.channel.send(msg.WorkerList(slots))
+        has_old_workers = (
+            self._instance.phase is Phase.TAKING_OVER or self._instance.predecessor_until is not None
+        )
+        controller.channel.send(msg.WorkerList(slots, has_old_workers))
 
     def _send_initial_state(self, child: Child) -> None:
         instance = self._instance

@@ -207,6 +207,7 @@ class Takeover:
             self._instance.predecessor_until = None
             for memory in self._instance.retired_metrics:
                 MetricsWriter(memory)  # This zeroes the gauges, which no worker updates any more.
+            self._control.send_worker_states()
 
     def _on_channel_closed(self) -> None:
         """Handle the old supervisor's exit: take over if we have all its state, or else exit."""

@@ -193,7 +193,9 @@ def test_host_names_are_searched_and_added(browser: Browser, tmp_path: Path) -> 
         assert not view.is_wider_than_the_screen()
 
 
-def test_a_deploy_shows_both_versions_and_can_be_aborted(browser: Browser, tmp_path: Path) -> None:
+def test_a_deploy_shows_both_versions_and_can_be_aborted_or_promoted(
+    browser: Browser, tmp_path: Path
+) -> None:
     with contextlib.ExitStack() as stack:
         old, new = (stack.enter_context(contextlib.closing(Backend(name))) for name in "ab")
         daemon = Daemon(
@@ -214,4 +216,14 @@ def test_a_deploy_shows_both_versions_and_can_be_aborted(browser: Browser, tmp_p
         view.click("Abort now")
 
         view.expect_text("#deploys", "was aborted: an operator requested it")
+        assert {daemon.ask().text for _ in range(20)} == {"a"}
+
+        daemon.admin("/v1/deploys/app", "POST", body=body | {"step_time": "4s"})
+        view.click("Promote")
+        view.click("Promote now")
+
+        view.expect_text("#deploys", "succeeded")
+        assert len(daemon.admin("/v1/deploys/app").json()["results"]) < len(range(50, 59))
+        assert {daemon.ask().text for _ in range(20)} == {"b"}
+        expect(view.tab.locator("#deploys").get_by_role("button")).to_have_count(0)
         assert view.errors == []

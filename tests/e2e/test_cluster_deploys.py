@@ -1,10 +1,14 @@
-"""Deploys in a cluster under load, while the command or the leader is killed."""
+"""Deploys in a cluster under load, while the command, the leader or the quorum is lost."""
 
 from __future__ import annotations
 
 import contextlib
+import json
+import os
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -13,13 +17,16 @@ from store_servers import Etcd
 from e2e.cluster_harness import Instance
 from e2e.conftest import MakeGroup, config_of
 from e2e.harness import Backend, connection_to, under_load, until
-from e2e.test_deploy import HEALTH, PATH, run_lb
+from e2e.test_deploy import HEALTH, PATH, run_lb, start
+from e2e.test_deploy_interactions import deploy_command
 from lb.errors import ExitCode
 
 pytestmark = pytest.mark.long
 
 OPTIONS = ("--steps=50", "--step-time=4s", "--by=request")
 DEPLOY_TIMEOUT_S = 60
+LOCUST = Path(sys.prefix, "tools/bin/locust")
+USERS = 120  # Each sends one request per second.
 
 
 def wait_for(instance: Instance, stage: str, percentage: int) -> None:
@@ -30,6 +37,24 @@ def wait_for(instance: Instance, stage: str, percentage: int) -> None:
     until(is_reached, lambda: f"{stage} at {percentage}%: {instance.admin(PATH).text}", DEPLOY_TIMEOUT_S)
 
 
+@contextlib.contextmanager
+def under_locust(instances: Iterable[Instance], directory: Path) -> Iterator[dict[str, Counter[str]]]:
+    """Run locust during the block. Afterwards, the result has each instance's "requests" and "failures"."""
+    names = {f"http://127.0.0.1:{each.port}": each.name for each in instances}
+    totals: dict[str, Counter[str]] = {name: Counter() for name in names.values()}
+    command = [str(LOCUST), "-f", str(Path(__file__).with_name("deploy_locustfile.py")), "--headless"]
+    command += [f"--host={next(iter(names))}", f"--users={USERS}", f"--spawn-rate={USERS}"]
+    command += ["--stop-timeout=10", "--only-summary", f"--json-file={directory / 'locust'}"]
+    with subprocess.Popen(command, env=os.environ | {"LOAD_HOSTS": " ".join(names)}) as locust:
+        try:
+            yield totals
+        finally:
+            locust.terminate()
+    for entry in json.loads((directory / "locust.json").read_text()):
+        totals[names[entry["name"]]].update(requests=entry["num_requests"], failures=entry["num_failures"])
+
+
+@pytest.mark.skipif(not LOCUST.exists(), reason="locust is not installed; `make load-short` installs it")
 @pytest.mark.parametrize(
     ("stage", "percentage", "is_good"),
     [
@@ -38,38 +63,85 @@ def wait_for(instance: Instance, stage: str, percentage: int) -> None:
         ("shifting", 100, True),
         ("draining", 100, True),
         ("waiting", 0, False),
+        ("shifting", 50, False),
+        ("shifting", 100, False),  # A bad release never reaches the drain.
     ],
 )
 def test_killing_the_command_and_the_leader_changes_no_outcome(
-    group: MakeGroup, backends: list[Backend], stage: str, percentage: int, is_good: bool
+    group: MakeGroup, backends: list[Backend], tmp_path: Path, stage: str, percentage: int, is_good: bool
 ) -> None:
     old, new = backends
-    new.status = "200 OK" if is_good else "500 Broken"
     cluster = group(config_of([old], HEALTH)).start()
-    leader, survivors = cluster.leader(), cluster.followers()
-    watched = survivors[0]
-    words = ["deploy", "app", new.address, *OPTIONS, "--admin", f"127.0.0.1:{watched.admin_port}"]
+    watched = cluster.followers()[0]
 
     with contextlib.ExitStack() as stack:
-        loads = [stack.enter_context(under_load(each.port, clients=2)) for each in survivors]
+        totals = stack.enter_context(under_locust(cluster, tmp_path))
+        until(lambda: old.requests > USERS, "requests from locust")
         held = stack.enter_context(contextlib.closing(connection_to(watched.port, DEPLOY_TIMEOUT_S)))
         held.request("GET", "/hold")  # This request keeps the deploy from finishing its drain.
         assert old.holding.wait(DEPLOY_TIMEOUT_S)
-        command = stack.enter_context(subprocess.Popen([sys.executable, "-m", "lb.cli", *words]))
-        stack.callback(command.kill)
+        options = ("--steps=50", "--step-time=8s", "--by=header:X-User")
+        command = stack.enter_context(deploy_command(watched, new.address, *options))
+        wait_for(watched, "waiting", 0)
+        follower = stack.enter_context(deploy_command(watched))
+        leader = cluster.leader()
         wait_for(watched, stage, percentage)
+
         command.kill()
         leader.end()
+        # The release breaks only now, so that the next leader has to find the fault.
+        new.status = "200 OK" if is_good else "500 Broken"
         old.hold.set()
+
         assert held.getresponse().status == 200
-        result = run_lb(watched, "deploy", "app")
+        assert follower.wait(DEPLOY_TIMEOUT_S) == (ExitCode.OK if is_good else ExitCode.ROLLED_BACK)
+        cluster.wait_on_all(lambda each: each.routes() == {"b" if is_good else "a"}, "one version")
 
-    assert result.exit_code == (ExitCode.OK if is_good else ExitCode.ROLLED_BACK), result.output
-    assert any(load.failures for load in loads) is not is_good
-    cluster.wait_on_all(lambda each: each.routes() == {"b" if is_good else "a"}, "one version")
+    del totals[leader.name]
+    assert all(each["requests"] > USERS for each in totals.values()), totals
+    assert any(each["failures"] for each in totals.values()) is not is_good, totals
 
 
-def test_a_deploy_runs_on_an_external_store(tmp_path: Path, backends: list[Backend]) -> None:
+def test_without_a_quorum_the_percentage_stays_and_health_checks_work(
+    group: MakeGroup, backends: list[Backend]
+) -> None:
+    old, new = backends
+    cluster = group(config_of([old], HEALTH)).start()
+    survivor, others = cluster.leader(), cluster.followers()
+    start(survivor, addresses=[new.address], steps=[50], step_time="6s", by="request")
+    wait_for(survivor, "shifting", 50)
+
+    for each in others:
+        each.end()
+    until(lambda: not survivor.status()["quorum"], "the loss of the quorum")
+    for old.healthy, new.healthy in ((True, False), (False, True), (True, True)):
+        until(
+            lambda: survivor.routes() == {each.name for each in backends if each.healthy},
+            "only the healthy versions",
+        )
+    refused = run_lb(survivor, "deploy", "app", "--abort")
+
+    assert "quorum" in f"{refused.output}{refused.exception}"
+    assert survivor.admin(PATH).json()["percentage"] == 50
+    others[0].launch()
+    result = run_lb(survivor, "deploy", "app")
+    assert result.exit_code == ExitCode.OK, result.output
+    assert survivor.routes() == {"b"}
+
+
+def test_the_listener_of_another_member_is_refused(group: MakeGroup, backends: list[Backend]) -> None:
+    cluster = group(config_of(backends[:1], HEALTH), "ab").start()
+    body = {"addresses": [f"127.0.0.1:{cluster['b'].port}"]}
+
+    refused = cluster["a"].admin(PATH, "POST", body=body)
+
+    assert (refused.status, "a listener of the instance b" in refused.text) == (409, True)
+    assert cluster["a"].admin(PATH + "?force=true", "POST", body=body).status == 200
+
+
+def test_an_external_store_rolls_a_bad_release_back_and_keeps_a_good_one(
+    tmp_path: Path, backends: list[Backend]
+) -> None:
     old, new = backends
     with contextlib.ExitStack() as stack:
         server = Etcd(tmp_path)
@@ -84,6 +156,14 @@ def test_a_deploy_runs_on_an_external_store(tmp_path: Path, backends: list[Backe
             each.ready()
         until(lambda: len(pair[0].cluster_view()["members"]) == 2, "both are members")
 
+        new.status = "500 Broken"
+        with under_load(pair[1].port):
+            result = run_lb(pair[0], "deploy", "app", new.address, *OPTIONS)
+
+        assert result.exit_code == ExitCode.ROLLED_BACK, result.output
+        until(lambda: [each.routes() for each in pair] == [{"a"}, {"a"}], "the old version on both")
+
+        new.status = "200 OK"
         with under_load(pair[1].port) as load:
             result = run_lb(pair[0], "deploy", "app", new.address, *OPTIONS)
 

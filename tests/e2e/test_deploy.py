@@ -21,7 +21,8 @@ PATH = "/v1/deploys/app"
 
 
 def run_lb(instance: Daemon, *words: str) -> Result:
-    return CliRunner().invoke(lb, words, env={"LB_ADMIN": f"127.0.0.1:{instance.admin_port}"})
+    env = {"LB_ADMIN": f"127.0.0.1:{instance.admin_port}", "LB_TOKEN": instance.token or None}
+    return CliRunner().invoke(lb, words, env=env)
 
 
 def start(instance: Daemon, **body: Any) -> None:
@@ -94,7 +95,7 @@ def test_a_deploy_without_traffic_reports_that_it_could_not_compare(
     result = run_lb(instance, "deploy", "app", backends[1].address, "--steps=100", "--step-time=1s")
 
     assert result.exit_code == ExitCode.OK, result.output
-    assert "could not compare" in result.output
+    assert "could not compare the versions, because no step had enough traffic" in result.output
 
 
 def test_an_unhealthy_release_gets_no_traffic_and_is_aborted(shared: Shared, backends: list[Backend]) -> None:
@@ -235,7 +236,8 @@ def test_requests_wait_for_a_backend_during_a_deploy(shared: Shared, backends: l
         new.healthy = True
         assert response.result().text == "b"
 
-    wait_for_stage(instance, "succeeded")  # Without a healthy old backend, there are no steps.
+    result = run_lb(instance, "deploy", "app")
+    assert (result.exit_code, "no old backend was healthy" in result.output) == (ExitCode.OK, True)
 
 
 def test_a_rollout_that_removes_the_upstream_ends_its_deploy(daemon: Make, backends: list[Backend]) -> None:

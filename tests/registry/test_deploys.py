@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from lb.model import State
-from lb.registry import BackendFields, Command, RefusalCode, Registry, Restore, apply, to_dict
+from lb.registry import BackendFields, Command, RefusalCode, Registry, RemoveBackend, Restore, apply, to_dict
 from lb.registry.deploys import (
     AbortDeploy,
     AdvanceDeploy,
@@ -68,6 +69,31 @@ def test_a_failed_label_starts_drained_until_it_is_deployed_again() -> None:
 
     retried = advance(apply_accepted(restarted, again), *TO_SUCCESS)
     assert states(retried) == {A: "draining", B: "active", C: "active"}
+
+
+def test_a_replaced_version_starts_drained_if_it_registers_again() -> None:
+    later, spare, unknown = (f"10.0.0.{number}:80" for number in (4, 5, 6))
+    unlabelled = BackendFields(ttl=15.0)
+    before = (put(A, unlabelled), put(B, release("1")), start(label=("release", "2")), put(C, release("2")))
+    released = advance(apply_accepted(with_backends(), *before), *TO_SUCCESS)
+    stopped = apply_accepted(released, *(RemoveBackend(key=key, **BASE) for key in (A, B)))
+
+    restarted = apply_accepted(
+        stopped,
+        put(A, unlabelled),
+        put(B, release("1")),
+        put(later, release("3")),
+        put(unknown, unlabelled),
+    )
+    assert {key for key, state in states(restarted).items() if state == "draining"} == {A, B}
+
+    assert states(apply_accepted(stopped, put(A)))[A] == "active"  # An operator adds it permanently.
+    assert states(apply_accepted(stopped, put(A, release("2"))))[A] == "active"
+    assert states(apply_accepted(stopped, put(spare, replace(release("1"), backup=True))))[spare] == "active"
+    enabled = apply_accepted(restarted, patch(B, BackendFields(state=State.ACTIVE)), put(B, release("1")))
+    assert states(enabled)[B] == "active"
+    back = advance(apply_accepted(restarted, replace(start(label=("release", "1")), force=True)), *TO_SUCCESS)
+    assert (states(back)[B], states(back)[C]) == ("active", "draining")
 
 
 def test_abort_and_restore_leave_the_upstream_as_it_was() -> None:
