@@ -42,7 +42,7 @@ def host_dict(name: str, host: Host, rules: HostRules, now: float) -> api.Host:
         "state": state,
         "reason": reason or None,
         "owner": host.owner,
-        "added": host.added_at,
+        "added": int(host.added_at),
         "expires": host.certificate.not_after if is_ordered and host.certificate else None,
         "next_attempt": host.failure.next_attempt(now) if is_ordered and host.failure else None,
     }

@@ -107,16 +107,21 @@ class RuntimeHosts:
     A worker's runtime names. Its routers share one instance, whose attributes a snapshot replaces.
 
     Attributes:
-        shards: For each shard that has names, the site of each name.
+        shards: For each shard that has names, the registration of each name. That is its site, a space,
+            and the time at which it was added, so it differs if the name is removed and added again.
     """
 
     def __init__(self) -> None:
         self.rules = NO_HOST_RULES
         self.shards: Mapping[int, Mapping[str, str]] = {}
 
-    def _registered_site(self, name: str) -> str:
+    def registration(self, name: str) -> str:
+        """Return the registration of a lower-case name without a final dot, or "" if it has none."""
         shard = self.shards.get(shard_of(name)) if len(name) <= HOST_LENGTH_MAX else None
         return "" if shard is None else shard.get(name, "")
+
+    def _registered_site(self, name: str) -> str:
+        return self.registration(name).partition(" ")[0]
 
     def pattern_for(self, name: str) -> str:
         """Return the placeholder under which a lower-case name without a final dot is routed, or `name`."""

@@ -72,7 +72,7 @@ class HostParts:
         self._parts: dict[str, bytes] = {}
 
     def encode(self, table: HostTable) -> Mapping[str, bytes]:
-        """Return the parts by name. The result remains the same object until a name or its site changes."""
+        """Return the parts by name. The result remains the same object until a registration changes."""
         if table is self._table:
             return self._parts
         parts = dict(self._parts)
@@ -80,7 +80,7 @@ class HostParts:
             if not shard:
                 parts.pop(f"{HOSTS}{index}", None)
             elif shard is not self._shards[index]:
-                parts[f"{HOSTS}{index}"] = dumps_to_keep(table.names_by_site(index))
+                parts[f"{HOSTS}{index}"] = dumps_to_keep(table.names_by_registration(index))
         self._table, self._shards = table, list(table.shards)
         if parts != self._parts:
             self._parts = parts
@@ -88,6 +88,6 @@ class HostParts:
 
 
 def decode_hosts(body: bytes) -> dict[str, str]:
-    """Decode one part into the site of each name."""
-    by_site: dict[str, list[str]] = orjson.loads(body)
-    return {name: site for site, names in by_site.items() for name in names}
+    """Decode one part into the registration of each name; see `RuntimeHosts.shards`."""
+    grouped: dict[str, list[str]] = orjson.loads(body)
+    return {name: registration for registration, names in grouped.items() for name in names}

@@ -149,7 +149,7 @@ class PutHosts(SiteHostCommand):
         for name in self.names:
             host = hosts.get(name)
             if host is None:
-                edits[name] = Host(self.site, self.token_name, int(self.at))
+                edits[name] = Host(self.site, self.token_name, self.at)
             elif self.own_only and host.owner != self.token_name:
                 raise _owned_by_another_token(name)
             elif host.site != self.site:
@@ -256,7 +256,7 @@ class SavedHost:
     name: str
     site: str
     owner: str
-    added_at: int
+    added_at: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -104,7 +104,7 @@ class Host:
 
     site: str
     owner: str
-    added_at: int
+    added_at: float
     certificate: HostCertificate | None = None
     failure: HostFailure | None = None
 
@@ -122,7 +122,7 @@ class Host:
     def encode(self) -> str:
         """Return the stored form. The order of its fields must never change after a release."""
         issued, failure = self.certificate, self.failure
-        fields: list[object] = [self.site, self.owner, self.added_at]
+        fields: list[object] = [self.site, self.owner, f"{self.added_at:.3f}".removesuffix(".000")]
         fields += (
             (issued.not_before, issued.not_after, issued.issuer, issued.obtained_at) if issued else [""] * 4
         )
@@ -144,7 +144,7 @@ class Host:
         failure = None
         if state:
             failure = HostFailure(HostState(state), int(count), int(at), int(retry_at), reason, bool(skip))
-        return Host(site, owner, int(added_at), issued, failure)
+        return Host(site, owner, float(added_at), issued, failure)
 
 
 def site_of_row(row: str) -> str:
@@ -228,11 +228,12 @@ class HostTable(Mapping[str, Host]):
                 yield from (name for name, row in new.items() if old.get(name) != row)
                 yield from (name for name in old if name not in new)
 
-    def names_by_site(self, shard: int) -> dict[str, list[str]]:
-        """Return the names in the shard with this index, by site."""
+    def names_by_registration(self, shard: int) -> dict[str, list[str]]:
+        """Return the names in the shard with this index, by their site, a space and their `added_at`."""
         found: dict[str, list[str]] = {}
         for name, row in self.shards[shard].items():
-            found.setdefault(site_of_row(row), []).append(name)
+            site, _, added_at = row.split(_SEPARATOR, 3)[:3]
+            found.setdefault(f"{site} {added_at}", []).append(name)
         return found
 
     def to_dict(self) -> JsonDict:

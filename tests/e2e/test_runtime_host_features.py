@@ -168,6 +168,20 @@ def test_moved_name_does_not_get_the_cache_entries_of_its_previous_site(daemon: 
     assert ask(daemon, name, "/hooks/a").text != cached
 
 
+@pytest.mark.parametrize("host", ["resold.example.org", "RESOLD.example.org.:80"])
+def test_name_that_is_added_again_does_not_get_its_earlier_cache_entries(daemon: Daemon, host: str) -> None:
+    path = "/v1/sites/shop/hosts/resold.example.org?wait=all"
+    daemon.admin(path, "PUT")
+    cached, unrelated = ask(daemon, host).text, ask(daemon, "a.example.org").text
+    assert ask(daemon, host).text == cached
+
+    assert [daemon.admin(path, method).status for method in ("DELETE", "PUT")] == [200, 201]
+
+    fresh = ask(daemon, host).text
+    assert fresh != cached
+    assert (ask(daemon, host).text, ask(daemon, "a.example.org").text) == (fresh, unrelated)
+
+
 def test_internal_files_are_reached_only_by_a_redirect(daemon: Daemon) -> None:
     assert ask(daemon, "a.example.org", "/download").text == "downloads"
     assert ask(daemon, "a.example.org", "/protected/a.txt").text != "downloads"

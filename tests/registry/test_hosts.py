@@ -63,7 +63,7 @@ def test_name_is_added_once_and_keeps_its_first_owner() -> None:
     after, reply = run(WITH_SHOP, PutHosts(**about(SHOP, BLOG, token="ops")))
 
     assert reply.outcome is Outcome.CREATED
-    assert dict(after.hosts) == {SHOP: Host("customers", "saas", 10), BLOG: Host("customers", "ops", 10)}
+    assert dict(after.hosts) == {SHOP: Host("customers", "saas", 10.5), BLOG: Host("customers", "ops", 10.5)}
     assert run(after, PutHosts(**about(SHOP, own_only=True)))[0] is after
 
 
@@ -124,7 +124,7 @@ def test_unrestricted_token_can_move_and_remove_any_name() -> None:
     move = PutHosts(**about(SHOP, token="ops", site="apps", force=True))
     moved = apply_accepted(WITH_SHOP, record(SHOP, certificate=ISSUED), move)
 
-    assert moved.hosts[SHOP] == Host("apps", "saas", 10, ISSUED)
+    assert moved.hosts[SHOP] == Host("apps", "saas", 10.5, ISSUED)
     assert not apply_accepted(moved, RemoveHosts(**about(SHOP, BLOG, token="ops", site="apps"))).hosts
 
 
@@ -182,7 +182,7 @@ def test_any_reason_can_be_stored(text: str, issued: HostCertificate | None, ski
 
     after = apply_accepted(WITH_SHOP, record(SHOP, certificate=issued, failure=failure))
 
-    assert after.hosts[SHOP] == Host("customers", "saas", 10, issued, failure)
+    assert after.hosts[SHOP] == Host("customers", "saas", 10.5, issued, failure)
 
 
 def test_write_copies_one_shard_and_the_hash_ignores_the_order_of_writes() -> None:
@@ -202,7 +202,7 @@ def test_restore_replaces_names_but_not_the_state_of_certificates() -> None:
 
     restored = apply_accepted(current, restore(to_dict(saved)))
 
-    assert dict(restored.hosts) == {SHOP: current.hosts[SHOP], BLOG: Host("customers", "saas", 10)}
+    assert dict(restored.hosts) == {SHOP: current.hosts[SHOP], BLOG: Host("customers", "saas", 10.5)}
     assert list(diff_restored_hosts(to_dict(current), to_dict(saved))) == [
         "- host new.example of site customers",
         f"+ host {BLOG} of site customers",

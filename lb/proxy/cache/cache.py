@@ -29,6 +29,7 @@ from lb.http.long_lived import is_long_poll
 from lb.http.message import RequestHead
 from lb.http.paths import normalise_path
 from lb.http.routing import normalise_host
+from lb.http.runtime_hosts import RuntimeHosts, is_runtime_pattern
 from lb.http.uncacheable_memo import UncacheableMemo
 from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
@@ -160,7 +161,7 @@ class WorkerCache:
         self.store.drop_idle_copies(keep=1)
 
     def view_for_route(
-        self, route: Route, chain: PluginChain | None, routing_cookies: Collection[str]
+        self, route: Route, chain: PluginChain | None, routing_cookies: Collection[str], hosts: RuntimeHosts
     ) -> RouteCacheView | None:
         """Return a route's view of the cache, or None. See `Plugin.routing_cookies` for the cookies."""
         if route.cache is None:
@@ -169,6 +170,7 @@ class WorkerCache:
         plugins = chain.plugins if chain is not None else ()
         view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
         view.uncacheable = UncacheableMemo(view.session_headers)
+        view.runtime_hosts = hosts if any(map(is_runtime_pattern, route.hosts)) else None
         return view
 
     def parse_request(self, received: bytes, forwarded: bytes) -> RequestCacheTraits | None:
@@ -268,6 +270,7 @@ class RouteCacheView:
         self.body_max = settings.body_max
         self.session_headers: list[bytes] = []  # response headers that make a response private
         self.uncacheable = UncacheableMemo(())
+        self.runtime_hosts: RuntimeHosts | None = None  # None unless the route serves such names.
         self.too_large_reason = f"the response body exceeds route.{route}.cache.body_max"
         self._route = route
 
@@ -361,8 +364,12 @@ class RouteCacheView:
         host, sent_host = info.host or head.fields.host or b"", exchange.forwarded_host()
         unchanged = sent_host == host and head.target == target
         # `host` can come from a header or a plugin, so only the ID tells child upstreams apart.
+        origin = exchange.upstream_id
+        if self.runtime_hosts is not None:  # A name's next owner must not get these responses.
+            name = normalise_host(exchange.head.fields.host).removesuffix(".")
+            origin = f"{origin} {self.runtime_hosts.registration(name)}"
         key = (
-            self._route, exchange.upstream_id, info.proto, host, target,
+            self._route, origin, info.proto, host, target,
             None if unchanged else (sent_host, head.target),
             request.key_headers, request.has_origin,
         )  # fmt: skip

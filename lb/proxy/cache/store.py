@@ -37,8 +37,9 @@ EMPTY_SLOTS_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
 STALLED_S = 1.0
 RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
 
-# Route, upstream, scheme, X-Forwarded-Host and the target as it was received; the forwarded Host
-# and target, if they differ from those; `RequestCacheTraits.key_headers` and `RequestCacheTraits.has_origin`.
+# Route; upstream, with the registration of a runtime host name; scheme, X-Forwarded-Host and the target as it
+# was received; the forwarded Host and target, if they differ from those; `RequestCacheTraits.key_headers`
+# and `RequestCacheTraits.has_origin`.
 CacheKey = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
 
 
