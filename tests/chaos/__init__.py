@@ -8,5 +8,6 @@ Suggested reading order:
 - `disks`: power cuts.
 - `clients`: the workload.
 - `checkers`: checks the history with the simulator's checkers.
+- `operators`, `command_checks`: the workload and the checks for hosts, maintenance, primaries and deploys.
 - `runner`: one complete run.
 """

@@ -27,6 +27,7 @@ class ReportedRevision:
     revision: int
     call: str  # The call's `note`; empty if no test client made it.
     keys: tuple[str, ...]
+    text: str = field(default="", compare=False)  # Members of different versions word it differently.
 
 
 @dataclass(slots=True)

@@ -305,7 +305,7 @@ def told_in(frame: dict[str, str]) -> ReportedRevision | None:
     data = json.loads(frame["data"])
     by = data.get("by") or {}
     keys = tuple(f"{change['upstream']}/{change['key']}" for change in data["changes"])
-    return ReportedRevision(int(frame["id"]), by.get("note") or "", keys)
+    return ReportedRevision(int(frame["id"]), by.get("note") or "", keys, data.get("text", ""))
 
 
 def read_frame(readline: Callable[[], bytes]) -> dict[str, str] | None:

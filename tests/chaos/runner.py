@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from pathlib import Path
 
-from chaos.checkers import find_violations
+from chaos.checkers import ReportedRevision, find_violations
 from chaos.clients import REST_SECONDS, UPSTREAMS, Client, SharedClientState, Watcher
 from chaos.faults import NETWORK, ON_THE_WIRE, PROCESSES, FaultSchedule, FaultTargets
+from chaos.operators import Operators, operators_config, servers
 from chaos.proxy import Proxy
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import until
@@ -88,6 +89,11 @@ class ClientPool:
         """Start all clients and watchers."""
         for thread in (*self._watchers, *self._clients):
             thread.start()
+
+    @property
+    def events(self) -> list[ReportedRevision]:
+        """The events that one watcher received. `finish` checks that they are complete."""
+        return self._watchers[0].watched.told
 
     def allow_event_gap(self) -> None:
         """Let watchers that lagged when all instances stopped skip the events that were only in memory."""
@@ -167,22 +173,37 @@ def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Out
     """
     Inject every kind of fault into a cluster under load, and check the history.
 
-    `before` is the package of an earlier version, which one member runs.
+    `before` is the package of an earlier version, which one member runs. It may lack the features that
+    the operators use, so such a run has no operators.
     """
     rng = random.Random(seed)
     started = time.monotonic()
-    with behind_a_bad_network(workdir, seed, before) as (cluster, proxy):
+    with (
+        servers() as addresses,
+        behind_a_bad_network(workdir, seed, before, "" if before else operators_config(addresses)) as network,
+    ):
+        cluster, proxy = network
         fault_targets = FaultTargets(cluster, proxy, rng, proxy.fired)
         client_pool, leader_poller = ClientPool(cluster, seed), LeaderPoller(cluster)
+        operators = None if before else Operators(cluster, addresses, seed)
         client_pool.start()
         leader_poller.start()
         try:
+            if operators:
+                operators.start()
             _strike(fault_targets, client_pool.notes, leader_poller, goal)
             restart_the_ended(cluster)
             cluster.wait_formed()
             cluster.leader()
+            if operators:
+                operators.finish()
             wrong = client_pool.finish()
+            if operators:
+                wrong += operators.violations(client_pool.events)
+                client_pool.notes.counts.update(operators.counts())
         finally:
+            if operators:
+                operators.stop()
             leader_poller.finish()
             client_pool.stop()
         wrong += leader_poller.wrong
@@ -201,13 +222,13 @@ def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Out
 
 @contextlib.contextmanager
 def behind_a_bad_network(
-    workdir: Path, seed: int, before: Path | None = None
+    workdir: Path, seed: int, before: Path | None = None, more_config: str = ""
 ) -> Iterator[tuple[Cluster, Proxy]]:
     """Run a group of three whose members reach each other through a proxy only."""
     with contextlib.ExitStack() as stack:
         proxy = Proxy(workdir, seed)
         stack.callback(proxy.close)
-        cluster = Cluster(workdir, CONFIG, network=proxy)
+        cluster = Cluster(workdir, CONFIG + more_config, network=proxy)
         if before is not None:
             cluster["b"].environ = {"PYTHONPATH": str(before)}
         stack.callback(cluster.end)

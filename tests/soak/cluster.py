@@ -4,8 +4,9 @@ A long-running fault test of a cluster whose members have their own networks and
 `PYTHONPATH=tests python -m soak.cluster --seconds 3600` runs three members, then five, each for
 half of the time. Members are killed, stopped, paused and partitioned in one or both directions.
 Their disks become slow or full, and every member is replaced twice. Meanwhile clients write and
-read, backends hold leases, and processes hold locks. The exit status is 1 on a violation:
-`chaos.checkers` checks reads and writes, and `soak.ttl_checks` checks leases and locks.
+read, backends hold leases, processes hold locks, and operators send their commands. The exit status
+is 1 on a violation: `chaos.checkers` checks reads and writes, `soak.ttl_checks` checks leases and
+locks, and `chaos.command_checks` checks the commands.
 
 Creating the networks and mounts requires root.
 """
@@ -26,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.faults import NETWORK, PROCESSES, FaultInjection, FaultSchedule, FaultTargets
+from chaos.operators import Operators, operators_config, servers
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_ended
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, until
@@ -125,12 +127,15 @@ DISKS: dict[str, FaultInjection] = {"slow disk": slow_disk, "leader's disk full"
 class Soak:
     """One cluster with its clients and faults."""
 
-    def __init__(self, cluster: Cluster, namespaces: NamespaceNetwork, seed: int) -> None:
+    def __init__(
+        self, cluster: Cluster, namespaces: NamespaceNetwork, seed: int, addresses: list[str]
+    ) -> None:
         self.fired: Counter[str] = Counter()
         self.slowest = 0.0  # Longest member replacement, in seconds.
         self._targets = FaultTargets(cluster, namespaces, random.Random(seed), self.fired)
         self._cluster = cluster
         self.client_pool = ClientPool(cluster, seed, rest=REST_SECONDS)
+        self.operators = Operators(cluster, addresses, seed)
         self.leader_poller = LeaderPoller(cluster)
         admin_endpoints = [(each.name, each.admin_endpoint) for each in cluster]
         self.expiry_recorder = ExpiryRecorder(9, admin_endpoints, cluster.leader().status()["revision"] + 1)
@@ -146,15 +151,19 @@ class Soak:
     def run(self, seconds: float) -> list[str]:
         """Inject faults for `seconds` and return the violations."""
         self.client_pool.start()
+        self.operators.start()
         for thread in (self.leader_poller, self.expiry_recorder, *self.ttl_clients):
             thread.start()
         try:
             self._inject_faults(seconds)
             restart_the_ended(self._cluster)
             self._cluster.wait_formed()
+            self.operators.finish()
             violations = self._check_expiry()
             violations += self.client_pool.finish()
+            violations += self.operators.violations(self.client_pool.events)
         finally:
+            self.operators.stop()
             self.leader_poller.finish()
             self.expiry_recorder.finish()
             self.client_pool.stop()
@@ -234,7 +243,7 @@ class Soak:
 
     def report(self) -> Iterator[str]:
         """Yield a line for each figure."""
-        counts = sum((each.counts for each in self.ttl_clients), Counter[str]())
+        counts = sum((each.counts for each in self.ttl_clients), self.operators.counts())
         counts["leases expired"] = len(set(self.expiry_recorder.ends))
         counts["leader changes"] = max(0, len(self.leader_poller.leaders) - 1)
         yield f"  {'calls completed':36} {self.client_pool.notes.completed:8,}"
@@ -269,13 +278,14 @@ def soak(names: str, seed: int, seconds: float) -> bool:
         stack.callback(run, "umount", "--lazy", *[str(directory / name / "state") for name in names])
         namespaces = NamespaceNetwork()
         stack.callback(namespaces.close)
-        config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n'
+        addresses = stack.enter_context(servers())
+        config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n{operators_config(addresses)}'
         more = f"voters = {len(names)}"
         cluster = Cluster(directory, config, names, network=namespaces, make=Member, more=more)
         stack.callback(cluster.end)
         cluster.start()
         began = time.monotonic()
-        cluster_soak = Soak(cluster, namespaces, seed)
+        cluster_soak = Soak(cluster, namespaces, seed, addresses)
         violations = cluster_soak.run(seconds)
         duration = time.monotonic() - began
         print(f"{len(names)} members, {duration:,.0f} s, seed {seed}: {len(violations)} violations")
