@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from e2e.harness import Daemon, HttpResponse, free_ports, until
+from e2e.harness import Daemon, HttpResponse, free_ports, is_alive, until
 
 SECRET = "a-secret-of-the-tests-0123456789"
 FORMING_SECONDS = 60.0  # Allows for a busy machine; the benchmarks measure the real time.
@@ -104,7 +104,10 @@ class Instance(Daemon):
     @property
     def is_running(self) -> bool:
         """Whether the supervisor is running."""
-        return self.process is not None and self.process.poll() is None
+        if self.process is None:
+            return False
+        is_upgraded = self.supervisor != self.process.pid
+        return self.process.poll() is None or (is_upgraded and is_alive(self.supervisor))
 
 
 class Cluster:
