@@ -37,6 +37,7 @@ AREAS = {
     "test_dashboard.py": "end to end",
     "test_dashboard_views.py": "end to end",
     "http2": "wire and fuzz",
+    "quic": "wire and fuzz",
     "wire": "wire and fuzz",
     "test_architecture.py": "project and docs",
     "test_docs.py": "project and docs",
@@ -45,7 +46,7 @@ AREAS = {
 UNITS = "unit and properties"
 # `--unit` leaves out these directories, whose tests start processes or wait for real timers,
 INTEGRATION = {
-    "admin", "chaos", "cluster", "control", "e2e", "http2", "simulator", "soak", "supervisor", "wire",
+    "admin", "chaos", "cluster", "control", "e2e", "http2", "quic", "simulator", "soak", "supervisor", "wire",
 }  # fmt: skip
 # and any other test file that imports a harness for running Accord or one of its servers.
 HARNESS_IMPORT = re.compile(

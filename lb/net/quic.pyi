@@ -37,6 +37,8 @@ class Initial:
         """Return a packet that closes the connection with a transport error code."""
 
 class Owner(Protocol):
+    """These methods run within a library call, so using the connection in them raises RuntimeError."""
+
     def issue_id(self) -> tuple[bytes, bytes]:
         """Return a new connection ID and its stateless reset token."""
 
@@ -96,7 +98,11 @@ class Connection:
         """
 
     def close(self, code: int, now: int) -> bytes:
-        """Return the last datagram, if any. An earlier error takes precedence over the HTTP/3 `code`."""
+        """
+        Free the connection's memory, and return its last datagram, if any.
+
+        An earlier error takes precedence over the HTTP/3 `code`. All methods do nothing afterwards.
+        """
 
     def dispatch(self, handler: Handler) -> None:
         """Report what has happened to the streams since the last call."""

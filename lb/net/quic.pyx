@@ -5,6 +5,8 @@ A thin binding to ngtcp2 (QUIC), nghttp3 (HTTP/3 and QPACK) and GnuTLS. `quic.py
 It does no I/O and has no policy. The libraries' callbacks only record what has happened to a stream, and
 `dispatch` reports that later, so Python code never changes a connection from within a library call.
 A callback that raises makes its library call fail, and `check` then passes the exception on.
+The libraries abort the process if they are misused, so arguments are checked here, and they get only the
+input that a server needs.
 """
 
 cimport cython
@@ -24,8 +26,12 @@ cdef enum:
     PULL_BYTES_MAX = 32768  # The body bytes that nghttp3 gets at a time, before the next stream's turn.
     VECTORS_MAX = 16
     UNIDIRECTIONAL_STREAMS_MAX = 16  # HTTP/3 needs three, and clients may open reserved types.
+    TLS_BYTES_MAX = 16384  # The size of a client's handshake messages at each encryption level.
     FIELD_BYTES = 32  # The overhead of a field in a size limit (RFC 9114 4.2.2).
     OBJECT_BYTES = 64  # The approximate memory of a `bytes` object, without its content.
+
+# GOAWAY, MAX_PUSH_ID and PRIORITY_UPDATE mean nothing to a server without push and priorities.
+cdef frozenset UNUSED_FRAMES = frozenset((0x07, 0x0D, 0xF0700))
 
 cdef gnutls_priority_t priorities
 cdef ngtcp2_callbacks quic_callbacks
@@ -51,13 +57,20 @@ cdef int check_tls(int result) except -1:
     return 0
 
 
-cdef int raise_pending() except *:
-    return 0  # The caller's check of `except *` raises the exception that a callback has left.
+cdef int raise_pending() except -1:
+    """Raise the exception that a callback has left, if any."""
+    return -1 if PyErr_Occurred() else 0
+
+
+cdef bint is_ipv6(const char *address) noexcept:
+    cdef unsigned short family
+    memcpy(&family, address, sizeof(family))
+    return family == AF_INET6
 
 
 cdef int set_path(ngtcp2_path *path, bytes packed) except -1:
     """Make `path` point into `packed`, which must outlive it."""
-    if len(packed) != 2 * ADDRESS_BYTES:
+    if len(packed) != 2 * ADDRESS_BYTES or not is_ipv6(packed) or not is_ipv6(<char *> packed + ADDRESS_BYTES):
         raise ValueError("a path must consist of two IPv6 socket addresses")
     path.local.addr = <ngtcp2_sockaddr *> <char *> packed
     path.remote.addr = <ngtcp2_sockaddr *> (<char *> packed + ADDRESS_BYTES)
@@ -136,7 +149,7 @@ cdef class Initial:
             )
         return packet[:max(size, 0)]
 
-    def refusal(self, uint64_t code):
+    def refusal(self, uint32_t code):
         cdef uint8_t[PACKET_BYTES_MAX] packet
         cdef ssize_t size = ngtcp2_crypto_write_connection_close(
             packet, sizeof(packet), self.header.version, &self.header.scid, &self.header.dcid, code, NULL, 0
@@ -160,6 +173,47 @@ cdef class Stream:
     cdef bint has_response, response_ended, has_trailers
 
 
+cdef tuple read_integer(bytes data, Py_ssize_t start):
+    """Return a variable-length integer and its end, which is beyond `data` if it is incomplete (RFC 9000 16)."""
+    cdef Py_ssize_t end = start + (1 << (data[start] >> 6) if start < len(data) else 1)
+    return int.from_bytes(data[start:end], "big") & ((1ULL << (8 * (end - start) - 2)) - 1), end
+
+
+@cython.final
+cdef class UnidirectionalStream:
+    """Removes `UNUSED_FRAMES` from a client's control stream, and passes its other streams on unchanged."""
+
+    cdef bytes partial  # This is the start of a stream type or frame header.
+    cdef uint64_t left  # This many bytes remain of the current frame.
+    cdef bint has_type, has_frames, drops
+
+    cdef bytes filter(self, bytes data):
+        cdef Py_ssize_t start = 0, end
+        cdef list kept = []
+        data, self.partial = (self.partial or b"") + data, None
+        while start < len(data):
+            if self.left:
+                end = start + min(self.left, <uint64_t> (len(data) - start))
+                self.left -= end - start
+            else:
+                kind, end = read_integer(data, start)
+                if self.has_type:
+                    size, end = read_integer(data, end)
+                elif kind:  # Only the control stream consists of frames.
+                    size = UINT64_MAX
+                else:
+                    size = 0
+                if end > len(data):
+                    self.partial = data[start:]
+                    break
+                self.left, self.drops = size, self.has_frames and kind in UNUSED_FRAMES
+                self.has_type, self.has_frames = True, self.has_type
+            if not self.drops:
+                kept.append(data[start:end])
+            start = end
+        return b"".join(kept)
+
+
 @cython.final
 @cython.no_gc_clear
 cdef class Connection:
@@ -171,13 +225,14 @@ cdef class Connection:
     cdef ngtcp2_ccerr error
     cdef object owner
     cdef Credentials credentials
-    cdef dict streams
+    cdef dict streams, unidirectional
     cdef list changed
     cdef size_t head_bytes_max, fields_max, advertised_head_bytes
     cdef uint64_t streams_max, keep_alive, latest
     cdef int goaways  # This is 1 after the notice, and 2 after the final GOAWAY.
     cdef int64_t unsent_end  # This stream has only its end left to send, or the value is -1.
-    cdef bint has_ended, is_silent, has_error
+    cdef bint has_ended, is_silent, has_error, is_in_library
+    cdef bytes last_path
     cdef bytes held_packet, held_path  # This packet could not join the previous batch.
     cdef readonly bint is_established
     cdef readonly ssize_t library_bytes, held_bytes, incomplete_heads
@@ -186,7 +241,7 @@ cdef class Connection:
         cdef ngtcp2_settings settings
         cdef ngtcp2_transport_params params
         cdef ngtcp2_cid own_id
-        self.owner, self.streams, self.changed = owner, {}, []
+        self.owner, self.streams, self.unidirectional, self.changed = owner, {}, {}, []
         self.head_bytes_max, self.fields_max = limits.head_bytes, limits.fields
         self.advertised_head_bytes, self.streams_max = limits.advertised_head_bytes, limits.streams
         self.keep_alive, self.unsent_end = limits.keep_alive_ns, -1
@@ -215,12 +270,22 @@ cdef class Connection:
         self.start_tls()
 
     def __dealloc__(self):
+        self.free_libraries()
+
+    cdef void free_libraries(self) noexcept:
         if self.http:
             nghttp3_conn_del(self.http)
         if self.quic:
             ngtcp2_conn_del(self.quic)
         if self.tls:
             gnutls_deinit(self.tls)
+        self.http, self.quic, self.tls = NULL, NULL, NULL
+
+    cdef bint is_open(self) except -1:
+        """Whether the libraries may be called. Every method that changes their state asks this first."""
+        if self.is_in_library:
+            raise RuntimeError("a QUIC connection was used from within one of its callbacks")
+        return not self.has_ended
 
     cdef int start_tls(self) except -1:
         cdef gnutls_datum_t protocol = gnutls_datum_t(<unsigned char *> b"h3", 2)
@@ -310,23 +375,32 @@ cdef class Connection:
     def receive(self, bytes datagram not None, bytes packed_path not None, uint64_t now):
         cdef ngtcp2_path path
         set_path(&path, packed_path)
-        if datagram and not self.has_ended:
-            self.check(ngtcp2_conn_read_pkt(self.quic, &path, NULL, datagram, len(datagram), self.advance(now)))
+        if self.is_open() and datagram:
+            self.is_in_library = True
+            result = ngtcp2_conn_read_pkt(self.quic, &path, NULL, datagram, len(datagram), self.advance(now))
+            self.is_in_library = False
+            self.check(result)
 
     def write(self, uint8_t[::1] buffer not None, uint64_t now):
+        if buffer.shape[0] < SEGMENTS_MAX * PACKET_BYTES_MAX:
+            raise ValueError("the buffer is too small")
+        if not self.is_open():
+            return 0, 0, b""
+        self.is_in_library = True
+        try:
+            return self.write_batch(&buffer[0], self.advance(now))
+        finally:
+            self.is_in_library = False
+
+    cdef tuple write_batch(self, uint8_t *buffer, uint64_t now):
         cdef ngtcp2_path_storage storage
         cdef ssize_t size, used = 0, segment = 0
         cdef bytes path = b""
-        if buffer.shape[0] < SEGMENTS_MAX * PACKET_BYTES_MAX:
-            raise ValueError("the buffer is too small")
-        if self.has_ended:
-            return 0, 0, path
         if self.held_packet:
             size = len(self.held_packet)
-            memcpy(&buffer[0], <char *> self.held_packet, size)
+            memcpy(buffer, <char *> self.held_packet, size)
             self.held_packet = None
             return size, size, self.held_path
-        now = self.advance(now)
         if ngtcp2_conn_get_expiry(self.quic) <= now:
             self.check(ngtcp2_conn_handle_expiry(self.quic, now))
         cdef ssize_t full = ngtcp2_conn_get_path_max_tx_udp_payload_size(self.quic)
@@ -377,15 +451,17 @@ cdef class Connection:
                 if size >= 0:
                     return size
 
-    def close(self, uint64_t code, uint64_t now):
+    def close(self, uint32_t code, uint64_t now):
         cdef uint8_t[PACKET_BYTES_MAX] packet
         cdef ssize_t size = 0
-        self.has_ended = True
+        self.is_open()
+        self.has_ended, self.last_path = True, self.path
         self.fail(code)
         now = self.advance(now)
         if not self.is_silent:
             size = ngtcp2_conn_write_connection_close(self.quic, NULL, NULL, packet, sizeof(packet), &self.error, now)
-        self.is_silent, self.owner = True, None
+        self.is_silent, self.owner, self.held_packet = True, None, None
+        self.free_libraries()  # The memory budget assumes this, and they point into the streams.
         self.streams.clear()
         self.changed.clear()
         self.held_bytes = self.incomplete_heads = 0
@@ -393,15 +469,19 @@ cdef class Connection:
 
     @property
     def expiry(self):
+        if self.has_ended:
+            return UINT64_MAX
         return 0 if self.held_packet else ngtcp2_conn_get_expiry(self.quic)
 
     @property
     def path(self):
-        return pack_path(ngtcp2_conn_get_path(self.quic))
+        return pack_path(ngtcp2_conn_get_path(self.quic)) if self.quic else self.last_path
 
     @property
     def round_trip_ns(self):
         cdef ngtcp2_conn_info info
+        if self.has_ended:
+            return 0
         ngtcp2_conn_get_conn_info(self.quic, &info)
         return info.smoothed_rtt
 
@@ -432,17 +512,20 @@ cdef class Connection:
 
     cdef list take_fields(self, Stream stream):
         fields, stream.fields = stream.fields, []
-        if fields is not None:
+        if fields is not None and self.quic:
             self.held_bytes -= stream.field_bytes + 2 * OBJECT_BYTES * stream.field_count
         stream.field_bytes = stream.field_count = 0
         return fields
 
     def dispatch(self, handler):
         cdef Stream stream
+        self.is_open()
         if not self.changed:
             return
         changed, self.changed = self.changed, []
         for stream in changed:
+            if not self.quic:  # The handler has closed the connection.
+                break
             stream.is_changed = False
             head, data, stream.head, stream.data = stream.head, stream.data, None, None
             if stream.has_head and not stream.head_reported:
@@ -464,7 +547,7 @@ cdef class Connection:
 
     cdef Stream writable(self, int64_t stream_id):
         cdef Stream stream = self.streams.get(stream_id)
-        return None if self.has_ended or stream is None or stream.is_over or stream.response_ended else stream
+        return None if not self.is_open() or stream is None or stream.is_over or stream.response_ended else stream
 
     def send_headers(self, int64_t stream_id, list fields not None, bint is_interim, bint ends):
         cdef Stream stream = self.writable(stream_id)
@@ -491,7 +574,7 @@ cdef class Connection:
         finally:
             free(lines)
         if result:
-            self.reset_stream(stream_id, nghttp3_err_infer_quic_app_error_code(result))
+            self.abort_stream(stream_id, nghttp3_err_infer_quic_app_error_code(result))
 
     def send_data(self, int64_t stream_id, bytes data not None, bint ends):
         cdef Stream stream = self.writable(stream_id)
@@ -506,32 +589,37 @@ cdef class Connection:
         if nghttp3_conn_resume_stream(self.http, stream_id):
             raise MemoryError
 
-    cpdef reset_stream(self, int64_t stream_id, uint64_t code):
-        if self.is_established and not self.has_ended and stream_id % 4 == 0:
-            self.end_stream(stream_id, code)
-            nghttp3_conn_shutdown_stream_write(self.http, stream_id)
-            self.stop_reading(stream_id, code)
-            if ngtcp2_conn_shutdown_stream(self.quic, 0, stream_id, code):
-                raise MemoryError
+    cdef int abort_stream(self, int64_t stream_id, uint64_t code) except -1:
+        """Reset both directions. ngtcp2 then delivers no more of the request, so nghttp3 need not know that."""
+        self.end_stream(stream_id, code)
+        nghttp3_conn_shutdown_stream_write(self.http, stream_id)
+        if ngtcp2_conn_shutdown_stream(self.quic, 0, stream_id, code):
+            raise MemoryError
+        return 0
 
-    cpdef stop_reading(self, int64_t stream_id, uint64_t code):
-        if self.is_established and not self.has_ended and stream_id % 4 == 0:
-            self.from_http(nghttp3_conn_shutdown_stream_read(self.http, stream_id))
-            if ngtcp2_conn_shutdown_stream_read(self.quic, 0, stream_id, code):
-                raise MemoryError
+    def reset_stream(self, int64_t stream_id, uint32_t code):
+        if self.is_open() and stream_id in self.streams:
+            self.abort_stream(stream_id, code)
+
+    def stop_reading(self, int64_t stream_id, uint32_t code):
+        if self.is_open() and stream_id in self.streams and ngtcp2_conn_shutdown_stream_read(self.quic, 0, stream_id, code):
+            raise MemoryError
 
     def send_window(self, int64_t stream_id):
+        if not self.is_open():
+            return 0
         return min(ngtcp2_conn_get_max_data_left(self.quic), ngtcp2_conn_get_max_stream_data_left(self.quic, stream_id))
 
     def extend_stream_window(self, int64_t stream_id, uint64_t size):
-        if not self.has_ended and ngtcp2_conn_extend_max_stream_offset(self.quic, stream_id, size):
+        if self.is_open() and stream_id in self.streams and ngtcp2_conn_extend_max_stream_offset(self.quic, stream_id, size):
             raise MemoryError
 
     def extend_connection_window(self, uint64_t size):
-        ngtcp2_conn_extend_max_offset(self.quic, size)
+        if self.is_open():
+            ngtcp2_conn_extend_max_offset(self.quic, size)
 
     def send_goaway(self, bint is_final):
-        if self.is_established and not self.has_ended and self.goaways < 1 + is_final:
+        if self.is_open() and self.is_established and self.goaways < 1 + is_final:
             self.goaways = 1 + is_final
             if nghttp3_conn_shutdown(self.http) if is_final else nghttp3_conn_submit_shutdown_notice(self.http):
                 raise MemoryError
@@ -590,6 +678,21 @@ cdef int on_client_hello(gnutls_session_t session) noexcept:
     return gnutls_credentials_set(session, GNUTLS_CRD_CERTIFICATE, self.credentials.handle)
 
 
+cdef int on_tls_data(
+    ngtcp2_conn *quic, ngtcp2_encryption_level level, uint64_t offset, const uint8_t *data, size_t size, void *owner
+) noexcept:
+    """Limit what GnuTLS buffers. A client has no TLS message to send after the handshake (RFC 9001 4.4, 6)."""
+    cdef Connection self = <Connection> owner
+    if self.is_established or level == NGTCP2_ENCRYPTION_LEVEL_1RTT:
+        ngtcp2_conn_set_tls_alert(quic, GNUTLS_A_UNEXPECTED_MESSAGE)
+        return NGTCP2_ERR_CRYPTO
+    if offset + size > TLS_BYTES_MAX:
+        ngtcp2_ccerr_set_liberr(&self.error, NGTCP2_ERR_CRYPTO_BUFFER_EXCEEDED, NULL, 0)
+        self.has_error = True
+        return NGTCP2_ERR_CALLBACK_FAILURE
+    return ngtcp2_crypto_recv_crypto_data_cb(quic, level, offset, data, size, owner)
+
+
 cdef void fill_random(uint8_t *target, size_t size, const ngtcp2_rand_ctx *context) noexcept:
     if gnutls_rnd(GNUTLS_RND_RANDOM, target, size):
         abort()  # ngtcp2 has no way to learn of the failure.
@@ -616,10 +719,18 @@ cdef int on_stream_data(
     cdef Connection self = <Connection> owner
     if not self.is_established:
         return self.fail(NGHTTP3_H3_GENERAL_PROTOCOL_ERROR)
+    cdef size_t received = size
+    cdef bytes kept
+    if stream_id % 4:
+        kept = (<UnidirectionalStream> self.unidirectional.setdefault(stream_id, UnidirectionalStream())).filter(data[:size])
+        data, size = kept, len(kept)
     cdef ssize_t overhead = nghttp3_conn_read_stream(self.http, stream_id, data, size, flags & NGTCP2_STREAM_DATA_FLAG_FIN)
+    if overhead == NGHTTP3_ERR_QPACK_HEADER_TOO_LARGE:  # nghttp3 would call this an internal error.
+        return self.fail(NGHTTP3_H3_EXCESSIVE_LOAD)
     if overhead < 0:
         return self.fail(nghttp3_err_infer_quic_app_error_code(overhead))
-    # Only the bytes of request bodies wait for the owner to extend the windows.
+    if stream_id % 4:  # Only the bytes of request bodies wait for the owner to extend the windows.
+        overhead = received
     ngtcp2_conn_extend_max_offset(quic, overhead)
     return ngtcp2_conn_extend_max_stream_offset(quic, stream_id, overhead)
 
@@ -633,10 +744,8 @@ cdef int on_stream_reset(ngtcp2_conn *quic, int64_t stream_id, uint64_t size, ui
     cdef Connection self = <Connection> owner
     cdef Stream stream = self.streams.get(stream_id)
     # A client may abandon its upload and still read a response that is complete (RFC 9114 4.1).
-    if stream is not None and stream.response_ended:
-        self.stop_reading(stream_id, code)
-    else:
-        self.reset_stream(stream_id, NGHTTP3_H3_REQUEST_CANCELLED)
+    if self.is_established and stream_id % 4 == 0 and (stream is None or not stream.response_ended):
+        self.abort_stream(stream_id, NGHTTP3_H3_REQUEST_CANCELLED)
     return 0
 
 
@@ -777,8 +886,7 @@ cdef int on_stop_wanted(nghttp3_conn *http, int64_t stream_id, uint64_t code, vo
 
 
 cdef int on_reset_wanted(nghttp3_conn *http, int64_t stream_id, uint64_t code, void *owner, void *unused) except? -1:
-    (<Connection> owner).end_stream(stream_id, code)
-    return ngtcp2_conn_shutdown_stream((<Connection> owner).quic, 0, stream_id, code)
+    return (<Connection> owner).abort_stream(stream_id, code)
 
 
 check_tls(gnutls_priority_init(
@@ -789,6 +897,7 @@ check_tls(gnutls_priority_init(
     NULL,
 ))
 set_crypto_callbacks(&quic_callbacks)
+quic_callbacks.recv_crypto_data = on_tls_data
 quic_callbacks.handshake_completed = on_handshake
 quic_callbacks.recv_stream_data = on_stream_data
 quic_callbacks.acked_stream_data_offset = on_acknowledged

@@ -7,6 +7,11 @@ cdef extern from "<malloc.h>":
     size_t malloc_usable_size(void *)
 
 
+cdef extern from "<sys/socket.h>":
+    enum:
+        AF_INET6
+
+
 cdef extern from "<gnutls/crypto.h>":
     ctypedef void *gnutls_session_t
     ctypedef void *gnutls_priority_t
@@ -17,7 +22,7 @@ cdef extern from "<gnutls/crypto.h>":
     enum:
         GNUTLS_SERVER, GNUTLS_NO_TICKETS, GNUTLS_CRD_CERTIFICATE, GNUTLS_X509_FMT_PEM, GNUTLS_ALPN_MANDATORY
         GNUTLS_RND_RANDOM, GNUTLS_E_UNRECOGNIZED_NAME, GNUTLS_E_NO_APPLICATION_PROTOCOL
-        GNUTLS_E_REQUESTED_DATA_NOT_AVAILABLE
+        GNUTLS_A_UNEXPECTED_MESSAGE
     const char *gnutls_check_version(const char *)
     const char *gnutls_strerror(int)
     int gnutls_rnd(int, void *, size_t)
@@ -42,7 +47,6 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
     #include <ngtcp2/ngtcp2_crypto.h>
     static void set_crypto_callbacks(ngtcp2_callbacks *callbacks) {
         callbacks->recv_client_initial = ngtcp2_crypto_recv_client_initial_cb;
-        callbacks->recv_crypto_data = ngtcp2_crypto_recv_crypto_data_cb;
         callbacks->encrypt = ngtcp2_crypto_encrypt_cb;
         callbacks->decrypt = ngtcp2_crypto_decrypt_cb;
         callbacks->hp_mask = ngtcp2_crypto_hp_mask_cb;
@@ -59,7 +63,9 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
         NGTCP2_ERR_STREAM_DATA_BLOCKED, NGTCP2_ERR_STREAM_NOT_FOUND, NGTCP2_STREAM_DATA_FLAG_FIN
         NGTCP2_WRITE_STREAM_FLAG_MORE, NGTCP2_WRITE_STREAM_FLAG_FIN, NGTCP2_STREAM_CLOSE_FLAG_APP_ERROR_CODE_SET
         NGTCP2_TOKEN_TYPE_RETRY, NGTCP2_CRYPTO_MAX_RETRY_TOKENLEN2, NGTCP2_CRYPTO_TOKEN_MAGIC_RETRY2
-        NGTCP2_STATELESS_RESET_TOKENLEN, NGTCP2_MAX_CIDLEN
+        NGTCP2_STATELESS_RESET_TOKENLEN, NGTCP2_MAX_CIDLEN, NGTCP2_ERR_CRYPTO_BUFFER_EXCEEDED
+    ctypedef enum ngtcp2_encryption_level:
+        NGTCP2_ENCRYPTION_LEVEL_1RTT
     ctypedef struct ngtcp2_conn
     ctypedef struct ngtcp2_rand_ctx
     ctypedef struct ngtcp2_sockaddr
@@ -101,6 +107,7 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
         uint64_t initial_max_stream_data_bidi_remote, initial_max_stream_data_uni, initial_max_data
         uint64_t initial_max_streams_bidi, initial_max_streams_uni, max_idle_timeout, active_connection_id_limit
     ctypedef struct ngtcp2_callbacks:
+        int (*recv_crypto_data)(ngtcp2_conn *, ngtcp2_encryption_level, uint64_t, const uint8_t *, size_t, void *) noexcept
         int (*handshake_completed)(ngtcp2_conn *, void *) except? -1
         int (*recv_stream_data)(ngtcp2_conn *, uint32_t, int64_t, uint64_t, const uint8_t *, size_t, void *, void *) except? -1
         int (*acked_stream_data_offset)(ngtcp2_conn *, int64_t, uint64_t, uint64_t, void *, void *) except? -1
@@ -144,6 +151,7 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
     uint64_t ngtcp2_conn_get_max_data_left(ngtcp2_conn *)
     uint64_t ngtcp2_conn_get_max_stream_data_left(ngtcp2_conn *, int64_t)
     uint8_t ngtcp2_conn_get_tls_alert(ngtcp2_conn *)
+    void ngtcp2_conn_set_tls_alert(ngtcp2_conn *, uint8_t)
     int ngtcp2_conn_open_uni_stream(ngtcp2_conn *, int64_t *, void *)
     int ngtcp2_conn_shutdown_stream(ngtcp2_conn *, uint32_t, int64_t, uint64_t)
     int ngtcp2_conn_shutdown_stream_read(ngtcp2_conn *, uint32_t, int64_t, uint64_t)
@@ -154,6 +162,7 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
     void ngtcp2_ccerr_set_liberr(ngtcp2_ccerr *, int, const uint8_t *, size_t)
     void ngtcp2_ccerr_set_tls_alert(ngtcp2_ccerr *, uint8_t, const uint8_t *, size_t)
     void ngtcp2_ccerr_set_application_error(ngtcp2_ccerr *, uint64_t, const uint8_t *, size_t)
+    int ngtcp2_crypto_recv_crypto_data_cb(ngtcp2_conn *, ngtcp2_encryption_level, uint64_t, const uint8_t *, size_t, void *)
     int ngtcp2_crypto_gnutls_configure_server_session(gnutls_session_t)
     ssize_t ngtcp2_crypto_generate_retry_token2(
         uint8_t *, const uint8_t *, size_t, uint32_t, ngtcp2_sockaddr *, unsigned, ngtcp2_cid *, ngtcp2_cid *, uint64_t)
@@ -173,6 +182,7 @@ cdef extern from "<nghttp3/nghttp3.h>":
     enum:
         NGHTTP3_ERR_WOULDBLOCK, NGHTTP3_ERR_STREAM_NOT_FOUND, NGHTTP3_DATA_FLAG_EOF, NGHTTP3_DATA_FLAG_NO_END_STREAM
         NGHTTP3_H3_NO_ERROR, NGHTTP3_H3_REQUEST_CANCELLED, NGHTTP3_H3_GENERAL_PROTOCOL_ERROR, NGHTTP3_DEFAULT_URGENCY
+        NGHTTP3_ERR_QPACK_HEADER_TOO_LARGE, NGHTTP3_H3_EXCESSIVE_LOAD
     ctypedef struct nghttp3_conn
     ctypedef struct nghttp3_rcbuf
     ctypedef struct nghttp3_mem
@@ -220,7 +230,6 @@ cdef extern from "<nghttp3/nghttp3.h>":
     int nghttp3_conn_unblock_stream(nghttp3_conn *, int64_t)
     int nghttp3_conn_resume_stream(nghttp3_conn *, int64_t)
     void nghttp3_conn_shutdown_stream_write(nghttp3_conn *, int64_t)
-    int nghttp3_conn_shutdown_stream_read(nghttp3_conn *, int64_t)
     int nghttp3_conn_close_stream(nghttp3_conn *, int64_t, uint64_t)
     int nghttp3_conn_submit_info(nghttp3_conn *, int64_t, nghttp3_nv *, size_t)
     int nghttp3_conn_submit_response(nghttp3_conn *, int64_t, nghttp3_nv *, size_t, nghttp3_data_reader *)

@@ -7,7 +7,7 @@ import logging
 import os
 import socket
 import ssl
-from collections import Counter
+from collections import Counter, deque
 from time import monotonic, monotonic_ns
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -27,7 +27,9 @@ log = logging.getLogger(__name__)
 # Reading stops at either limit, so that a flood cannot starve the clients that use TCP.
 DATAGRAMS_PER_TURN_MAX: Final = 64
 TURN_NS_MAX: Final = 2_000_000
-RETRY_FROM_HANDSHAKES = 32  # From this number, clients must prove their address. Not Final: tests patch it.
+# From this many open or recently failed handshakes, clients must prove their address.
+RETRY_FROM_HANDSHAKES: Final = 32
+FAILURE_MEMORY_NS: Final = 10_000_000_000
 HANDSHAKES_MAX: Final = 1024
 HANDSHAKES_PER_NETWORK_MAX: Final = 128  # This counts only proven addresses, which cannot be forged.
 TOKEN_LIFETIME_NS: Final = 10_000_000_000
@@ -59,6 +61,7 @@ class QuicListener(QuicServer):
         self.secret = secret
         self._handshakes: dict[QuicTransport, str] = {}  # Each has its client's network, if that is proven.
         self._handshakes_by_network: Counter[str] = Counter()
+        self._failed_at: deque[int] = deque(maxlen=RETRY_FROM_HANDSHAKES)
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self.loop.add_reader(sock.fileno(), self._read)
 
@@ -73,6 +76,13 @@ class QuicListener(QuicServer):
 
     def _read(self) -> None:
         touched: dict[QuicTransport, None] = {}
+        try:
+            self._read_batch(touched)
+        finally:  # A new connection has no timer before this.
+            for transport in touched:
+                transport.process()
+
+    def _read_batch(self, touched: dict[QuicTransport, None]) -> None:
         until = monotonic_ns() + TURN_NS_MAX
         for _ in range(DATAGRAMS_PER_TURN_MAX):
             now = monotonic_ns()
@@ -85,8 +95,6 @@ class QuicListener(QuicServer):
             if transport is not None:
                 touched[transport] = None
                 transport.receive(datagram, path, now)
-        for transport in touched:
-            transport.process()
 
     def _on_unknown_id(self, datagram: bytes, path: bytes) -> QuicTransport | None:
         """Start a connection, or send a reply that needs no state and is smaller than the datagram."""
@@ -123,7 +131,7 @@ class QuicListener(QuicServer):
             or (is_validated and self._handshakes_by_network[network] >= HANDSHAKES_PER_NETWORK_MAX)
         ):
             reply = initial.refusal(_CONNECTION_REFUSED)
-        elif not is_validated and len(self._handshakes) >= RETRY_FROM_HANDSHAKES:
+        elif not is_validated and self._needs_proof(now):
             reply = initial.retry(self.secret, self.new_id()[0], now)
         else:
             limits = QuicLimits(
@@ -138,6 +146,12 @@ class QuicListener(QuicServer):
             return transport
         self.socket.send(reply, path)
         return None
+
+    def _needs_proof(self, now: int) -> bool:
+        """Failures count too, because a forger can end each handshake once the server has signed it."""
+        while self._failed_at and now - self._failed_at[0] > FAILURE_MEMORY_NS:
+            self._failed_at.popleft()
+        return len(self._handshakes) + len(self._failed_at) >= RETRY_FROM_HANDSHAKES
 
     def _reset_token(self, connection_id: bytes) -> bytes:
         return hmac.digest(self.secret, connection_id, "sha256")[:16]
@@ -178,6 +192,7 @@ class QuicListener(QuicServer):
         if (tls := server.tls_of(listener)) is not None:
             tls.count_handshake(result, "TLSv1.3" if result == "ok" else "")
         if result != "ok":
+            self._failed_at.append(monotonic_ns())
             return
         # A reload during the handshake may have replaced HTTP/3 with a setting that it would bypass.
         admitted = server.admit_quic_client(self._address, transport.peer[0]) if listener.http3 else None

@@ -312,15 +312,15 @@ def test_ntlm_challenge_resets_with_http_1_1_required(client: Client) -> None:
     assert client.ask().body == b"ok"
 
 
-@pytest.mark.parametrize(
-    ("more", "status"),
-    [
-        ([(b"host", b"other.example")], 400),
-        ([(b"content-length", b"1_0")], 400),
-        ([(f"x-{n}".encode(), b"1") for n in range(60)], 431),
-        ([(b"x-long", b"x" * 9000)], 431),
-    ],
-)
+OVERSIZED_OR_INVALID = [
+    ([(b"host", b"other.example")], 400),
+    ([(b"content-length", b"1_0")], 400),
+    ([(f"x-{n}".encode(), b"1") for n in range(60)], 431),
+    ([(b"x-long", b"x" * 9000)], 431),
+]
+
+
+@pytest.mark.parametrize(("more", "status"), OVERSIZED_OR_INVALID)
 def test_invalid_or_oversized_headers_are_rejected(
     client: Client, more: list[tuple[bytes, bytes]], status: int
 ) -> None:
@@ -330,20 +330,20 @@ def test_invalid_or_oversized_headers_are_rejected(
     assert client.ask().body == b"ok"  # Other requests are unaffected.
 
 
-@pytest.mark.parametrize(
-    "more",
-    [
-        (b"transfer-encoding", b"chunked"),
-        (b"connection", b"close"),
-        (b"upgrade", b"websocket"),
-        (b"x-a", b"1\r\nhost: b"),
-        (b"x-a", b"1\nx"),
-        (b"x:a", b"1"),
-        (b"X-A", b"1"),
-        (b":path", b"/2"),
-        (b"content-length", b" 0"),
-    ],
-)
+SMUGGLING = [
+    (b"transfer-encoding", b"chunked"),
+    (b"connection", b"close"),
+    (b"upgrade", b"websocket"),
+    (b"x-a", b"1\r\nhost: b"),
+    (b"x-a", b"1\nx"),
+    (b"x:a", b"1"),
+    (b"X-A", b"1"),
+    (b":path", b"/2"),
+    (b"content-length", b" 0"),
+]
+
+
+@pytest.mark.parametrize("more", SMUGGLING)
 def test_smuggling_attempt_fails_only_its_stream(client: Client, more: tuple[bytes, bytes]) -> None:
     reply = client.ask(b"/echo", more)
 

@@ -53,18 +53,21 @@ def grown(more: int) -> bytes:
     return struct.pack("!I", more)
 
 
+MALFORMED_HEADS: dict[str, list[Field]] = {
+    "no path": [GET[0], GET[1], GET[3]],
+    "no fields": [],
+    "a capital": [*GET, (b"X-Y", b"1")],
+    "a connection's own field": [*GET, (b"connection", b"close")],
+    "te": [*GET, (b"te", b"gzip")],
+    "a pseudo-header field behind the others": [*GET[:3], (b"x", b"1"), GET[3]],
+    "two paths": [*GET, GET[2]],
+    "a head of 100 KB": [*GET, (b"x", b"x" * 100_000)],
+    "a thousand fields": [*GET, *[(b"x", b"1")] * 1000],
+    "line ends": [*GET, (b"x", b"1\r\nhost: b")],
+}
 # Faults of a client, on stream 3.
 OF_CLIENTS = {
-    "no path": head(3, [GET[0], GET[1], GET[3]]),
-    "no fields": head(3, []),
-    "a capital": head(3, [*GET, (b"X-Y", b"1")]),
-    "a connection's own field": head(3, [*GET, (b"connection", b"close")]),
-    "te": head(3, [*GET, (b"te", b"gzip")]),
-    "a pseudo-header field behind the others": head(3, [*GET[:3], (b"x", b"1"), GET[3]]),
-    "two paths": head(3, [*GET, GET[2]]),
-    "a head of 100 KB": head(3, [*GET, (b"x", b"x" * 100_000)]),
-    "a thousand fields": head(3, [*GET, *[(b"x", b"1")] * 1000]),
-    "line ends": head(3, [*GET, (b"x", b"1\r\nhost: b")]),
+    **{what: head(3, fields) for what, fields in MALFORMED_HEADS.items()},
     "a declared body that is missing": head(3, [*POST, (b"content-length", b"1")]),
     "a shorter body": head(3, [*POST, (b"content-length", b"9")], 0) + frame(DATA, END, 3, b"abc"),
     "a longer body": head(3, [*POST, (b"content-length", b"1")], 0) + frame(DATA, 0, 3, b"abc"),

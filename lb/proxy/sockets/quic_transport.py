@@ -116,10 +116,8 @@ class QuicTransport(asyncio.Transport):
             self.connection.receive(datagram, path, now)
         except quic.ConnectionEnded as error:
             self._end(error.args[0])
-        except BaseException:
-            self.close_code = H3_INTERNAL_ERROR
-            self._end("internal_error")
-            raise
+        except Exception as error:
+            self._fail(error)
         else:
             if path != self._path:
                 self._check_migration()
@@ -132,13 +130,24 @@ class QuicTransport(asyncio.Transport):
 
     def process(self) -> None:
         """Act on the datagrams that were received, and send the replies."""
-        if self.protocol is None and not self._is_closed:
-            if self.connection.is_established:
-                self._server.on_handshake_end(self, "ok")
-            else:
-                self.flush()
-        if self.protocol is not None:
-            self.protocol.data_received(b"")
+        try:
+            if self.protocol is None and not self._is_closed:
+                if self.connection.is_established:
+                    self._server.on_handshake_end(self, "ok")
+                else:
+                    self.flush()
+            if self.protocol is not None:
+                self.protocol.data_received(b"")
+        except Exception as error:
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        """Report a bug and end only this connection, as asyncio does if a TCP protocol raises."""
+        self._server.loop.call_exception_handler(
+            {"message": "an HTTP/3 connection failed", "exception": error}
+        )
+        self.close_code = H3_INTERNAL_ERROR
+        self._end("internal_error")
 
     def flush(self) -> None:
         """Send what congestion control allows, and set the timer."""
@@ -149,6 +158,9 @@ class QuicTransport(asyncio.Transport):
                 size, segment, path = connection.write(_buffer, now)
             except quic.ConnectionEnded as error:
                 self._end(error.args[0])
+                return
+            except Exception as error:
+                self._fail(error)
                 return
             if not size:
                 due = max(connection.expiry, now + TIMER_MIN_NS)

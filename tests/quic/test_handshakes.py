@@ -1,0 +1,205 @@
+"""Datagrams from clients that have not proven their address cost little, and cannot be aimed at others."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from time import monotonic
+
+import pytest
+from aioquic.buffer import encode_uint_var
+from aioquic.quic.packet import QuicErrorCode
+from aioquic.quic.stream import QuicStream
+from aioquic.tls import Epoch
+
+from lb.model import ListenerTimeouts
+from lb.net.quic_steering import RANDOM_ID_BYTES, id_prefix
+from quic.harness import Client, Server, serving, udp_socket, waiting_datagrams
+from quic.peer import head, request
+from wire.harness import LISTENER, response, until
+from wire.tls_harness import CA, PEM_FILES, pem_of
+
+pytestmark = pytest.mark.http3
+
+MODULE = "lb.proxy.quic_listener"
+PATIENT = replace(LISTENER, timeouts=ListenerTimeouts(header=120))
+CRYPTO = b"\x06"
+LARGE = response(bytes(1_000_000))
+UNEXPECTED_MESSAGE, NO_APPLICATION_PROTOCOL = 0x10A, 0x178  # These are TLS alerts as QUIC error codes.
+
+
+def is_retry(datagram: bytes) -> bool:
+    return datagram[0] & 0xB0 == 0xB0
+
+
+def first_reply(client: Client) -> bytes:
+    """Send what is due once, and return the first datagram that follows."""
+    count = len(client.received)
+    client.flush()
+    client.run_until(lambda: len(client.received) > count, replies=False)
+    return client.received[count]
+
+
+def proven(server: Server, source: str = "127.0.0.1") -> Client:
+    """Return a client that has answered a Retry, and goes no further with its handshake."""
+    client = server.client(source)
+    assert is_retry(first_reply(client))
+    first_reply(client)
+    return client
+
+
+def catch_up(server: Server) -> None:
+    """Wait until the server has read everything that was sent before."""
+    with udp_socket(server.port) as sock:
+        sock.send(b"\x40" + id_prefix(0) + bytes(40))
+        until(lambda: waiting_datagrams(sock), "a stateless reset")
+    server.proxy.call(lambda: None)
+
+
+def test_clients_must_prove_their_address_from_32_open_handshakes() -> None:
+    with serving(listener=PATIENT) as server:
+        retries = [is_retry(first_reply(server.client())) for _ in range(40)]
+        assert retries == [False] * 32 + [True] * 8
+        assert server.connections == 32
+
+        client = server.connect()
+        assert is_retry(client.received[0])
+        assert client.ask().body == b"ok"
+
+
+def test_failed_handshakes_also_lead_to_retry() -> None:
+    """Otherwise a forger could end each of its handshakes, and have the server sign without limit."""
+    with serving(listener=PATIENT) as server:
+        for _ in range(32):
+            client = server.client(alpn_protocols=["h2"])
+            assert not is_retry(first_reply(client))
+            assert client.wait_for_close() == NO_APPLICATION_PROTOCOL
+        assert server.connections == 0
+        assert is_retry(first_reply(server.client()))
+        assert server.connect().ask().body == b"ok"
+
+
+def test_retry_ends_some_time_after_the_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{MODULE}.RETRY_FROM_HANDSHAKES", 1)
+    with serving() as server:
+        server.client(alpn_protocols=["h2"]).wait_for_close()
+        assert is_retry(first_reply(server.client()))
+        monkeypatch.setattr(f"{MODULE}.FAILURE_MEMORY_NS", 1)
+        assert not is_retry(first_reply(server.client()))
+
+
+def test_handshakes_are_limited_per_network_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in ("RETRY_FROM_HANDSHAKES", 0), ("HANDSHAKES_PER_NETWORK_MAX", 2), ("HANDSHAKES_MAX", 3):
+        monkeypatch.setattr(f"{MODULE}.{name}", value)
+    with serving(listener=PATIENT) as server:
+        clients = [proven(server, f"127.0.0.{host}") for host in (1, 1, 1, 2)]
+        clients.append(server.client("127.0.0.3"))
+        first_reply(clients[-1])
+        refused = QuicErrorCode.CONNECTION_REFUSED
+        assert [each.close_code for each in clients] == [None, None, refused, None, refused]
+        assert server.handshakes == 3
+
+        assert clients[0].connect().ask().body == b"ok"
+        assert server.connect().ask().body == b"ok"
+
+
+@pytest.mark.parametrize("fault", ["another address", "expired"])
+def test_retry_token_is_valid_only_briefly_and_for_its_address(
+    fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{MODULE}.RETRY_FROM_HANDSHAKES", 0)
+    with serving() as server:
+        client = server.client()
+        assert is_retry(first_reply(client))
+        if fault == "expired":
+            monkeypatch.setattr(f"{MODULE}.TOKEN_LIFETIME_NS", 1)
+        else:
+            client.sock.close()
+            client.sock = udp_socket(server.port, "127.0.0.2")
+        assert client.wait_for_close() == QuicErrorCode.INVALID_TOKEN
+        assert server.connections == 0
+
+
+def test_unproven_address_gets_at_most_three_times_its_bytes_until_the_timeout() -> None:
+    large = CA.issue_cert("a.example", *(f"{os.urandom(16).hex()}.example" for _ in range(200)))
+    listener = replace(LISTENER, timeouts=ListenerTimeouts(header=1.5))  # This is time for a retransmission.
+    with serving(listener=listener, material=PEM_FILES | {"a": pem_of(large)}) as server:
+        victim = server.client()
+        first_reply(victim)
+        assert server.proxy.clients == 0  # A forged address must not use up its owner's connections.
+        victim.run_until(lambda: not server.connections, replies=False)
+        victim.read()
+
+        assert 2 * victim.sent_bytes < sum(map(len, victim.received)) <= 3 * victim.sent_bytes
+        assert server.count("lb_tls_handshakes_total", "result", "timeout") == 1
+        assert server.connect().ask().body == b"ok"
+
+
+def test_replies_without_a_connection_are_smaller_than_their_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{MODULE}.RETRY_FROM_HANDSHAKES", 0)
+    unknown_id = b"\x40" + id_prefix(0) + bytes(RANDOM_ID_BYTES)
+    unknown_version = b"\xc0\x0a\x0a\x0a\x0a" + (b"\xff" + bytes(255)) * 2
+    with serving() as server, udp_socket(server.port) as sock:
+        initial = server.client().datagrams(monotonic())[0]
+        answered = [initial, unknown_version.ljust(1200), unknown_id.ljust(22), unknown_id.ljust(1200)]
+        ignored = [b"", initial[:1199], unknown_version.ljust(1199), unknown_id.ljust(21)]
+        ignored += [b"\x40" + id_prefix(1) + bytes(99), b"\xc0" + bytes(1199)]
+        for datagram in answered + ignored:
+            sock.send(datagram)
+            catch_up(server)
+            is_smaller = [len(reply) < len(datagram) for reply in waiting_datagrams(sock)]
+            assert is_smaller == [True] * (datagram in answered), datagram[:20]
+        assert server.connections == 0
+
+
+def test_download_cannot_be_redirected_to_a_forged_address() -> None:
+    with serving(lambda connection, _: connection.send(LARGE)) as server:
+        client = server.connect()
+        client.flush()
+        with udp_socket(server.port, "127.0.0.2") as victim:
+            client.open(head(request()))
+            sent = sum(map(victim.send, client.datagrams(monotonic())))
+            until(lambda: server.memory > 100_000, "the response")
+            server.proxy.await_ticks(2)
+            assert 0 < sum(map(len, waiting_datagrams(victim))) <= 3 * sent
+
+
+def test_replayed_and_damaged_packets_do_not_move_a_connection() -> None:
+    with serving() as server, udp_socket(server.port, "127.0.0.2") as forger:
+        client = server.connect()
+        packet = client.packet_with(b"\x01")
+        client.sock.send(packet)
+        for datagram in (packet, packet[:-1] + bytes([packet[-1] ^ 1]), packet[:15] + bytes(40)):
+            forger.send(datagram)
+        assert client.ask().body == b"ok"
+        assert not waiting_datagrams(forger)
+        assert not server.proxy.call(lambda: server.proxy.http_clients[0].draining)
+
+
+def test_tls_data_after_the_handshake_closes_the_connection() -> None:
+    """A client has no reason to send any (RFC 9001 4.4 and 6), and GnuTLS would buffer it uncounted."""
+    with serving() as server:
+        client = server.connect()
+        client.sock.send(client.packet_with(CRYPTO + encode_uint_var(0) + encode_uint_var(1) + b"\0"))
+        assert client.wait_for_close() == UNEXPECTED_MESSAGE
+
+
+def test_size_of_the_client_hello_is_limited() -> None:
+    with serving() as server:
+        client, stream = server.client(), QuicStream()
+        stream.sender.write(b"\x01" + (30_000).to_bytes(3) + bytes(20_000))
+        client.quic._crypto_streams[Epoch.INITIAL] = stream
+        assert client.wait_for_close() == QuicErrorCode.CRYPTO_BUFFER_EXCEEDED
+
+
+def test_failure_in_one_connection_leaves_no_other_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A handshake that gets no timer would hold its place forever."""
+    with serving(listener=replace(LISTENER, timeouts=ListenerTimeouts(header=0.2))) as server:
+        clients = server.client(), server.client()
+        new_id, calls = server.listener.new_id, iter((True, False))
+        monkeypatch.setattr(server.listener, "new_id", lambda: new_id() if next(calls, True) else 1 // 0)
+        server.proxy.call(lambda: list(map(Client.flush, clients)))  # Both arrive in one batch.
+
+        until(lambda: server.proxy.errors, "the failure")
+        assert isinstance(server.proxy.errors.pop()["exception"], ZeroDivisionError)
+        until(lambda: not server.connections, "the timeout")
