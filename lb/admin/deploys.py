@@ -183,8 +183,9 @@ class DeployHandlers:
         """Raise ApiProblem if a label would let a token enable an operator's backend outside its networks."""
         if command.networks is None:
             return
-        for backend in upstream_entry(self._instance, command.upstream).backends.values():
-            is_enabled = command.settings.selects(backend) and not backend.ttl and not backend.backup
+        backends = upstream_entry(self._instance, command.upstream).backends.values()
+        for backend in command.settings.select(backends):
+            is_enabled = not backend.ttl and not backend.backup
             if is_enabled and not is_endpoint_allowed(backend.address, command.networks):
                 raise insufficient_role_error(
                     "the label selects a permanent backend outside this token's allowed networks",

@@ -44,7 +44,7 @@ def deploy_plans(registry: Registry) -> dict[str, DeployPlan]:
                 deploy.id,
                 deploy.step,
                 groups_for_percentage(deploy.percentage),
-                tuple(key for key, each in backends.items() if settings.selects(each)),
+                tuple(each.key for each in settings.select(backends.values())),
                 settings.split_by,
                 settings.step_time_s,
                 slow_threshold(baseline_ms / 1000) if baseline_ms else 0.0,

@@ -60,17 +60,18 @@ def plan_deploy_change(registry: Registry, command: DeployCommand, edit: Upstrea
 
 def new_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
     """Return the backends of the new version."""
-    return [each for each in upstream.backends.values() if deploy.settings.selects(each)]
+    return deploy.settings.select(upstream.backends.values())
 
 
 def old_backends(upstream: UpstreamEntry, deploy: Deploy) -> list[BackendEntry]:
     """Return the backends to replace: other primaries that are active, or will be after an override."""
+    new = {each.key for each in new_backends(upstream, deploy)}
     return [
         each
         for each in upstream.backends.values()
         if State.ACTIVE in (each.state, each.revert_to.get("state"))
         and not each.backup
-        and not deploy.settings.selects(each)
+        and each.key not in new
     ]
 
 
@@ -79,7 +80,7 @@ def is_retired(deploy: Deploy | None, backend: BackendEntry) -> bool:
     if deploy is None or deploy.settings.label is None or deploy.is_undecided:
         return False
     if deploy.stage in (DeployStage.ROLLED_BACK, DeployStage.ABORTED):
-        return deploy.settings.selects(backend)
+        return bool(deploy.settings.select([backend]))
     if not backend.ttl or backend.backup:
         return False
     value = backend.labels.get(deploy.settings.label[0])

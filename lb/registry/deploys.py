@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from enum import StrEnum
 from typing import ClassVar
@@ -10,7 +10,7 @@ from typing import ClassVar
 from lb.registry.commands import InvalidCommandError, RegistryView, Reply, UpstreamCommand
 from lb.registry.table import Row, Table
 from lb.registry.validate import EDITS_MAX, LABEL_LENGTH_MAX, is_valid_name, is_valid_text
-from lb.registry.values import UPSTREAMS_MAX, BackendEntry
+from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX, BackendEntry
 from lb.support.fast_dataclass import dataclass
 
 STEPS_MAX = 10
@@ -49,11 +49,13 @@ class DeploySettings:
     health_timeout_s: float = 120.0
     split_by: str = "client_ip"
 
-    def selects(self, backend: BackendEntry) -> bool:
-        """Whether a backend belongs to the new version."""
+    def select(self, backends: Iterable[BackendEntry]) -> list[BackendEntry]:
+        """Return the backends that belong to the new version."""
         if self.label is None:
-            return backend.address in self.addresses
-        return backend.labels.get(self.label[0]) == self.label[1]
+            addresses = frozenset(self.addresses)
+            return [each for each in backends if each.address in addresses]
+        name, value = self.label
+        return [each for each in backends if each.labels.get(name) == value]
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +144,10 @@ def check_deploy(upstream: str, deploy: Deploy) -> None:
         is_valid_text(text, LABEL_LENGTH_MAX) for text in (value, settings.split_by)
     ):
         raise InvalidCommandError("the label or the client attribute of the deploy is invalid")
-    if type(settings.expect) is not int or not 1 <= settings.expect <= EDITS_MAX:
-        raise InvalidCommandError(f"a deploy must expect from 1 to {EDITS_MAX} new backends")
+    if type(settings.expect) is not int or not 1 <= settings.expect <= BACKENDS_MAX:
+        raise InvalidCommandError(f"a deploy must expect from 1 to {BACKENDS_MAX:,} new backends")
+    if len(settings.addresses) > EDITS_MAX:
+        raise InvalidCommandError(f"a deploy can have at most {EDITS_MAX:,} addresses; use a label for more")
     if len(set(settings.addresses)) < len(settings.addresses):
         raise InvalidCommandError("an address is listed twice")
     if (

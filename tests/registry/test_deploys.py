@@ -96,6 +96,14 @@ def test_a_replaced_version_starts_drained_if_it_registers_again() -> None:
     assert (states(back)[B], states(back)[C]) == ("active", "draining")
 
 
+def test_a_label_can_select_more_backends_than_a_deploy_can_list() -> None:
+    addresses = [f"10.1.{number // 256}.{number % 256}:80" for number in range(2_000)]
+    by_label = StartDeploy(settings=DeploySettings(len(addresses), label=("release", "2")), **BASE)
+
+    assert apply(with_backends(A), by_label, TERM)[1].refusal is None
+    assert apply(with_backends(A), start(*addresses), TERM)[1].refusal is not None
+
+
 def test_abort_and_restore_leave_the_upstream_as_it_was() -> None:
     before = apply_accepted(with_backends(A), put(B, DRAINED))
     running = advance(apply_accepted(before, start(B, C)), DeployStage.SHIFTING)
