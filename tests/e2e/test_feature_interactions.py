@@ -257,6 +257,20 @@ def test_rollout_and_rollback_keep_the_state_of_each_feature(features: Features)
 
 
 @pytest.mark.long
+def test_rollback_brings_a_removed_site_back_with_its_names_and_its_maintenance(features: Features) -> None:
+    cluster, member = features.cluster, features.cluster.followers()[0]
+    renamed = cluster.config.replace("site.shop", "site.store").replace("site.closed", "site.open")
+    rollout = member.admin("/v1/rollouts", "POST", body={"config": renamed, "name": "new.toml"})
+    assert rollout.status == 201, rollout.text
+    expected = features.ON | {"name": (404, 404), "closed": 200}
+    cluster.wait_on_all(lambda each: features.observe(each) == expected, str(expected))
+
+    assert member.admin(f"/v1/rollouts/{rollout.json()['id']}/rollback", "POST", body={}).status == 200
+
+    cluster.wait_on_all(features.are_on, "the state before the rollout")
+
+
+@pytest.mark.long
 def test_upgrade_of_the_leader_keeps_the_state_of_each_feature(features: Features) -> None:
     member = features.cluster.leader()
     old_workers = member.workers()
@@ -327,6 +341,29 @@ def test_member_without_a_quorum_keeps_the_state_of_each_feature(features: Featu
 
 
 @pytest.mark.long
+def test_recovery_from_a_lost_quorum_keeps_the_state_of_each_feature(
+    tmp_path: Path, farm: list[Backend]
+) -> None:
+    with cluster_of(tmp_path, farm) as cluster:
+        features = Features(cluster, farm)
+        features.turn_on()
+        member, other = cluster.followers()
+        lost = [other, cluster.leader()]
+        for each in lost:
+            each.end()
+
+        def is_recovered() -> bool:
+            body = {"lost": [each.name for each in lost]}
+            return member.admin("/v1/cluster/recover", "POST", body=body).status == 200
+
+        with waiting_request(member) as waiter:
+            features.check_until(member, is_recovered, "the recovery")
+            features.check_until(member, lambda: member.status()["quorum"], "a quorum of one")
+            features.turn_off(member)
+            assert waiter.result().text == "a"
+
+
+@pytest.mark.long
 def test_each_feature_moves_to_an_external_store_and_survives_its_outage(
     tmp_path: Path, farm: list[Backend]
 ) -> None:
@@ -390,6 +427,34 @@ def start_session(member: Daemon, host: str, backend: Backend) -> str:
 
 def session_backends(member: Daemon, host: str, cookie: str) -> set[str]:
     return {get(member, host, cookie=cookie).text for _ in range(8)}
+
+
+def test_reload_of_own_backends_never_gives_a_name_the_backend_of_another(
+    shared: Shared, farm: list[Backend]
+) -> None:
+    member, (one, two) = serve(shared, farm, CACHE), farm
+    divided = member.config
+
+    def reload(config: str) -> None:
+        member.write(config)
+        assert member.admin("/v1/config/reload", "POST").status == 200
+
+    def responses() -> list[set[str]]:
+        paths = [f"/page{number}" for number in range(4)]
+        return [{get(member, host, path).text for path in paths} for host in (APP, "c.apps.test")]
+
+    change(member, "PUT", "/v1/upstreams/apps/backends/own", address=one.address, labels={"host": APP})
+    change(member, "PUT", "/v1/sites/apps/hosts/c.apps.test")
+    own, [unavailable] = responses()
+    assert (own, get(member, "c.apps.test").status) == ({"a"}, 503)
+
+    reload(divided.replace(", own_backends = true }", " }\nbackends = []"))
+    assert responses() == [{unavailable}] * 2
+    change(member, "PUT", "/v1/upstreams/apps/backends/common", address=two.address)
+    assert responses() == [{"b"}] * 2
+
+    reload(divided)
+    assert responses() == [{"a"}, {unavailable}]
 
 
 def test_cached_response_does_not_wait_for_a_backend(shared: Shared, farm: list[Backend]) -> None:
