@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
+from math import isfinite
 from typing import Final
 
 from lb.support.fast_dataclass import dataclass
@@ -138,6 +139,8 @@ class Host:
         fields += [""] * (_FIELD_COUNT - len(fields))
         site, owner, added_at, not_before, not_after, issuer, obtained_at = fields[:7]
         state, count, at, retry_at, reason, skip = fields[7:]
+        if not isfinite(float(added_at)):
+            raise ValueError(f"{added_at} is not a time")
         issued = None
         if not_after:
             issued = HostCertificate(int(not_before), int(not_after), issuer, int(obtained_at))

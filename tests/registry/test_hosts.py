@@ -218,7 +218,11 @@ def test_restore_moves_a_name_to_its_shard() -> None:
 
 
 @pytest.mark.parametrize(
-    "hosts", [[], {"zz": {}}, {"00": 1}, {"00": {BLOG: 1}}, {"00": {BLOG: "s"}}, {"00": {"../x": "s\t\t1"}}]
+    "hosts",
+    [
+        *([], {"zz": {}}, {"00": 1}, {"00": {"../x": "s\t\t1"}}),
+        *({"00": {BLOG: row}} for row in (1, "s", "s\t\tinf", "s\t\tnan")),
+    ],
 )
 def test_backup_with_invalid_names_is_refused(hosts: Any) -> None:
     assert refusal_code_fast(WITH_SHOP, restore(to_dict(WITH_SHOP) | {"hosts": hosts})) is RefusalCode.INVALID
