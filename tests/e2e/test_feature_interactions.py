@@ -222,7 +222,6 @@ def features(three: Cluster, farm: list[Backend]) -> Features:
     return made
 
 
-@pytest.mark.long
 def test_reload_keeps_the_state_of_each_feature(features: Features) -> None:
     member = features.cluster["b"]
     config = member.config
@@ -236,7 +235,6 @@ def test_reload_keeps_the_state_of_each_feature(features: Features) -> None:
         assert waiter.result().text == "a"
 
 
-@pytest.mark.long
 def test_rollout_and_rollback_keep_the_state_of_each_feature(features: Features) -> None:
     cluster, member = features.cluster, features.cluster.followers()[0]
 
@@ -288,7 +286,6 @@ def test_upgrade_of_the_leader_keeps_the_state_of_each_feature(features: Feature
     until(lambda: not member.is_running, "the exit")
 
 
-@pytest.mark.long
 def test_restore_brings_back_names_and_backends_but_not_the_primary(features: Features) -> None:
     cluster, member = features.cluster, features.cluster.followers()[0]
     set_queue_backend(member, features.two, "active")
