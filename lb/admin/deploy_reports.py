@@ -104,7 +104,7 @@ class DeployView:
     def problems(self) -> list[str]:
         """What keeps the new backends from being healthy on every live member."""
         found = [f"{name} did not report" for name in self.missing]
-        expect = self.deploy.settings.expect
+        expect = self.deploy.settings.expect if self.deploy.is_undecided else 0
         for name, report in self.reports.items():
             if report.is_configured and report.healthy_new < expect:
                 found.append(f"{report.healthy_new} of {expect} new backends are healthy on {name}")
@@ -113,7 +113,7 @@ class DeployView:
 
 
 async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -> dict[str, DeployView]:
-    """Ask all members about running deploys. Both mappings are by upstream."""
+    """Ask all members about deploys. Both mappings are by upstream."""
     call = GetDeployReports(tuple(deploys)[:RUNNING_MAX])
     replies = await ask_all_members(instance, call, local_deploy_reports(instance, call))
     live = {instance.name, *(each.name for each in instance.cluster.status().members if each.live)}

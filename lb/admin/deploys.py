@@ -58,7 +58,8 @@ class DeployHandlers:
         deploy = instance.store.registry.deploys.get(require_upstream(instance, name))
         if deploy is None:
             raise ApiProblem("not-found", f"upstream {name} has no deploy", "start one with `lb deploy`")
-        view = (await view_deploys(instance, {name: deploy}))[name] if deploy.is_undecided else None
+        is_settled = deploy.stage is DeployStage.SUCCEEDED
+        view = None if is_settled else (await view_deploys(instance, {name: deploy}))[name]
         splits = instance.store.registry.splits
         return respond(
             {
@@ -67,8 +68,9 @@ class DeployHandlers:
                 "by": deploy.settings.split_by,
                 "changed": to_full_dict(deploy.changed),
                 "results": [to_full_dict(each) for each in deploy.results],
-                "current": to_full_dict(view.step_result()) if view else None,
+                "current": to_full_dict(view.step_result()) if view and deploy.is_undecided else None,
                 "problems": view.problems if view else [],
+                "in_flight": sum(each.in_flight for each in view.reports.values()) if view else 0,
                 "cached_routes": [
                     key
                     for key, route in instance.config.route.items()

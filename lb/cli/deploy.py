@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import shutil
+import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import click
 
 from lb.admin import api_types as api
-from lb.cli.admin_client import UnreachableError, api_path, resolve_admin_client, send_write_request
+from lb.cli.admin_client import (
+    AdminClient,
+    UnreachableError,
+    api_path,
+    resolve_admin_client,
+    send_write_request,
+)
 from lb.cli.completion import upstream_names
 from lb.cli.options import admin_options, note_option, output_option, query_param_option
 from lb.cli.output import echo_err, format_ms, print_result, print_table, show_progress
@@ -18,6 +27,9 @@ from lb.errors import ExitCode, OperatorError, UsageError
 
 POLL_S: Final = 0.5
 RECONNECT_S: Final = 60.0
+DETAILS_AFTER_S: Final = 3.0  # A shorter wait needs no explanation in a log.
+DETAILS_EVERY_S: Final = 30.0
+REPORTS_WAIT_S: Final = 10.0  # After a failed deploy, the wait for members that do not report.
 EXIT_CODES: Final = {
     "succeeded": ExitCode.OK,
     "rolled-back": ExitCode.ROLLED_BACK,
@@ -43,7 +55,7 @@ EXIT_CODES: Final = {
     "--by", metavar="KEY", help="Divide traffic by client_ip (default), cookie:NAME, header:NAME or request."
 )
 @click.option("--now", is_flag=True, help="Switch as soon as the new backends are healthy, without steps.")
-@click.option("--detach", is_flag=True, help="Do not wait for the deploy to end.")
+@click.option("--detach", is_flag=True, help="Do not wait for the deploy and its drain to end.")
 @click.option("--promote", is_flag=True, help="Skip the remaining steps of the running deploy.")
 @click.option("--abort", is_flag=True, help="Abort the running deploy.")
 @click.argument("upstream", shell_complete=upstream_names)
@@ -69,13 +81,31 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
         deploy_id = send_write_request(api.WriteResult, "POST", path, body).data["revision"]
     elif promote or abort:
         send_write_request(api.WriteResult, "POST", f"{path}/{'promote' if promote else 'abort'}", {})
-    data = resolve_admin_client().get(api.Deploy, path)
-    if detach or abort:
-        print_result(data, _headline(data))
-        _print_purge_hints(data)
-        return
-    data = _follow(path, deploy_id or data["id"])
+    with _explain_interruption(upstream):
+        data = resolve_admin_client().get(api.Deploy, path)
+        if detach or abort:
+            print_result(data, _headline(data))
+            _print_purge_hints(data)
+            return
+        data = _follow(path, deploy_id or data["id"])
     print_result(data, lambda: _print_outcome(data), status=EXIT_CODES[data["stage"]])
+
+
+@contextmanager
+def _explain_interruption(upstream: str) -> Iterator[None]:
+    """Report that Ctrl-C or a cancelled CI job stops only the command. Click would print "Aborted!"."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    except KeyboardInterrupt:
+        if sys.stderr.isatty():
+            show_progress("")
+        raise OperatorError(
+            "the command was interrupted, but that does not stop the deploy",
+            f"follow it with `lb deploy {upstream}`, or stop it with `lb deploy {upstream} --abort`",
+        ) from None
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
@@ -95,36 +125,59 @@ def _request_body(options: Mapping[str, Any]) -> dict[str, object]:
 
 
 def _follow(path: str, deploy_id: int) -> api.Deploy:
-    """Print the progress of a deploy until it ends, and return its final state."""
-    client, shown, seen_at, is_terminal = resolve_admin_client(), "", time.monotonic(), sys.stderr.isatty()
+    """Print the progress of a deploy until it has ended and drained, and return its final state."""
+    shown, is_terminal, shown_at, details_due_at = "", sys.stderr.isatty(), 0.0, 0.0
+    client = resolve_admin_client()
+    ended: api.Deploy | None = None
+    while (data := _poll(client, path))["id"] <= deploy_id:
+        now = time.monotonic()
+        if is_terminal:
+            show_progress("")
+        if _headline(data) != shown:
+            echo_err(shown := _headline(data))
+            shown_at, details_due_at = now, now + DETAILS_AFTER_S
+        if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
+            ended = data
+            if not data["in_flight"] and (not data["problems"] or now - shown_at > REPORTS_WAIT_S):
+                break
+        if is_terminal:  # A line that wraps could not be replaced.
+            show_progress(f"  {_details(data)}"[: shutil.get_terminal_size().columns - 1])
+        elif now >= details_due_at and (details := _details(data)):
+            echo_err(f"  {details}")
+            details_due_at = now + DETAILS_EVERY_S
+        time.sleep(POLL_S)
+    if ended is None:
+        raise OperatorError(f"deploy {deploy_id} has ended, and another has started", "see `lb events`")
+    return ended
+
+
+def _poll(client: AdminClient, path: str) -> api.Deploy:
+    """Get the deploy, and wait up to `RECONNECT_S` for an instance that is unreachable."""
+    deadline = time.monotonic() + RECONNECT_S
     while True:
         try:
-            data = client.get(api.Deploy, path)
+            return client.get(api.Deploy, path)
         except UnreachableError as error:
-            if time.monotonic() - seen_at > RECONNECT_S:
+            if time.monotonic() > deadline:
                 error.hint = (
                     "the deploy continues; follow it through another instance with `lb deploy UPSTREAM`"
                 )
                 raise
-        else:
-            seen_at = time.monotonic()
-            if data["id"] > deploy_id:
-                raise OperatorError(
-                    f"deploy {deploy_id} has ended, and another has started", "see `lb events`"
-                )
-            if is_terminal:
-                show_progress("")
-            if _headline(data) != shown:
-                echo_err(shown := _headline(data))
-            if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
-                return data
-            if is_terminal and (step := data["current"]):
-                show_progress(f"  old: {_counts(step['old'])}; new: {_counts(step['new'])}")
         time.sleep(POLL_S)
 
 
 def _headline(data: api.Deploy) -> str:
     return f"deploy {data['id']} of {data['upstream']} {data['summary']}"
+
+
+def _details(data: api.Deploy) -> str:
+    """Return what the deploy is waiting for, or else the figures of its step."""
+    if data["in_flight"]:
+        version = "old" if data["stage"] == "draining" else "new"
+        return f"requests still open on the {version} backends: {data['in_flight']} (drain.force ends them)"
+    if data["problems"] or not (step := data["current"]):
+        return "; ".join(data["problems"])
+    return f"old: {_counts(step['old'])}; new: {_counts(step['new'])}"
 
 
 def _counts(figures: api.VersionFigures) -> str:

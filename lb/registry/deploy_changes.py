@@ -159,9 +159,10 @@ def _enter(deploy: Deploy, stage: DeployStage, edit: UpstreamEdit) -> Deploy:
     if stage is DeployStage.SUCCEEDED:
         replaced = map(edit.get, deploy.replaced)  # An operator may have enabled one again.
         _retire(edit, (each for each in replaced if each is not None and each.state is State.DRAINING))
-    else:
-        _retire(edit, new_backends(edit.before, deploy), kept=frozenset(deploy.reused))
-    return after
+        return after
+    new = new_backends(edit.before, deploy)
+    _retire(edit, new, kept=frozenset(deploy.reused))
+    return replace(after, replaced=tuple(each.key for each in new))
 
 
 def _other_values(upstream: UpstreamEntry, deploy: Deploy) -> tuple[str, ...]:

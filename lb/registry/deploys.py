@@ -82,15 +82,19 @@ class StepResult:
 @dataclass(frozen=True, slots=True)
 class Deploy(Row):
     """
-    The latest deploy of an upstream.
+        The latest deploy of an upstream.
 
-    Attributes:
-        id: The revision at which it started.
-        step: The number of the current step, or 0 before the first.
-        reused: The keys of the new backends that were in the upstream before, but drained.
-        replaced: The keys of the old backends, once they are draining.
-        replaced_values: The values that the other backends then had for the deploy's label.
-        reason: Why it ended early. It always comes from a command; see `state_hash`.
+        Attributes:
+            id: The revision at which it started.
+            step: The number of the current step, or 0 before the first.
+            reused: The keys of the new backends that were in the upstream before, but drained.
+    <<<<<<< HEAD
+            replaced: The keys of the old backends, once they are draining.
+            replaced_values: The values that the other backends then had for the deploy's label.
+    =======
+            replaced: The keys of the backends that it drains: the old ones, or the new ones if it failed.
+    >>>>>>> aa59182a (deploy: say what the command waits for, and wait for a failed version to drain)
+            reason: Why it ended early. It always comes from a command; see `state_hash`.
     """
 
     id: int
@@ -123,8 +127,9 @@ class Deploy(Row):
     @property
     def summary(self) -> str:
         """The state, as a clause that follows the name of the deploy."""
+        baseline = " and a baseline" if self.settings.steps else ""
         text = {
-            DeployStage.WAITING: "is waiting for healthy backends and a baseline",
+            DeployStage.WAITING: f"is waiting for healthy backends{baseline}",
             DeployStage.SHIFTING: f"sends {self.percentage}% of the clients to the new backends",
             DeployStage.DRAINING: "is draining the old backends",
             DeployStage.SUCCEEDED: "succeeded",

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import subprocess
+import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +29,18 @@ PATH = "/v1/deploys/app"
 def run_lb(instance: Daemon, *words: str) -> Result:
     env = {"LB_ADMIN": f"127.0.0.1:{instance.admin_port}", "LB_TOKEN": instance.token or None}
     return CliRunner().invoke(lb, words, env=env)
+
+
+@contextmanager
+def ci_job(instance: Daemon, log: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `lb deploy app` without a terminal, with its output in `log`."""
+    command = [sys.executable, "-m", "lb.cli", "deploy", "app", *words]
+    env = os.environ | {"LB_ADMIN": f"127.0.0.1:{instance.admin_port}"}
+    with log.open("wb") as output, subprocess.Popen(command, env=env, stdout=output, stderr=output) as job:
+        try:
+            yield job
+        finally:
+            job.kill()
 
 
 def start(instance: Daemon, **body: Any) -> None:
@@ -108,6 +126,48 @@ def test_an_unhealthy_release_gets_no_traffic_and_is_aborted(shared: Shared, bac
 
     assert (result.exit_code, new.requests) == (ExitCode.ABORTED, 0), result.output
     assert new.address in result.output
+
+
+def test_a_job_logs_why_it_waits_and_that_a_signal_does_not_stop_the_deploy(
+    shared: Shared, backends: list[Backend], tmp_path: Path
+) -> None:
+    old, new = backends
+    new.healthy = False
+    instance, log = shared(config_of([old], HEALTH)), tmp_path / "job.log"
+    start(instance, addresses=[new.address])
+
+    for number, awaited in ((signal.SIGINT, "is waiting"), (signal.SIGTERM, f"{new.address}: status 503")):
+        with ci_job(instance, log) as job:
+            until(lambda: awaited in log.read_text(), awaited)  # noqa: B023
+            job.send_signal(number)
+            assert job.wait(WAIT_TIMEOUT_S) == ExitCode.FAILURE
+        assert "does not stop the deploy" in log.read_text()
+
+    assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
+
+
+def test_a_failed_deploy_is_followed_until_the_new_backends_are_idle(
+    shared: Shared, backends: list[Backend], tmp_path: Path
+) -> None:
+    old, new = backends
+    instance, log = shared(config_of([old], HEALTH)), tmp_path / "job.log"
+    start(instance, addresses=[new.address], steps=list(range(91, 101)), step_time="2s", by="request")
+    old.hold.set()
+    wait_for_stage(instance, "shifting")
+
+    def hold_new_backend() -> bool:
+        return any(instance.ask("/hold").text == "b" for _ in range(100))
+
+    with ThreadPoolExecutor() as pool:
+        is_answered = pool.submit(hold_new_backend)
+        assert new.holding.wait(WAIT_TIMEOUT_S)
+        assert instance.admin(PATH + "/abort", "POST", body={}).status == 200
+        with ci_job(instance, log) as job:
+            until(lambda: "still open on the new backends: 1" in log.read_text(), "the reason for waiting")
+            assert job.poll() is None
+            new.hold.set()
+            assert job.wait(WAIT_TIMEOUT_S) == ExitCode.ABORTED
+        assert is_answered.result()
 
 
 def test_clients_keep_their_version_through_a_reload_and_a_split_until_promotion(

@@ -492,4 +492,5 @@ class Deploy(DeploySummary):
     results: list[DeployStep]
     current: DeployStep | None
     problems: Annotated[list[str], "Unhealthy new backends, and members that did not report."]
+    in_flight: Annotated[int, "Open requests to the draining backends: the new ones if the deploy failed."]
     cached_routes: Annotated[list[str], "The routes to purge after a deploy that failed."]
