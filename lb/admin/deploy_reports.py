@@ -29,7 +29,7 @@ from lb.registry.validate import EDITS_MAX
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200
 PERCENTILE_SAMPLES_MIN: Final = 10
-COLUMNS: Final = 6  # The fields of `StepCounts`.
+COLUMNS: Final = 7  # The fields of `StepCounts`.
 COUNTERS: Final = COLUMNS * GROUPS + 2 * LATENCY_BUCKETS
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 

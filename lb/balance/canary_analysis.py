@@ -20,6 +20,7 @@ RANKS_MAX: Final = 64  # How many of the worst groups are examined.
 SIGNIFICANCE: Final = 0.0003
 FAILURE_MARGIN: Final = 0.005  # The new version's failure rate must be higher by at least this much.
 SLOW_MARGIN: Final = 0.05  # Likewise for the rate of slow responses.
+REJECTED_MARGIN: Final = 0.5  # Likewise for 4xx responses, of which clients normally cause some.
 BROKEN_GROUPS_MIN: Final = 2
 BROKEN_FAILURES_MIN: Final = 5
 CONCLUSIVE_GROUPS_MIN: Final = 5  # With fewer active groups, finding no fault means little.
@@ -34,6 +35,7 @@ class Analysis(StrEnum):
     INCONCLUSIVE = "inconclusive"  # No fault was found, but there was too little traffic.
     BROKEN = "broken"
     FAILING = "failing"
+    REJECTING = "rejecting"
     SLOW = "slow"
 
     @property
@@ -53,6 +55,7 @@ class StepCounts:
 
     Attributes:
         requests, failures: First attempts, and those of them that failed.
+        rejected: First attempts that did not fail, but got a 4xx status.
         timed, slow: Successful responses in the second half of the step, and those of them that were
             slow. The first half is left out, because new backends start with cold caches.
         earlier_requests, earlier_failures: The counts of the latest earlier step in which the group
@@ -61,6 +64,7 @@ class StepCounts:
 
     requests: list[int] = field(default_factory=_zeros)
     failures: list[int] = field(default_factory=_zeros)
+    rejected: list[int] = field(default_factory=_zeros)
     timed: list[int] = field(default_factory=_zeros)
     slow: list[int] = field(default_factory=_zeros)
     earlier_requests: list[int] = field(default_factory=_zeros)
@@ -109,6 +113,8 @@ def analyze(counts: StepCounts, new_groups: int, *, is_step_over: bool, by_reque
     if new_groups < GROUPS:
         if _is_worse(counts.failures, counts.requests, new_groups, FAILURE_MARGIN):
             return Analysis.FAILING
+        if _is_worse(counts.rejected, counts.requests, new_groups, REJECTED_MARGIN):
+            return Analysis.REJECTING
         if is_step_over and _is_worse(counts.slow, counts.timed, new_groups, SLOW_MARGIN):
             return Analysis.SLOW
         sampled = [group for group in range(new_groups) if counts.requests[group]]

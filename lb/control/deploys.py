@@ -27,6 +27,7 @@ REASON_LENGTH_MAX: Final = 1_000
 REASONS: Final = {
     Analysis.BROKEN: "clients that succeeded on the old version fail on the new one",
     Analysis.FAILING: "the new version fails more requests than the old one",
+    Analysis.REJECTING: "the new version responds to most requests with a 4xx status, unlike the old one",
     Analysis.SLOW: "the new version is slower than the old one",
 }
 

@@ -1010,7 +1010,7 @@ class Exchange(FilterExchange):
         if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
             if self._upstream.deploy is not None and self._preferred is None:
-                self._key = self._upstream.deploy.record(self._key, self._endpoint, Fault.REQUEST, 0.0, now)
+                self._key = self._upstream.deploy.record(self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now)
 
     def _backend_wait_s(self, now: float) -> float:
         """Return the seconds spent waiting for the backend, or 0 if the wait is not its fault."""
@@ -1128,7 +1128,8 @@ class Exchange(FilterExchange):
         if self.delays is not None and seconds is not None:
             seconds = self.delays.without_upload(seconds, self._attempt_started, self.connect_s)
         if self._upstream.deploy is not None and self._preferred is None:  # Sticky clients are not counted.
-            self._key = self._upstream.deploy.record(self._key, endpoint, fault, seconds or 0.0, now)
+            status = self.effective_status if fault is _SUCCESS else 0
+            self._key = self._upstream.deploy.record(self._key, endpoint, fault, status, seconds or 0.0, now)
         if fault is _SUCCESS:
             self._upstream.end_attempt(endpoint, seconds or 0.0, now)
         elif fault is _NEUTRAL:

@@ -74,6 +74,23 @@ def test_a_split_by_request_only_compares_the_versions() -> None:
     assert analyze(step(each(ALL, 10)), GROUPS, is_step_over=True, by_request=True) is Analysis.INCONCLUSIVE
 
 
+@pytest.mark.parametrize(
+    ("rejected", "expected"),
+    [
+        (each(range(26), 10), Analysis.REJECTING),
+        (each(range(26), 4), Analysis.PASSED),
+        (each(ALL, 10), Analysis.PASSED),
+        ({3: 10}, Analysis.PASSED),
+    ],
+    ids=["the new version", "a minority of the requests", "both versions", "one client"],
+)
+def test_4xx_responses(rejected: dict[int, int], expected: Analysis) -> None:
+    counts = step({})
+    counts.rejected = [rejected.get(group, 0) for group in ALL]
+
+    assert analyze(counts, 26, is_step_over=False) is expected
+
+
 def test_latency_is_compared_only_at_the_end_of_a_step() -> None:
     counts = step({})
     counts.timed = [10] * GROUPS

@@ -69,7 +69,11 @@ def register(instance: Daemon, backend: Backend, ttl: str = "1m") -> None:
 
 @pytest.mark.parametrize(
     ("status", "exit_code", "remaining"),
-    [("200 OK", ExitCode.OK, "b"), ("500 Broken", ExitCode.ROLLED_BACK, "a")],
+    [
+        ("200 OK", ExitCode.OK, "b"),
+        ("500 Broken", ExitCode.ROLLED_BACK, "a"),
+        ("404 Not Found", ExitCode.ROLLED_BACK, "a"),
+    ],
 )
 def test_a_good_release_takes_over_and_a_bad_one_is_rolled_back(
     shared: Shared, backends: list[Backend], status: str, exit_code: ExitCode, remaining: str

@@ -465,7 +465,7 @@ class VersionFigures(TypedDict):
 
 
 class DeployStep(TypedDict):
-    """Both versions in one step. `analysis` is `passed`, `inconclusive`, `broken`, `failing` or `slow`."""
+    """One step. `analysis` is `passed`, `inconclusive`, `broken`, `failing`, `rejecting` or `slow`."""
 
     percentage: int
     old: VersionFigures

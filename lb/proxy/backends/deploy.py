@@ -69,15 +69,20 @@ class LiveDeploy:
         return usable_old + usable_new, old_panics or new_panics
 
     def record(
-        self, key: bytes, endpoint: LiveEndpoint, fault: Fault, first_byte_s: float, now: float
+        self, key: bytes, endpoint: LiveEndpoint, fault: Fault, status: int, first_byte_s: float, now: float
     ) -> bytes:
-        """Count an attempt if it is the request's first, and return the key for any further one."""
+        """
+        Count an attempt if it is the request's first, and return the key for any further one.
+
+        `status` and `first_byte_s` matter only if `fault` is SUCCESS.
+        """
         if key[:1] != FIRST_ATTEMPT or fault is Fault.NEUTRAL:
             return key
         group, is_new = key[1], endpoint.key in self.new_keys
         if is_new == (group < self.plan.new_groups):  # Otherwise the group did not choose the version.
             self.counts.requests[group] += 1
             if fault is Fault.SUCCESS:
+                self.counts.rejected[group] += status >= 400
                 self._record_latency(group, LATENCY_BUCKETS if is_new else 0, first_byte_s, now)
             else:
                 self.counts.failures[group] += 1
