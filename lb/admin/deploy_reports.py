@@ -104,11 +104,14 @@ class DeployView:
     def problems(self) -> list[str]:
         """What keeps the new backends from being healthy on every live member."""
         found = [f"{name} did not report" for name in self.missing]
+        label = self.deploy.settings.label
         expect = self.deploy.settings.expect if self.deploy.is_undecided else 0
         for name, report in self.reports.items():
             if report.is_configured and report.healthy_new < expect:
                 found.append(f"{report.healthy_new} of {expect} new backends are healthy on {name}")
                 found += report.problems
+                if label and not report.problems:
+                    found.append(f"too few backends have registered with the label {'='.join(label)}")
         return list(dict.fromkeys(found))
 
 

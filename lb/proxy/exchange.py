@@ -1010,7 +1010,9 @@ class Exchange(FilterExchange):
         if self._backend_wait_s(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
             if self._upstream.deploy is not None and self._preferred is None:
-                self._key = self._upstream.deploy.record(self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now)
+                self._key = self._upstream.deploy.record(
+                    self._key, self._endpoint, Fault.REQUEST, 0, 0.0, now
+                )
 
     def _backend_wait_s(self, now: float) -> float:
         """Return the seconds spent waiting for the backend, or 0 if the wait is not its fault."""

@@ -121,7 +121,9 @@ def _start(registry: Registry, command: StartDeploy, edit: UpstreamEdit, stamp: 
         if backend.state is not State.DRAINING or backend.backup or "state" in backend.revert_to:
             raise _conflict(
                 f"upstream {edit.name} already has the backend {backend.key}",
-                "deploy other backends, or first drain or remove this one",
+                "start the deploy before the backends with its label, or first drain this one"
+                if settings.label
+                else f"`lb deploy {edit.name}` shows the latest deploy; to deploy it anew, drain it first",
             )
     old = len(old_backends(edit.before, deploy))
     if not command.force and settings.expect < command.active_min * old:

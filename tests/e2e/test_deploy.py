@@ -273,6 +273,20 @@ def test_backups_host_names_and_aliases_do_not_count_as_new_backends(
         assert instance.admin(f"/v1/upstreams/app/backends/{name}", "DELETE").status == 200
 
 
+def test_mistakes_with_a_label_are_explained(shared: Shared, backends: list[Backend]) -> None:
+    old, new = backends
+    instance = shared(config_of([old], HEALTH))
+    path = f"/v1/upstreams/app/backends/{new.address}"
+    assert instance.admin(path, "PUT", body={"labels": {"release": "9"}}).status == 201
+
+    too_late = run_lb(instance, "deploy", "app", "--label=release=9", "--expect=1", "--detach")
+    misspelt = run_lb(instance, "deploy", "app", "--label=lb.release=9", "--expect=2", "--health-timeout=1s")
+
+    assert instance.admin(path, "DELETE").status == 200
+    assert "start the deploy before the backends" in too_late.output
+    assert "too few backends have registered with the label lb.release=9" in misspelt.output
+
+
 def test_expired_leases_roll_a_deploy_back(shared: Shared, backends: list[Backend]) -> None:
     old, new = backends
     instance = shared(config_of([old], HEALTH))
