@@ -547,6 +547,22 @@ class AccessLog:
     reveal: tuple[str, ...] = ()
 
 
+def route_key_path(name: str, site: str) -> str:
+    """
+    Return where a route is written in the config, for messages: "route.api" or "site.shop.route.api".
+
+    `site` is the route's site, or "". See `lb.config.sites.expansion` for the names of a site's routes.
+    """
+    if not site:
+        return f"route.{name}"
+    own = name[len(site) + 1 :]
+    if own == "_deny":
+        return f"site.{site}.deny"
+    if own == "_redirect":
+        return f"site.{site}.redirect_from"
+    return f"site.{site}" if own in ("", "_closed") else f"site.{site}.route.{own}"
+
+
 def runtime_pattern(site: str) -> str:
     """Return the placeholder that stands for a site's runtime names among the hosts of a route."""
     return RUNTIME_PREFIX + site

@@ -7,7 +7,7 @@ so that they never contradict each other.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from time import monotonic
 from typing import NamedTuple
 
@@ -131,6 +131,19 @@ class StatusReader:
             return "primary"
         return {Health.HEALTHY: "standby", Health.UNHEALTHY: "replica"}.get(health, "")
 
+    def endpoint_roles(self, backend: BackendEntry) -> dict[str, str]:
+        """Return the `role` of each endpoint of a backend that has one, by address."""
+        if self._primary is None or self._reason_excluded_by_operator(backend, self._forced.get(backend.key)):
+            return {}
+        addresses = endpoints_of(backend.address, self._resolved, self._discovered_tls)
+        roles = {}
+        for address, check in zip(addresses, self._check_statuses(backend).values(), strict=True):
+            if check.health is Health.HEALTHY:
+                roles[address] = "primary" if address == self._primary.endpoint else "standby"
+            elif self._follows_role and check.denied:
+                roles[address] = "primary" if address == self._primary.endpoint else "replica"
+        return roles
+
     def endpoint_dicts(self, backend: BackendEntry) -> list[api.Endpoint]:
         """Return the health and ejection status of each endpoint of a backend."""
         endpoints = self._check_statuses(backend)
@@ -188,6 +201,15 @@ def primary_dict(instance: ControllerApi, upstream: str) -> api.Primary | None:
         "alone": state.alone,
         "candidates": list(state.candidates),
     }
+
+
+def add_candidate_roles(instance: ControllerApi, upstream: str, candidates: Iterable[api.Candidate]) -> None:
+    """Set the `role` of an explanation's candidates, because a replica fails its check but is in order."""
+    reader, entry = StatusReader(instance, upstream), instance.store.registry.upstreams.get(upstream)
+    for candidate in candidates:
+        backend = None if entry is None else entry.backends.get(candidate["backend"])
+        if backend is not None and (role := reader.endpoint_roles(backend).get(candidate["address"])):
+            candidate["role"] = role
 
 
 def backend_status(

@@ -11,6 +11,7 @@ from aiohttp import web
 
 from lb.admin import api_types as api
 from lb.admin.access import caller_name
+from lb.admin.backend_status import add_candidate_roles
 from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.explain import (
     DecodedSnapshot,
@@ -85,6 +86,8 @@ class ActionHandlers:
         result = await run_in_thread(lambda: explain_request(query, decoded, stopping=stopping))
         result = await add_static_file_explanation(result, decoded.config, query.values().get)
         result |= describe_inheritance(result["route"], self._instance.config)
+        if result.get("candidates"):
+            add_candidate_roles(self._instance, result["upstream"], result["candidates"])
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
             code = self._instance.config.plugins.code

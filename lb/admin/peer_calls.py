@@ -140,12 +140,15 @@ def _upstream_backend_statuses(
 
 
 def _backend_status_dict(status: BackendStatus, active: float) -> api.BackendView:
-    return {
+    view: api.BackendView = {
         "health": status.health,
         "usable": status.usable,
         "reason": status.reason,
         "in_flight": int(active),
     }
+    if status.role:
+        view["role"] = status.role
+    return view
 
 
 # Calling other members

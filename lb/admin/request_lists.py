@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import nlargest
 from ipaddress import ip_network
@@ -22,6 +22,8 @@ from lb.admin.operation_decorator import Operation, Permission
 from lb.admin.peer_calls import ask_all_members
 from lb.admin.problem_details import ApiProblem
 from lb.cluster.transport.rpc import Call, Replies
+from lb.config.schema import Config
+from lb.config.value_types import NAME_MAX, did_you_mean, quote_value
 from lb.ipc.worker_messages import RequestFilter, RequestListQuery, Selection
 from lb.ipc.worker_reports import PATHS_MAX, TAIL_REQUESTS_MAX, PathTime, RequestList
 from lb.net.ip import unmap_ipv4_network
@@ -80,6 +82,7 @@ class RequestListHandlers:
                 "unreachable": [
                     name for name in replies.unresponsive if call.member in (ALL_INSTANCES, name)
                 ],
+                "warnings": list(_unknown_name_warnings(call.wanted, instance.config)),
             }
         )
 
@@ -109,6 +112,18 @@ def merge_request_lists(lists: Iterable[RequestList], limit: int) -> RequestList
     merged["requests"] = nlargest(limit, merged["requests"], key=itemgetter("ts"))
     merged["paths"] = nlargest(PATHS_MAX, paths.values(), key=itemgetter("total_s"))
     return merged
+
+
+def _unknown_name_warnings(wanted: RequestFilter, config: Config) -> Iterator[str]:
+    """Warn instead of failing, because another member or an earlier config may have the name."""
+    sites = config.site_names() if wanted.site else []
+    for kind, name, known in (("site", wanted.site, sites), ("route", wanted.route, config.route)):
+        if name and name not in known:
+            nested = [each for each in known if each.endswith(f".{name}")]
+            hint = did_you_mean(nested[0] if nested else name[:NAME_MAX], nested or [*known])
+            yield f"this instance has no {kind} {quote_value(name)}, so the filter may match nothing" + (
+                hint and f"; {hint}"
+            )
 
 
 def _row_limit(selection: Selection) -> int:

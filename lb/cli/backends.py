@@ -687,7 +687,7 @@ def format_backend_health_on_member(view: api.BackendView | None) -> str:
     """Format one member's view of a backend."""
     if not view or not view.get("health"):
         return "-"
-    health = str(view["health"]) if view["usable"] else f"unusable: {view['reason']}"
+    health = str(view.get("role", view["health"])) if view["usable"] else f"unusable: {view['reason']}"
     return f"{health}, {view['in_flight']} in flight" if view["in_flight"] else health
 
 

@@ -194,7 +194,7 @@ def _print_candidate_backends(data: api.Routing) -> None:
             backend["address"],
             str(backend["weight"]),
             backend["state"],
-            backend["health"],
+            backend.get("role", backend["health"]),
             backend["reason"],
         )
         for backend in data["candidates"]

@@ -125,15 +125,25 @@ def list_hosts(site: str | None, state: str | None, find: str | None) -> None:
 @host.command()
 @admin_options
 @output_option
-@click.argument("name")
-def show(name: str) -> None:
+@click.argument("names", metavar="[SITE] NAME", nargs=-1, required=True)
+def show(names: tuple[str, ...]) -> None:
     """Show the state of a host name and of its certificate.
+
+    With SITE, the command fails if the name belongs to another site.
 
     \b
     Examples:
       lb host show shop.example.org
+      lb host show customers shop.example.org
     """
+    *sites, name = names
+    if len(sites) > 1:
+        raise click.UsageError("expected one host name, or a site and a host name")
     data = resolve_admin_client().get(api.Host, api_path("v1", "hosts", name))
+    if sites not in ([], [data["site"]]):
+        raise OperatorError(
+            f"{name} belongs to site {data['site']}, not to {sites[0]}", f"run `lb host show {name}`"
+        )
 
     def print_host() -> None:
         fields = {

@@ -123,7 +123,7 @@ def _print_slow(data: api.Requests) -> None:
         print_table(headers, [_slow_row(each) for each in data["requests"]])
     else:
         echo(f"No matching request took {SLOW_S * 1000:.0f} ms or more {window}.")
-    for notice in _missing_members(data):
+    for notice in _notices(data):
         echo_err(notice)
 
 
@@ -155,13 +155,16 @@ def _format_line(request: api.Request) -> str:
     )
 
 
-def _missing_members(data: api.Requests) -> list[str]:
-    """Return a notice for each member whose requests are not in the list."""
+def _notices(data: api.Requests) -> list[str]:
+    """Return the warnings, and a notice for each member whose requests are not in the list."""
     reasons = {
         **dict.fromkeys(data["unreachable"], "it does not respond"),
         **dict.fromkeys(data["refused"], f"it already serves {TAILS_MAX} other tails"),
     }
-    return [f"the requests of instance {name} are missing, because {why}" for name, why in reasons.items()]
+    return [
+        *(f"warning: {each}" for each in data["warnings"]),
+        *(f"the requests of instance {name} are missing, because {why}" for name, why in reasons.items()),
+    ]
 
 
 class DropCounter:
@@ -200,7 +203,7 @@ def _follow(instance: AdminClient, query: dict[str, str]) -> Iterator[api.Reques
             if dropped := drops.count(data):
                 echo_err(f"dropped {dropped} line{'s' * (dropped != 1)}; narrow the filters to see all")
             yield from reversed(data["requests"])
-            notices = _missing_members(data)
+            notices = _notices(data)
         for notice in notices:
             if notice not in reported:
                 echo_err(notice)

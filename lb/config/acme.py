@@ -184,6 +184,14 @@ class Certificate(SectionWithInternalFields):
     # The entry has no files, and stands for the certificates that are ordered for runtime host names.
     runtime: bool = internal_field(False, "*runtime")
 
+    @model_validator(mode="before")
+    @classmethod
+    def _read_dumped_hosts(cls, value: object, info: ValidationInfo) -> object:
+        """Accept the key that `redact` adds to a dump, but not from a file."""
+        if isinstance(value, dict) and "hosts" in value and "folder" not in (info.context or {}):
+            return {"*site_hosts" if key == "hosts" else key: each for key, each in value.items()}
+        return value
+
     @model_validator(mode="after")
     def _require_acme_or_files(self, info: ValidationInfo) -> Certificate:
         if not self.model_fields_set and info.context == ALLOW_REDACTED:
@@ -209,7 +217,7 @@ class Certificate(SectionWithInternalFields):
         """Omit empty keys, so that the output is a valid config again."""
         for key in [key for key, value in dump.items() if not value]:
             del dump[key]
-        if marked and self.site_hosts:  # Two sites may swap their certificates and change nothing else.
+        if self.site_hosts:  # Two sites may swap their certificates and change nothing else.
             dump["hosts"] = self.site_hosts
 
     @property

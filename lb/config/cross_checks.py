@@ -350,11 +350,14 @@ def _check_accel_redirects(config: Config) -> Iterator[ConfigErrorAtKey]:
                 hint = did_you_mean(wanted, internal) or f"add [route.{wanted}] with internal = true"
                 yield ConfigErrorAtKey(path, f"unknown route {quote_value(wanted)}", hint)
             elif not target.internal:
-                hint = f"add internal = true to [route.{wanted}]"
+                hint = f"add internal = true to [{target.key_path(wanted)}]"
                 yield ConfigErrorAtKey(path, f"route {quote_value(wanted)} is not an internal route", hint)
             elif key := _disjoint_match_key(route, target):
                 message = f"route {quote_value(wanted)} has no {key} in common with this route"
-                yield ConfigErrorAtKey(path, message, f"remove {key} from [route.{wanted}], or extend it")
+                hint = f"remove {key} from [route.{wanted}], or extend it"
+                if target.site:
+                    hint = f"only the routes of [site.{target.site}] can use its internal routes"
+                yield ConfigErrorAtKey(path, message, hint)
 
 
 def _disjoint_match_key(one: Route, other: Route) -> str:
@@ -411,7 +414,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from _warn_for_each(unused, "is not used by any listener or route")
     redirected = {target for route in config.route.values() for target in route.x_accel_redirect}
     unused = [
-        f"route.{name}" for name, each in config.route.items() if each.internal and name not in redirected
+        each.key_path(name) for name, each in config.route.items() if each.internal and name not in redirected
     ]
     yield from _warn_for_each(unused, "is internal and no x_accel_redirect names it, so it serves no files")
     http_routes = {
@@ -425,7 +428,7 @@ def _routing_warnings(config: Config) -> Iterator[str]:
     yield from islice(find_auth_bypasses(config), LISTED_MAX)
     yield from islice(find_spoofable_header_matches(config), LISTED_MAX)
     bouncing = [
-        f"route.{name}"
+        route.key_path(name)
         for name, route in config.route.items()
         if route.split_by == "request" and any(use.use == "sticky" for use in route.plugins)
     ]

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, get_origin
 
 from lb.config import toml_writer
-from lb.config.schema import Config
+from lb.config.schema import Config, Route
 from lb.config.secrets import DUMP_DIGESTS, redact_passwords, strip_secret_fingerprints
 from lb.config.section import Section, needs_restart
+from lb.config.sites.grouping import SiteParts, group_routes_by_site
 from lb.config.validate import section_class_at_path
 
 NAMED_SECTIONS = [key for key, each in Config.model_fields.items() if get_origin(each.annotation) is dict]
@@ -50,7 +51,12 @@ def diff(old: Config, new: Config) -> ConfigDiff:
         if key in ("site", "upstream_defaults"):
             continue  # Their effects appear in the individual listeners, routes and upstreams.
         if key in NAMED_SECTIONS:
-            for line, backend in _diff_named_tables(key, getattr(old, key), getattr(new, key)):
+            tables = getattr(old, key), getattr(new, key)
+            if key == "route":
+                (flat_before, sites_before), (flat_after, sites_after) = map(group_routes_by_site, tables)
+                changes.changed.extend(_diff_sites(sites_before, sites_after))
+                tables = flat_before, flat_after
+            for line, backend in _diff_named_tables(key, *tables):
                 changes.changed.append(line)
                 if backend is not None:
                     changes.backend_by_line[line] = backend
@@ -80,6 +86,44 @@ def _diff_named_tables(
                 yield line, None if key is None else (name, key)
 
 
+def _diff_sites(old: Mapping[str, SiteParts], new: Mapping[str, SiteParts]) -> Iterator[str]:
+    """Describe the changes to the routes of sites in terms of the keys that generate those routes."""
+    for name in sorted(old.keys() | new.keys()):
+        if name not in old or name not in new:
+            yield f"site.{name} {'added' if name in new else 'removed'}"
+            continue
+        before, after = old[name], new[name]
+        main = _dump_site_routes(before.main, after.main)
+        keys = (dump | site.generating_keys() for dump, site in zip(main, (before, after), strict=True))
+        yield from (line for _, line in _diff_values(f"site.{name}", *keys))
+        if bool(before.redirecting) != bool(after.redirecting):
+            yield f"site.{name} {'now' if after.redirecting else 'no longer'} redirects to HTTPS"
+        for route in sorted(before.nested.keys() | after.nested.keys()):
+            path = f"site.{name}.route.{route}"
+            if route not in before.nested or route not in after.nested:
+                yield f"{path} {'added' if route in after.nested else 'removed'}"
+            else:
+                dumps = _dump_site_routes(before.nested[route], after.nested[route])
+                yield from (line for _, line in _diff_values(path, *_without_site_changes(dumps, main)))
+
+
+def _dump_site_routes(old: Route, new: Route) -> list[dict[str, Any]]:
+    """Dump the differences of a site's route, without the hosts and listeners, which are the site's."""
+    dumps = [{}, {}] if old is new else _dump_differing_keys(old, new)
+    return [{key: value for key, value in each.items() if key not in ("host", "listener")} for each in dumps]
+
+
+def _without_site_changes(route: list[dict[str, Any]], site: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Remove from the old and new dumps of a nested route the changes that it inherits from its site."""
+    pairs = list(zip(route, site, strict=True))
+    inherited = {key for key in site[0] if all(own.get(key) == shared.get(key) for own, shared in pairs)}
+    own = [{key: value for key, value in each.items() if key not in inherited} for each in route]
+    if "plugins" in own[0] and "plugins" in site[0]:
+        for dump, shared in zip(own, site, strict=True):
+            dump["plugins"] = [each for each in dump["plugins"] if each not in shared["plugins"]]
+    return own
+
+
 def _dump_differing_keys(old: Section, new: Section) -> list[dict[str, Any]]:
     """Dump two versions of a table without the keys that are equal, because dumping is slow."""
     before, after = vars(old), vars(new)
@@ -96,6 +140,8 @@ def _diff_values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
         yield from _diff_tokens(old, new)
     elif path == CODE_KEY:
         yield from _diff_plugin_code(old, new)
+    elif path.endswith(".tls") and isinstance(old, list) and isinstance(new, list):
+        yield from ((path, line) for line in _diff_certificates(path, old, new))
     elif isinstance(old, dict) and isinstance(new, dict):
         for key in [*old, *(key for key in new if key not in old)]:
             yield from _diff_values(f"{path}.{key}", old.get(key), new.get(key))
@@ -118,6 +164,27 @@ def _diff_tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
             for path, line in _diff_values(f"{TOKENS_KEY} {name}", before[name], after[name]):
                 is_secret = path.endswith(".token")
                 yield TOKENS_KEY, f"{TOKENS_KEY} {name}: token changed" if is_secret else line
+
+
+def _diff_certificates(path: str, old: Any, new: Any) -> Iterator[str]:
+    """List the certificates that a listener gains and loses, which include those of its sites."""
+    before, after = ([*_describe_certificates(each)] for each in (old, new))
+    removed, added = set(before) - set(after), set(after) - set(before)
+    yield from (f"{path} - {each}" for each in before if each in removed)
+    yield from (f"{path} + {each}" for each in after if each in added)
+    if [each for each in before if each not in removed] != [each for each in after if each not in added]:
+        yield f"{path} has its certificates in a new order, starting with {after[0]}"
+
+
+def _describe_certificates(entries: Any) -> Iterator[str]:
+    for entry in entries:
+        yield from (f"{name} (ACME)" for name in entry.get("acme", ()))
+        yield from (f"{name} (self-signed)" for name in entry.get("self_signed", ()))
+        if "cert" in entry:
+            hosts = f" for {_format_value(entry['hosts'])}" if "hosts" in entry else ""
+            yield f"{entry['cert']} (key {entry['key']}){hosts}"
+        elif not entry:  # See `Certificate.runtime`.
+            yield "runtime host names (ACME)"
 
 
 def _diff_plugin_code(old: Any, new: Any) -> Iterator[tuple[str, str]]:

@@ -94,8 +94,9 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
     if non_default_keys(config.cache) and not any(route.cache for route in config.route.values()):
         yield "[cache] is not used, because no route has cache = true"
     if not config.cache.memory:  # This turns caching off without a change to each route.
-        for name in (name for name, route in config.route.items() if route.cache):
-            yield f"route.{name}.cache is not used, because cache.memory is 0"
+        for name, route in config.route.items():
+            if route.cache and "cache" not in route.inherited:
+                yield f"{route.key_path(name)}.cache is not used, because cache.memory is 0"
     certificates = (each for listener in config.listener.values() for each in listener.tls)
     if non_default_keys(config.acme) and not any(each.uses_acme for each in certificates):
         yield '[acme] is not used, because no listener has tls = { acme = ["example.com"] }'
@@ -107,7 +108,8 @@ def unused_section_warnings(config: Config) -> Iterator[str]:
         implied = [name] if listener.protocol != TCP else []  # The listeners of a route that names none.
         routes = [key for key, route in catch_all.items() if name in (route.listener or implied)]
         if routes and listener.upstream not in (None, *catch_all[routes[0]].upstream_names()):
-            yield f"listener.{name}.upstream is not used, because route.{routes[0]} matches every request"
+            winner = catch_all[routes[0]].key_path(routes[0])
+            yield f"listener.{name}.upstream is not used, because {winner} matches every request"
 
 
 def _matches_everything(route: Route) -> bool:

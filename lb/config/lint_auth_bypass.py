@@ -75,8 +75,8 @@ def find_auth_bypasses(config: Config) -> Iterator[str]:
                 handler, fix = bypass
                 plugins = ", ".join(use.use for use in route.plugins if use.use in AUTH_PLUGINS)
                 yield (
-                    f'route.{name}: {plugins} protects "{path}" and the paths below it but, unlike'
-                    f' in nginx, not "{path}{_PROBE_SUFFIX}": {handler} '
+                    f'{route.key_path(name)}: {plugins} protects "{path}" and the paths below it but,'
+                    f' unlike in nginx, not "{path}{_PROBE_SUFFIX}": {handler} '
                     "forwards that path to the same"
                     f' upstream unprotected; {fix}, or write "{path}/" if the backend has no such'
                     " path"
@@ -91,9 +91,9 @@ def find_spoofable_header_matches(config: Config) -> Iterator[str]:
             is_identity = is_identity_header(folded) or folded in (b"forwarded", b"x-real-ip")
             if is_identity and not is_url_override_header(folded):
                 yield (
-                    f"route.{name} matches the header {header} as it was received, so any client that can"
-                    " reach the listener can select this route; to restrict access, use a plugin such as"
-                    " ip_filter or forward_auth"
+                    f"{route.key_path(name)} matches the header {header} as it was received, so any client"
+                    " that can reach the listener can select this route; to restrict access, use a plugin"
+                    " such as ip_filter or forward_auth"
                 )
 
 
@@ -142,7 +142,7 @@ def _find_bypasses(config: Config, router: Router, route: Route, path: str) -> I
             targets = winner.upstream_names() if winner else [listener.upstream]
             if set(targets) & set(route.upstream_names()):
                 prefix = normalise_path_pattern(match.route.path) if match.route is not None else None
-                handler = f"route.{match.route.name}" if match.route is not None else "the listener"
+                handler = winner.key_path(match.route.name) if winner and match.route else "the listener"
                 if prefix in (None, "/"):  # A regex takes precedence only over these.
                     yield handler, f'add "~^{path.replace(".", "[.]")}" to its path'
                 else:

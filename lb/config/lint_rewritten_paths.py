@@ -72,11 +72,12 @@ class _Site:
             owner = self._routes.get(_find(self._without_deny, path, method))
             is_guarded = _find(self._router, path, method) == guard_name
             if is_guarded and owner and set(owner.upstream_names()) & set(route.upstream_names()):
-                rule = "deny" if guard.refusal == DENIED else f"the access control of route.{guard_name}"
+                where = guard.key_path(guard_name)
+                rule = "deny" if guard.refusal == DENIED else f"the access control of {where}"
                 fix = f'add "{url}" to deny' + ("" if guard.refusal == DENIED else ", or protect it too")
                 yield (
-                    f'route.{name} rewrites "{url}" to "{path}", so clients can avoid {rule}, which applies'
-                    f" to the path before the rewrite; {fix}"
+                    f'{route.key_path(name)} rewrites "{url}" to "{path}", so clients can avoid {rule},'
+                    f" which applies to the path before the rewrite; {fix}"
                 )
 
 

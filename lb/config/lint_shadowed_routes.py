@@ -40,9 +40,10 @@ def _shadowed_by_host(routes: Mapping[str, Route]) -> Iterator[str]:
             continue
         for other, winner in catch_alls.items():
             if not route.listener or not winner.listener or {*route.listener} & {*winner.listener}:
+                fix = "add the route to that site" if winner.site else f"list the hosts in route.{name} too"
                 yield (
-                    f"route.{name} has no host, so route.{other} takes precedence for every path"
-                    f" on {winner.host[0]}; to change that, list the hosts in route.{name} too"
+                    f"route.{name} has no host, so {winner.key_path(other)} takes precedence for every path"
+                    f" on {winner.host[0]}; to change that, {fix}"
                 )
                 break
 
@@ -60,8 +61,8 @@ def _shadowed_by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
                 candidates = prefixes.get(("".join(route.host[:1]), prefix), ())
                 if winner := next((other for other, each in candidates if _shadows(each, route)), ""):
                     yield (
-                        f'route.{name}: "{path}" never matches, because the prefix "{prefix}" of'
-                        f" route.{winner} takes precedence over regular expressions;"
+                        f'{route.key_path(name)}: "{path}" never matches, because the prefix "{prefix}" of'
+                        f" {routes[winner].key_path(winner)} takes precedence over regular expressions;"
                         " write that prefix as"
                         f' ["={prefix}", "~^{prefix.replace(".", "[.]")}/"]'
                     )

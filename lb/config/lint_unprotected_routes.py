@@ -58,16 +58,17 @@ def _describe_loss(guard_name: str, guard: Route, name: str, route: Route) -> st
             inner = replace(as_model(name, route, path), listeners=tuple(route.listener))
             if not path_takes_requests_from(inner, outer):
                 continue
+            where, guard_where = route.key_path(name), guard.key_path(guard_name)
             if not is_regex:
                 return (
-                    f"route.{name} takes requests from route.{guard_name} without its {lost}, so they are"
+                    f"{where} takes requests from {guard_where} without its {lost}, so they are"
                     " not protected; repeat it there, or use a [site.NAME], whose routes inherit its plugins"
                 )
             if (path or "").startswith("/"):
-                fix = "use deny in a [site.NAME]" if guard.respond else f"protect route.{name} too"
+                fix = "use deny in a [site.NAME]" if guard.respond else f"protect {where} too"
                 return (
-                    f'route.{guard_name}: the {lost} for "{guarded}" does not apply below "{path}", because'
-                    f" the prefix of route.{name} takes precedence over regular expressions; {fix}"
+                    f'{guard_where}: the {lost} for "{guarded}" does not apply below "{path}", because'
+                    f" the prefix of {where} takes precedence over regular expressions; {fix}"
                 )
     return ""
 

@@ -51,7 +51,10 @@ from lb.config.value_types import (
     quote_value,
     value_error,
 )
-from lb.model import MAINTENANCE, NO_RESPONSE, RUNTIME_PREFIX
+from lb.model import MAINTENANCE, NO_RESPONSE, RUNTIME_PREFIX, route_key_path
+
+# The internal fields that `Route.redact` adds to a dump, by their key there.
+_DUMPED_SITE_KEYS = {"site": "*site", "skip": "*skipped", "runtime_hosts": "*runtime_hosts"}
 
 REDIRECTS = {301, 302, 303, 307, 308}
 BODILESS = {204, 205, 304}
@@ -344,10 +347,10 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
 
     @model_validator(mode="before")
     @classmethod
-    def _read_dumped_runtime_hosts(cls, value: object, info: ValidationInfo) -> object:
-        """Accept the key that `redact` adds to a dump, but not from a file."""
-        if isinstance(value, dict) and "runtime_hosts" in value and "folder" not in (info.context or {}):
-            return {"*runtime_hosts" if key == "runtime_hosts" else key: each for key, each in value.items()}
+    def _read_dumped_site_keys(cls, value: object, info: ValidationInfo) -> object:
+        """Accept the keys that `redact` adds to a dump, but not from a file."""
+        if isinstance(value, dict) and "site" in value and "folder" not in (info.context or {}):
+            return {_DUMPED_SITE_KEYS.get(key, key): each for key, each in value.items()}
         return value
 
     @field_validator("host", mode="wrap")
@@ -399,11 +402,21 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
         return self.upstream if is_divided and isinstance(self.upstream, str) else ""
 
     def redact(self, dump: dict[str, Any], *, marked: bool) -> None:
-        """Add the site's keys that may change nothing else about the route to a dump for diffing."""
-        if marked and self.skipped:
+        """
+        Add the site's keys that may change nothing else about the route.
+
+        Unmarked dumps need them too, for `lb config diff` and the config hash.
+        """
+        if self.site:
+            dump["site"] = self.site
+        if self.skipped:
             dump["skip"] = self.skipped
-        if self.runtime_hosts is not None:  # `lb config diff` and the config hash use unmarked dumps.
+        if self.runtime_hosts is not None:
             dump["runtime_hosts"] = self.runtime_hosts.model_dump()
+
+    def key_path(self, name: str) -> str:
+        """Return where this route, whose name is `name`, is written, as in "site.shop.route.api"."""
+        return route_key_path(name, self.site)
 
     def conditions(self) -> dict[str, Any]:
         """Return the match conditions other than the path, as arguments for `lb.model.Route`."""

@@ -57,7 +57,7 @@ def _realpath(path: str) -> str:
 def unreadable_file_warnings(config: Config) -> Iterator[str]:
     """Warn about `files` directories that are unreadable or have an unreadable entry."""
     for name, route in config.route.items():
-        if route.files is None:
+        if route.files is None or "files" in route.inherited:
             continue
         try:
             with os.scandir(route.files) as entries:
@@ -68,7 +68,7 @@ def unreadable_file_warnings(config: Config) -> Iterator[str]:
             denied, error = route.files, caught
         if denied is not None and error is not None:
             hint = permission_hint(error, denied)
-            yield f"route.{name}.files: {denied}: {describe_read_error(error)}" + (
+            yield f"{route.key_path(name)}.files: {denied}: {describe_read_error(error)}" + (
                 f"; {hint}" if hint else ""
             )
 
@@ -81,8 +81,8 @@ def hidden_file_warnings(config: Config) -> Iterator[str]:
         for file in _find_bundler_output_dotfiles(route.files):
             if is_hidden(file, route.allow_dotfiles):
                 yield (
-                    f"route.{name}.files: {file} is not served, because its name starts with a dot;"
-                    " if the site needs it, add a pattern for it to allow_dotfiles"
+                    f"{route.key_path(name)}.files: {file} is not served, because its name starts with a"
+                    " dot; if the site needs it, add a pattern for it to allow_dotfiles"
                 )
                 break
 

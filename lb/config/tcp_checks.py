@@ -64,6 +64,13 @@ def tcp_warnings(config: Config) -> Iterator[str]:
                     f'upstream.{name} has without_quorum = "stop" in a cluster of two voters, so the loss of'
                     " either one stops its connections on both; add a third voter"
                 )
+    for name, upstream in config.upstream.items():
+        check = upstream.health
+        if check is not None and check.type == "redis" and not (upstream.primary or check.close):
+            yield (
+                f"upstream.{name} checks for the Redis master but has no primary, so open connections stay on"
+                ' a former master after a failover, and their writes are lost; add primary = "follow"'
+            )
     for name, listener in config.listener.items():
         uses = dict.fromkeys(each.use for each in (*config.plugins.use, *listener.plugins))
         if not uses or listener.allow:

@@ -448,6 +448,23 @@ class UpstreamTls(Section):
         return self
 
 
+@dataclass(frozen=True, slots=True)
+class PrimaryMode(Choice):
+    """The value of an upstream's `primary`, which is easily mistaken for a flag."""
+
+    def parse(self, value: object) -> str:
+        """Parse the mode. Explain the modes if the value is true or false."""
+        if value is False:
+            raise value_error("primary cannot be false", "remove it to balance between all backends")
+        if value is True:
+            raise value_error(
+                "primary must say how the primary is chosen",
+                'write "follow" if only the primary passes the health check, as with Patroni or Redis'
+                ' Sentinel, or "elect" if every healthy backend can take writes',
+            )
+        return Choice.parse(self, value)
+
+
 class Upstream(Section):
     """An upstream, which is a named pool of backends with a load balancing algorithm."""
 
@@ -471,7 +488,7 @@ class Upstream(Section):
     health: Health | None = setting(
         None, "Active health checks, which probe each backend periodically.", {"path": "/healthz"}
     )
-    primary: Annotated[str, Choice((FOLLOW, "elect"))] | None = setting(
+    primary: Annotated[str, PrimaryMode((FOLLOW, "elect"))] | None = setting(
         None,
         'Send all TCP connections to one backend, on which all instances agree. With "follow", it is the'
         ' only backend that passes the health check. With "elect", Accord picks a healthy one. This changes'

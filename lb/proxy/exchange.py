@@ -63,7 +63,7 @@ from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import GRPC_OK_TRAILERS, grpc_to_http_status, with_body_length, with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.http2.translate import with_underscore_headers
-from lb.model import sni_from_host
+from lb.model import route_key_path, sni_from_host
 from lb.net.tls import HTTP2
 from lb.proxy.access_log import FLUSH_LINES
 from lb.proxy.backends.connection import DEFAULT_KEY, BackendStream, PoolKey
@@ -410,7 +410,8 @@ class Exchange(FilterExchange):
 
     def _reject_large_body(self, limit: int) -> None:
         self._client.count_limit_hit("body_max")
-        detail = f"the request body exceeds route.{self.route_name}.body_max ({limit} bytes)"
+        route = route_key_path(self.route_name, self.site_name)
+        detail = f"the request body exceeds {route}.body_max ({limit} bytes)"
         self.end_early(Reply(413, "too_large", detail))
 
     @property
@@ -1035,7 +1036,7 @@ class Exchange(FilterExchange):
             return
         # Blame the backend only if it used at least half of the timeout itself.
         timed_out = self._backend_wait_s(now) >= self._route.timeout / 2
-        detail = f"route.{self.route_name}.timeout expired"
+        detail = f"{route_key_path(self.route_name, self.site_name)}.timeout expired"
         self.end_early(Reply(504, "backend_timeout", detail), timed_out=timed_out)
 
     def uses_endpoint(self, endpoints: Container[object]) -> bool:

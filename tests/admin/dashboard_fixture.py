@@ -383,6 +383,7 @@ def exchanges() -> JsonDict:
         "matched": {},
         "refused": [],
         "unreachable": [],
+        "warnings": [],
     }
 
 

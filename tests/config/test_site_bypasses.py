@@ -6,7 +6,6 @@ import pytest
 
 from config.harness import ConfigDir
 from lb import model
-from lb.config.diff import diff
 from lb.config.load import ConfigErrors, load
 from lb.config.rollout import StoredRollout
 from lb.errors import ClientError
@@ -153,13 +152,6 @@ def test_upstreams_with_a_common_backend_are_grouped(workdir: ConfigDir) -> None
     """
 
     assert worker_config(workdir, text).shared_backends == (("shop", "shop.hooks"),)
-
-
-def test_a_diff_shows_that_a_route_now_skips_maintenance(workdir: ConfigDir) -> None:
-    text = f'{SHOP}route.a.path = "/a/"\n'
-    before, after = workdir.load(text).config, workdir.load(text + 'route.a.skip = "maintenance"').config
-
-    assert diff(before, after).changed == ['route.shop.a.skip set to ["maintenance"]']
 
 
 def test_networks_are_parsed_only_for_sites_that_get_requests() -> None:

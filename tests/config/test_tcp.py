@@ -118,6 +118,8 @@ ELECT = 'upstream.db.primary = "elect"\nupstream.db.health.type = "tcp"\n'
         (ELECT + "upstream.db.outlier.errors = 2", "outlier has no effect with primary"),
         (ELECT + 'upstream.db.panic_threshold = "0%"', "panic_threshold has no effect with primary"),
         (ELECT + "upstream.db.health.close = true", "health.close has no effect with primary"),
+        (ELECT.replace('"elect"', "true"), "primary must say how the primary is chosen"),
+        (ELECT.replace('"elect"', "false"), "primary cannot be false"),
         ('upstream.db.without_quorum = "stop"', "without_quorum has no effect without primary"),
         (
             ELECT + 'route.x = { listener = "db", host = "x", upstream = { db = "50%", app = "50%" } }',
@@ -144,6 +146,22 @@ def test_primary_changes_only_the_defaults_that_are_not_set(workdir: ConfigDir) 
     tuned = workdir.load(BASE + ELECT + shared).config.upstream["db"]
     assert tuned.health is not None
     assert (tuned.health.interval, tuned.limits.queue, tuned.limits.wait_for_backend) == (3.0, 7, True)
+
+
+@pytest.mark.parametrize(
+    ("extra", "is_reported"),
+    [
+        ("", True),
+        ('upstream.db.primary = "follow"', False),
+        ('upstream.db.health.close = true\nupstream.db.panic_threshold = "0%"', False),
+    ],
+)
+def test_redis_check_that_leaves_connections_on_a_former_master_is_reported(
+    workdir: ConfigDir, extra: str, is_reported: bool
+) -> None:
+    warnings = workdir.load(f'{BASE}upstream.db.health.type = "redis"\n{extra}').warnings
+
+    assert any('add primary = "follow"' in each for each in warnings) == is_reported
 
 
 def test_stop_with_two_voters_is_reported(workdir: ConfigDir) -> None:

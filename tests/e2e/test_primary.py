@@ -80,6 +80,9 @@ def test_connections_wait_during_a_promotion(shared: Shared, db: Databases) -> N
     assert db.sequence() == "ac"
     status = lb(one, "status").out
     assert ("2 replicas" in status, "unhealthy" in status, alarms(one)) == (True, False, set())
+    for command in (("backend", "list", "--view", "cluster"), ("explain", f"tcp://x:{one.port}")):
+        table = lb(one, *command).out
+        assert (table.count(" replica"), "unhealthy" in table) == (2, False), table
 
 
 def test_operator_settles_two_claimants(shared: Shared, db: Databases) -> None:

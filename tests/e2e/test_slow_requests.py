@@ -177,6 +177,15 @@ def test_invalid_filter_is_rejected(shared: Shared, backend: SlowBackend, query:
     assert response.status == (404 if query == "instance=z" else 400)
 
 
+def test_unknown_route_or_site_is_reported(shared: Shared, backend: SlowBackend, tmp_path: Path) -> None:
+    one = shared(config_of([backend]) + '[route.ping]\npath = "/ping"\nrespond = { status = 204 }\n')
+
+    with following(one, tmp_path / "tail", "--route", "pings") as printed:
+        assert 'did you mean "ping"?' in printed('warning: this instance has no route "pings"')
+    assert 'has no site "ping"' in lb(one, "slow", "--site", "ping").err
+    assert "warning" not in lb(one, "slow", "--route", "ping").err
+
+
 def test_tail_reports_every_line_that_it_drops(shared: Shared, backend: SlowBackend, tmp_path: Path) -> None:
     one = shared(config_of([backend]) + '[route.ping]\npath = "/ping"\nrespond = { status = 204 }\n')
     count = 4 * TAIL_REQUESTS_MAX

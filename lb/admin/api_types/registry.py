@@ -144,6 +144,7 @@ class BackendView(TypedDict, total=False):
 
     revision: int
     health: BackendHealth | None
+    role: BackendRole
     usable: bool
     reason: str
     in_flight: int

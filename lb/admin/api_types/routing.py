@@ -4,7 +4,7 @@ from typing import NotRequired
 
 from typing_extensions import TypedDict
 
-from lb.admin.api_types.registry import BackendHealth, BackendState
+from lb.admin.api_types.registry import BackendHealth, BackendRole, BackendState
 from lb.ipc.worker_reports import PathTime, TimedRecord, WorkerCacheState
 from lb.support.json_types import JsonDict
 
@@ -26,6 +26,7 @@ class Candidate(TypedDict):
     state: BackendState
     backup: bool
     health: BackendHealth
+    role: NotRequired[BackendRole]
     eligible: bool
     reason: str
     outcome: NotRequired[str | None]
@@ -93,7 +94,8 @@ class Requests(TypedDict):
 
     `paths` accompanies the slow requests. For a tail, `matched` counts the matching requests in each
     worker's buffer since its start, so any increase beyond the returned requests was dropped.
-    `refused` names the members that already serve too many tails.
+    `refused` names the members that already serve too many tails, and `warnings` reports filters
+    that name an unknown site or route.
     """
 
     requests: list[Request]
@@ -101,3 +103,4 @@ class Requests(TypedDict):
     matched: dict[str, int]
     refused: list[str]
     unreachable: list[str]
+    warnings: list[str]

@@ -258,7 +258,7 @@ function editBackend(upstream, latest) {
     changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "a local user"}`,
     "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.duration_ms)}`,
     ...Object.fromEntries(Object.entries(all.members ?? {}).map(([name, seen]) =>
-      [`seen by ${name}`, seen.error ?? `${seen.health}, ${seen.in_flight} in flight`])),
+      [`seen by ${name}`, seen.error ?? `${seen.role ?? seen.health}, ${seen.in_flight} in flight`])),
   })).catch(() => null); // The form also works without this data.
   const dialog = openDialog({
     title: `${backend.key} in ${upstream.name}`,

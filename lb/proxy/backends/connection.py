@@ -15,6 +15,7 @@ from lb.balance.retry import Failure
 from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, BytesLike
+from lb.model import route_key_path
 from lb.proxy.exchange_interface import ClientExchange
 from lb.proxy.sockets.deadlines import NEVER
 
@@ -138,7 +139,7 @@ class BackendExchange(ClientExchange):
 def describe_expired_timeout(exchange: BackendExchange, *, has_response: bool) -> str:
     """Name the setting that limited the wait for the response headers, or for more of the body."""
     if exchange.response_timeout:
-        return f"route.{exchange.route_name}.response_timeout expired"
+        return f"{route_key_path(exchange.route_name, exchange.site_name)}.response_timeout expired"
     return f"the upstream's timeouts.{'stall' if has_response else 'response_header'} expired"
 
 

@@ -35,6 +35,7 @@ from lb.http1.parser import with_headers
 from lb.http2.grpc import may_be_streaming_rpc
 from lb.ipc.invalidations import Invalidations, create_invalidation_memory
 from lb.ipc.worker_reports import CachedEntry, CacheLookup
+from lb.model import route_key_path
 from lb.proxy.bodies.filters import FilterExchange
 from lb.proxy.cache.background_fetch import BackgroundFetches, BackgroundSink
 from lb.proxy.cache.bypass import ProxyHeaderRemover, WriteInvalidator
@@ -166,7 +167,7 @@ class WorkerCache:
         """Return a route's view of the cache, or None. See `Plugin.routing_cookies` for the cookies."""
         if route.cache is None:
             return None
-        view = RouteCacheView(self, self._meters, route.name, route.cache, routing_cookies)
+        view = RouteCacheView(self, self._meters, route.name, route.cache, routing_cookies, route.site)
         plugins = chain.plugins if chain is not None else ()
         view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
         view.uncacheable = UncacheableMemo(view.session_headers)
@@ -254,6 +255,7 @@ class RouteCacheView:
         route: str,
         settings: Settings,
         routing_cookies: Collection[str],
+        site: str,
     ) -> None:
         self.shared = cache
         self._view = meters.view
@@ -271,7 +273,7 @@ class RouteCacheView:
         self.session_headers: list[bytes] = []  # response headers that make a response private
         self.uncacheable = UncacheableMemo(())
         self.runtime_hosts: RuntimeHosts | None = None  # None unless the route serves such names.
-        self.too_large_reason = f"the response body exceeds route.{route}.cache.body_max"
+        self.too_large_reason = f"the response body exceeds {route_key_path(route, site)}.cache.body_max"
         self._route = route
 
     def try_serve(self, exchange: FilterExchange, now: float) -> bool:
