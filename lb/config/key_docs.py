@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from difflib import get_close_matches
 from textwrap import wrap
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
@@ -26,6 +26,7 @@ from lb.config.schema import (
     Upstream,
 )
 from lb.config.section import config_keys, find_section_type, fixed_default
+from lb.config.sites.routes import INHERITED_KEYS
 from lb.config.sites.schema import Site
 from lb.config.value_types import Choice, Name, ValueType, enum_or_other_schema, schema_allowing_env_variable
 from lb.errors import OperatorError
@@ -34,6 +35,12 @@ from lb.plugin.loader import load_plugin_class
 WIDTH = 88
 REQUIRED = "none (required)"
 HOST_NAME_DEFAULT = "the host name"
+SITE_DEFAULT = "the site's value"
+# The keys whose effective default is not the one in the schema, which only marks them as not set.
+EFFECTIVE_DEFAULTS = {
+    "access_log.fields": '["default"]',
+    **{f"site.route.{key}": SITE_DEFAULT for key in (*INHERITED_KEYS, "error_pages")},
+}
 INCLUDE_HELP = (
     'Additional config files or glob patterns, relative to this file, such as "conf.d/*.toml".'
     " Each table must be defined in only one file."
@@ -48,7 +55,7 @@ def describe_key(key: str) -> str:
     and for an empty key the top-level tables. Raises OperatorError if the key is unknown.
     """
     if key == "include":
-        return f"include\n  {INCLUDE_HELP}\n  type: list; each item: string"
+        return f"include\n  {INCLUDE_HELP}\n  type: list; each item: string\n  default: []"
     section: type[Section] = Config
     field: FieldInfo | None = None
     seen: list[str] = []
@@ -214,7 +221,7 @@ def _key_doc_lines(key: str, field: FieldInfo) -> Iterator[str]:
     yield key
     yield from _wrap_text(field.description or "")
     yield f"  type: {_describe_field_type(field)}"
-    default = _format_default(field)
+    default = EFFECTIVE_DEFAULTS.get(key) or _format_default(field)
     yield f"  default: {default}" if default else "  default: none"
     for example in field.examples or ():
         yield f"  example: {key.rpartition('.')[2]} = {toml_writer.format_value(example)}"
@@ -235,7 +242,7 @@ def _section_doc_lines(key: str, section: type[Section], field: FieldInfo | None
 
 
 def _wrap_text(text: str) -> list[str]:
-    return wrap(text, WIDTH, initial_indent="  ", subsequent_indent="  ")
+    return wrap(text, WIDTH, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
 
 
 def _format_default(field: FieldInfo) -> str:
@@ -260,7 +267,8 @@ def _describe_field_type(field: FieldInfo) -> str:
     value_type = _field_value_type(field)
     if value_type is not None:
         return value_type.describe()
-    for annotation in (field.annotation, *get_args(field.annotation)):
+    for each in (field.annotation, *get_args(field.annotation)):
+        annotation = get_args(each)[0] if get_origin(each) is Annotated else each
         arguments = get_args(annotation)
         if get_origin(annotation) is Literal:
             return Choice(arguments).describe()

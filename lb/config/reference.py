@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from lb.config.key_docs import HOST_NAME_DEFAULT, REQUIRED, describe_key, list_keys
+from lb.config.key_docs import HOST_NAME_DEFAULT, REQUIRED, SITE_DEFAULT, describe_key, list_keys
 
 PAGE_HEADER = """\
 # Configuration reference
@@ -18,6 +18,7 @@ It is generated from the config schema by `make docs`.
 - `lb config schema` prints a JSON Schema for editors, which also covers the built-in plugins' settings.
 
 A dotted key is in a nested table: `limits.headers` can be written `limits = { headers = 50 }`.
+A site's route without a destination also [inherits](../how-to/sites.md) the site's, and its options.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
 String values can contain [environment variables](environment-variables.md).
@@ -73,7 +74,7 @@ def _to_markdown(text: str) -> str:
 def _extract_field(text: str, label: str) -> str:
     found = re.search(rf"^  {label}: (.*)$", text, re.MULTILINE)
     value = found[1] if found else ""
-    is_code = label == "default" and value not in ("", "none", HOST_NAME_DEFAULT, REQUIRED)
+    is_code = label == "default" and value not in ("", "none", HOST_NAME_DEFAULT, REQUIRED, SITE_DEFAULT)
     return f"`{value}`" if is_code else value
 
 

@@ -76,7 +76,7 @@ class Backend(Section):
         "Share of the traffic, relative to the weights of the other backends. A backend with"
         " weight 0 receives no new requests.",
     )
-    backup: Bool = setting(False, "Use this backend only if no primary (non-backup) backend is available.")
+    backup: Bool = setting(False, "Use this backend only if no regular backend is available.")
 
     @property
     def key(self) -> str:
