@@ -13,6 +13,7 @@ OTHER_NAMES = {
     r"cluster\s+state\b": "registry",
     r"bundled\s+plugin": "built-in plugin",
     r"replicated\s+record": "registry, with a link to the glossary",
+    r"management\s+process": "controller",
     r"configuration\s+file": "config file",
     r"\bplug-in": "plugin",
 }

@@ -68,9 +68,11 @@ def roles() -> str:
     """Return a summary of each role's permissions."""
     needs = {
         "Read status, traffic, events and config": Permission.READ,
-        "Register backends with a TTL": Permission.REGISTER,
+        "Register host names, and backends with a TTL": Permission.REGISTER,
         "Run deploys": Permission.DEPLOY,
-        "Change backends and splits, use locks, block clients, purge the cache": Permission.WRITE,
+        "Change backends, splits and maintenance mode, use locks, block clients, purge the cache": (
+            Permission.WRITE
+        ),
         "Reload, stop, roll out configs, manage the cluster": Permission.ADMIN,
     }
     rows = [
