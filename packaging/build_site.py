@@ -3,17 +3,24 @@
 The pages are written to be read in the repository, so they link to files outside docs/. This
 script copies docs/ and those files into one directory, and then runs Zensical in strict mode.
 The navigation is the list of links in docs/README.md.
+
+Zensical's search ranks a match in a title above all others, and has no synonyms. The script
+therefore adds an entry to the search index for each keyword, with the keyword as its title.
 """
 
 from __future__ import annotations
 
+import html
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tomllib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
@@ -21,11 +28,13 @@ WORK = ROOT / "out/site-build"
 PAGES = WORK / "docs"
 SITE = ROOT / "out/site"
 LINK = re.compile(r"(?<=\]\()[^)#\s:]+(?=[)#])")
-NAV_LINE = re.compile(r"^## (.+)|^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
+NAV_LINK = re.compile(r"^- \[(.+?)\]\((.+?)\)", re.MULTILINE)
+KEYWORDS = ROOT / "packaging/search_keywords.toml"
+MIGRATION_GUIDE = DOCS / "how-to/migrating.md"
 SETTINGS = """
 [project.theme]
 font = false  # The site must work without network access.
-features = ["content.code.copy", "navigation.footer", "navigation.tabs", "search.highlight"]
+features = ["content.code.copy", "navigation.footer", "navigation.sections", "navigation.tabs", "search.highlight"]
 """
 
 
@@ -63,17 +72,53 @@ def stage(source: Path) -> Path:
     return target
 
 
-def navigation() -> str:
-    """Return the `nav` setting as TOML, with one section per heading of the index page."""
-    sections: dict[str, list[str]] = {}
-    entries: list[str] = []
-    for heading, title, path in NAV_LINE.findall((PAGES / "README.md").read_text()):
-        if heading:
-            entries = sections.setdefault(heading, [])
+def navigation(text: str, level: int = 2) -> list[str]:
+    """Return the headings of this level as TOML tables, each with its links and subheadings."""
+    tables = []
+    for section in re.split(rf"^{'#' * level} ", text, flags=re.MULTILINE)[1:]:
+        heading, _, body = section.partition("\n")
+        links = NAV_LINK.findall(body.partition("\n#")[0])
+        entries = [f"{{ {json.dumps(title)} = {json.dumps(path)} }}" for title, path in links]
+        entries += navigation(body, level + 1)
+        tables.append(f"{{ {json.dumps(heading)} = [{', '.join(entries)}] }}")
+    return tables
+
+
+def migration_keywords() -> Iterator[tuple[str, str]]:
+    """Yield the other proxies' terms in the migration guide's tables, as `keywords` returns them."""
+    for others, accord in re.findall(r"^\|(.+)\|(.+)\|$", MIGRATION_GUIDE.read_text(), re.MULTILINE):
+        if link := re.search(r"\]\(([^)#]+)#?([^)]*)\)", accord):
+            page = (MIGRATION_GUIDE.parent / link[1]).resolve().relative_to(DOCS)
+            section = f"{page}#{link[2]}"
+        elif plugin := re.match(r" The `(\w+)` plugin", accord):
+            section = f"reference/plugins.md#{plugin[1]}"
         else:
-            entries.append(f"{{ {json.dumps(title)} = {json.dumps(path)} }}")
-    rows = [f"{{ {json.dumps(name)} = [{', '.join(each)}] }}" for name, each in sections.items()]
-    return f'nav = [{{ "Home" = "README.md" }}, {", ".join(rows)}]'
+            continue
+        for term in re.findall(r"`([a-zA-Z][\w .-]*)`", others):
+            yield term, section
+
+
+def keywords() -> dict[str, str]:
+    """Return the section for each keyword, such as "how-to/tls.md#acme-settings"."""
+    found: dict[str, str] = {}
+    for page, sections in tomllib.loads(KEYWORDS.read_text()).items():
+        found |= {term: f"{page}#{anchor}" for anchor, terms in sections.items() for term in terms}
+    for term, section in migration_keywords():
+        found.setdefault(term, section)
+    return found
+
+
+def add_keywords(index_path: Path) -> None:
+    """Add the keywords to Zensical's search index. Exit if one refers to a missing section."""
+    index = json.loads(index_path.read_text())
+    sections: dict[str, dict[str, Any]] = {item["location"]: item for item in index["items"]}
+    for term, target in keywords().items():
+        section = sections.get(target.replace(".md#", "/#").removesuffix("#"))
+        if section is None:
+            sys.exit(f'The keyword "{term}" refers to {target}, which does not exist. Correct {KEYWORDS}.')
+        title = html.escape(term)
+        index["items"].append(section | {"title": title, "text": f"{title}: see “{section['title']}”."})
+    index_path.write_text(json.dumps(index))
 
 
 def main() -> int:
@@ -82,10 +127,12 @@ def main() -> int:
         shutil.rmtree(directory, ignore_errors=True)
     for page in sorted(DOCS.rglob("*.md")):
         stage(page)
-    (WORK / "zensical.toml").write_text(f'[project]\nsite_name = "Accord"\n{navigation()}\n{SETTINGS}')
+    nav = ", ".join(['{ "Home" = "README.md" }', *navigation((PAGES / "README.md").read_text())])
+    (WORK / "zensical.toml").write_text(f'[project]\nsite_name = "Accord"\nnav = [{nav}]\n{SETTINGS}')
     command = [os.path.abspath(sys.argv[1]), "build", "--strict"]
     status = subprocess.run(command, cwd=WORK, check=False).returncode
     if status == 0:
+        add_keywords(WORK / "site/search.json")
         (WORK / "site").rename(SITE)
         print(f"To read the site, run: python3 -m http.server --bind 127.0.0.1 --directory {SITE}")
     return status
