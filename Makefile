@@ -57,7 +57,7 @@ BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client 
 
 .DEFAULT_GOAL := help
 .PHONY: http3 sign publish-image publish
-.PHONY: help run demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures recording clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
@@ -222,6 +222,9 @@ load-short: ## Run a 15-second version of the load test
 
 pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs/pictures
 	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/admin/test_dashboard_views.py -k fits
+
+recording: $(VENV)/.installed-dev test-packages ## Record the README's commands on a real cluster, as docs/pictures/recording.svg
+	PYTHONPATH=tests unshare --user --map-root-user --net $(BIN)/python -m docs_site.recording $(or $(SVG),docs/pictures/recording.svg)
 
 clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis $(BINDING) lb/net/quic.libs

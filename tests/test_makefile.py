@@ -40,6 +40,7 @@ RUN_BY = {
     **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
     **dict.fromkeys(("sign", "publish", "publish-image"), "tests/test_publishing.py"),
     **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/test_makefile.py"),
+    "recording": "tests/docs_site/test_recording.py",
     "deb": "tests/e2e/systemd_machine.py",
 }
 # The tests use their own environment as it is, and install nothing into it.

@@ -17,7 +17,7 @@ from e2e.harness import ROOT, TOKEN, WAIT_TIMEOUT_S
 PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
 # Other tests run the commands on these pages, which cannot share one setup.
 ELSEWHERE = {
-    "README.md": "tests/e2e/test_demo.py",
+    "README.md": "tests/docs_site/test_recording.py",  # test_demo.py runs those for the demo.
     "docs/how-to/caching.md": "tests/e2e/test_cluster_purges.py",
     "docs/how-to/service-discovery.md": "tests/e2e/test_cluster_leases.py",
     "docs/tutorials/https.md": "tests/e2e/test_traffic_tutorials.py",
