@@ -34,7 +34,9 @@ MIGRATION_GUIDE = DOCS / "how-to/migrating.md"
 SETTINGS = """
 [project.theme]
 font = false  # The site must work without network access.
-features = ["content.code.copy", "navigation.footer", "navigation.sections", "navigation.tabs", "search.highlight"]
+features = [
+  "content.code.copy", "navigation.footer", "navigation.sections", "navigation.tabs", "search.highlight",
+]
 """
 
 
