@@ -131,6 +131,10 @@ def take_systemd_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, s
         if sock.type == socket.SOCK_STREAM and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             activated.append((name, sock))
         else:
-            log.warning("ignoring socket %s from the service manager: it is not a listening socket", name)
+            is_udp = sock.type == socket.SOCK_DGRAM and sock.family != socket.AF_UNIX
+            fix = "; remove ListenDatagram=, because HTTP/3 must bind its UDP port itself" if is_udp else ""
+            log.warning(
+                "ignoring socket %s from the service manager: it is not a listening socket%s", name, fix
+            )
             sock.close()
     return activated
