@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from lb.support.host_port import split_host_port
+
 UDP_PREFIX: Final = "udp:"  # This marks the UDP twin of a listen address in messages between processes.
 ID_BYTES: Final = 14
 RANDOM_ID_BYTES: Final = 10
@@ -25,6 +27,18 @@ _ADD, _MODULO, _RETURN = 0x04, 0x94, 0x16
 def udp_addresses(addresses: tuple[str, ...] | list[str]) -> list[str]:
     """Return the names of the UDP sockets for a listener with HTTP/3."""
     return [UDP_PREFIX + address for address in addresses if not address.startswith("unix:")]
+
+
+def covers(wildcard: str, address: str) -> bool:
+    """
+    Whether a socket on the listen address `wildcard` gets the datagrams for `address` once that is closed.
+
+    While both are open, the kernel delivers them all to `address`, even those of established connections.
+    """
+    (wide, wide_port), (narrow, port) = split_host_port(wildcard), split_host_port(address)
+    if wide_port != port or narrow in ("", wide):
+        return False
+    return wide in ("", "::" if ":" in narrow else "0.0.0.0")
 
 
 def id_prefix(index: int) -> bytes:

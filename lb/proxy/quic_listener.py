@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from lb.net import quic
 from lb.net.ip import client_network
-from lb.net.quic_steering import LONG_HEADER, RANDOM_ID_BYTES, destination_id, id_prefix
+from lb.net.quic_steering import LONG_HEADER, RANDOM_ID_BYTES, covers, destination_id, id_prefix
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
 from lb.proxy.clients.http3 import Http3Connection
 from lb.proxy.server import ProxyServer
@@ -55,6 +55,7 @@ class QuicListener(QuicServer):
         self.socket = QuicSocket(sock)
         self.transports = {}
         self.is_accepting = True
+        self._overlapping: list[QuicListener] = []
         self._server = server
         self._address = address
         self._prefix = id_prefix(index)
@@ -65,8 +66,16 @@ class QuicListener(QuicServer):
         self._log_throttle = LogThrottle(LOG_INTERVAL_S)
         self.loop.add_reader(sock.fileno(), self._read)
 
+    def link_if_overlapping(self, other: QuicListener) -> None:
+        """Exchange datagrams with `other`, if a reload has replaced a wildcard address or added one."""
+        if covers(self._address, other._address) or covers(other._address, self._address):
+            self._overlapping.append(other)
+            other._overlapping.append(self)
+
     def close(self) -> None:
         """Close the socket and its remaining connections."""
+        for other in self._overlapping:
+            other._overlapping.remove(self)
         for transport in set(self.transports.values()):
             if transport.protocol is not None:
                 transport.protocol.kill("shutdown")
@@ -99,6 +108,11 @@ class QuicListener(QuicServer):
     def _on_unknown_id(self, datagram: bytes, path: bytes) -> QuicTransport | None:
         """Start a connection, or send a reply that needs no state and is smaller than the datagram."""
         connection_id = destination_id(datagram)
+        for other in self._overlapping:
+            if connection_id in other.transports:
+                return other.transports[connection_id]
+            if self._is_replaced_by(other):
+                return other._on_unknown_id(datagram, path)
         if not datagram[0] & LONG_HEADER:
             if connection_id.startswith(self._prefix):  # Another socket's connection may still be open.
                 padding = os.urandom(min(len(datagram) - 1, RESET_BYTES_MAX) - 17)
@@ -111,6 +125,13 @@ class QuicListener(QuicServer):
             source = datagram[end : end + 1 + datagram[end]]
             self.socket.send(b"\xc0" + bytes(4) + source + datagram[5:end] + _VERSION_1, path)
         return None
+
+    def _is_replaced_by(self, other: QuicListener) -> bool:
+        """Whether the config gives this socket's new clients to the wildcard address of `other`."""
+        removed = self._server.config.is_address_removed
+        return (
+            removed(self._address) and not removed(other._address) and covers(other._address, self._address)
+        )
 
     def _start_handshake(self, datagram: bytes, path: bytes) -> QuicTransport | None:
         try:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import Iterable
-from time import monotonic
 from typing import TYPE_CHECKING
 
 from lb.ipc.supervisor_messages import OpenQuicSocket
@@ -21,29 +21,36 @@ class QuicSockets:
     def __init__(self, server: ProxyServer) -> None:
         self._server = server
         self._listeners: dict[str, QuicListener] = {}
-        self._close_at: dict[str, float] = {}  # The monotonic deadline of each removed address.
-        server.worker.deadlines.every_tick(self._close_drained)
+        self._closing: dict[str, asyncio.TimerHandle] = {}  # The removed addresses, which are draining.
 
     def open(self, message: OpenQuicSocket, sock: socket.socket) -> None:
         """Take ownership of `sock`. It refuses clients for as long as the config has no HTTP/3 there."""
         from lb.proxy.quic_listener import QuicListener  # noqa: PLC0415
 
-        self._close_at.pop(message.address, None)
+        if (timer := self._closing.pop(message.address, None)) is not None:
+            timer.cancel()
         if (previous := self._listeners.get(message.address)) is not None:
             previous.is_accepting = True
             if previous.secret.hex() == message.secret:  # The address is back before it has drained.
                 sock.close()
                 return
-            previous.close()
+            self._close_address(message.address)
         address, secret = message.address.removeprefix(UDP_PREFIX), bytes.fromhex(message.secret)
-        self._listeners[message.address] = QuicListener(self._server, address, sock, message.index, secret)
+        listener = QuicListener(self._server, address, sock, message.index, secret)
+        for other in self._listeners.values():
+            listener.link_if_overlapping(other)
+        self._listeners[message.address] = listener
 
     def retire(self, addresses: Iterable[str], drain_s: float) -> None:
-        """Refuse new clients on these addresses, and close them within `drain_s` seconds."""
-        for address in self._listeners.keys() & addresses:
+        """
+        Refuse new clients on these addresses, and close them after `drain_s` seconds.
+
+        Even an idle socket is read until then, because the supervisor holds it, and so it gets datagrams.
+        """
+        for address in (self._listeners.keys() & addresses) - self._closing.keys():
             listener = self._listeners[address]
             listener.is_accepting = False
-            self._close_at[address] = monotonic() + drain_s
+            self._closing[address] = listener.loop.call_later(drain_s, self._close_address, address)
             for transport in listener.transports.values():
                 if transport.protocol is not None:
                     transport.protocol.close_when_idle()
@@ -55,12 +62,10 @@ class QuicSockets:
 
     def close(self) -> None:
         """Close all sockets and their connections."""
-        self._close_at.clear()
-        while self._listeners:
-            self._listeners.popitem()[1].close()
+        for address in tuple(self._listeners):
+            self._close_address(address)
 
-    def _close_drained(self, now: float) -> None:
-        for address, deadline in tuple(self._close_at.items()):
-            if now >= deadline or not self._listeners[address].transports:
-                del self._close_at[address]
-                self._listeners.pop(address).close()
+    def _close_address(self, address: str) -> None:
+        if (timer := self._closing.pop(address, None)) is not None:
+            timer.cancel()
+        self._listeners.pop(address).close()

@@ -27,7 +27,7 @@ from lb.support.host_port import split_host_port
 BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
 ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
 BIND_TIMEOUT_S = 2.0  # seconds to wait for an exiting predecessor to release the port
-RETIRE_MARGIN_S = 3.0  # Seconds after the drain timeout by which the workers have closed a UDP group.
+RETIRE_MARGIN_S = 1.0  # Seconds after the drain timeout by which the workers have closed a UDP group.
 BIND_RETRY_S = 0.1
 LISTENER_MODE = 0o666  # The file mode of Unix sockets; the directory's permissions control access.
 CONTROLLER_MODE = 0o660
@@ -221,7 +221,7 @@ class ListenSockets:
                 if not self._overlaps_own_wildcard(addr):
                     _check_port_free(addr)
                 if addr.udp:
-                    return _bind_udp_group(address, addr, self.slots)
+                    return _bind_udp_group(address, addr, self._udp_indexes())
                 return AddressSockets(
                     _bind_reuseport_sockets(addr, 1 if own else self.slots), for_controller=own
                 )
@@ -229,6 +229,16 @@ class ListenSockets:
                 if error.errno != errno.EADDRINUSE or asyncio.get_running_loop().time() >= deadline:
                     raise _bind_error(address, error) from None
             await asyncio.sleep(BIND_RETRY_S)
+
+    def _udp_indexes(self) -> range:
+        """
+        Return our workers' part of a new UDP group.
+
+        It is the same in all groups, so that a connection still reaches its worker if a more specific address
+        starts to get its datagrams.
+        """
+        groups = (*self.bound.values(), *self.retired.values())
+        return next((each.indexes for each in groups if each.indexes is not None), range(self.slots))
 
     def _overlaps_own_wildcard(self, addr: SocketAddress) -> bool:
         """
@@ -283,16 +293,16 @@ def _bind_reuseport_sockets(addr: SocketAddress, slots: int, *, listen: bool = T
     return socks
 
 
-def _bind_udp_group(address: str, addr: SocketAddress, slots: int) -> AddressSockets:
-    group = _bind_reuseport_sockets(addr, slots, listen=False)
+def _bind_udp_group(address: str, addr: SocketAddress, indexes: range) -> AddressSockets:
+    group = _bind_reuseport_sockets(addr, indexes.stop, listen=False)
     try:
-        steer(group, 0, slots)
+        steer(group, indexes.start, len(indexes))
     except OSError:
         for sock in group:
             sock.close()
         raise
     report_small_buffer(address, group[0])
-    return AddressSockets(group, indexes=range(slots))
+    return AddressSockets(group, indexes=indexes)
 
 
 def _bind_socket(addr: SocketAddress, *, reuse_port: bool) -> socket.socket:

@@ -20,7 +20,9 @@ from e2e.programs import lb
 from e2e.test_http3 import HTTP3_ONLY, PAGE, assert_no_errors, fetch, held_downloads
 from e2e.test_http3 import config as config  # noqa: PLC0414  # A fixture.
 from e2e.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
+from e2e.test_systemd import activate
 from e2e.test_upgrade import change, of
+from lb.net.quic_steering import covers
 
 REQUEST_TIMEOUT_S = 20  # This is less than the idle timeout, after which libcurl would silently retry.
 
@@ -174,4 +176,52 @@ def test_addresses(daemon: Make, config: str) -> None:
         reload(instance, several)
     for host in ("127.0.0.6", "[::1]"):
         assert page_at(host, other) == page_at(host, third) == PAGE
+    assert_no_errors(instance)
+
+
+@pytest.mark.parametrize("upgrades", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_change_between_overlapping_addresses(daemon: Make, config: str, upgrades: bool) -> None:
+    instance = daemon(config).start()
+    if upgrades:
+        upgrade(instance, 2)  # The new workers' sockets are not the first of their group.
+    with lossless_load(instance.port) as load:
+        for host in ("0.0.0.0", "127.0.0.1", ""):
+            with held_downloads(instance.port):
+                reload(instance, config.replace('":{port}"', f'"{host}:{{port}}"'))
+                load.wait_for_more()
+            if host == "127.0.0.1":
+                with pytest.raises(pycurl.error):
+                    page_at("127.0.0.2", instance.port)
+    assert_no_errors(instance)
+
+
+def test_connection_outlives_the_socket_that_received_its_handshake(daemon: Make, config: str) -> None:
+    instance = daemon(config.replace('":{port}"', '"127.0.0.1:{port}"'), node='drain_timeout = "1s"').start()
+    reload(instance, config)
+    bound = f" 0100007F:{instance.port:04X} 00000000:0000 "
+    with held_downloads(instance.port):
+        until(lambda: bound not in Path("/proc/net/udp").read_text(), "the old sockets to be closed")
+    assert_no_errors(instance)
+
+
+@pytest.mark.parametrize(
+    ("wildcard", "covered"),
+    [
+        (":443", ["0.0.0.0:443", "[::]:443", "10.0.0.1:443", "[::1]:443"]),
+        ("0.0.0.0:443", ["10.0.0.1:443"]),
+        ("[::]:443", ["[::1]:443"]),
+        ("10.0.0.1:443", []),
+    ],
+)
+def test_addresses_that_a_wildcard_covers(wildcard: str, covered: list[str]) -> None:
+    addresses = [":443", "0.0.0.0:443", "[::]:443", "10.0.0.1:443", "[::1]:443", "10.0.0.1:8443"]
+    assert [each for each in addresses if covers(wildcard, each)] == covered
+
+
+def test_socket_activation(daemon: Make, config: str) -> None:
+    instance = daemon(config.replace('":{port}"', '"127.0.0.1:{port}"'))
+    with socket.create_server(("127.0.0.1", instance.port)) as tcp:
+        activate(instance, [tcp])
+        instance.ready()
+        assert [fetch(instance.port)[1] for _ in range(4)] == [PAGE] * 4
     assert_no_errors(instance)
