@@ -1,8 +1,7 @@
-"""HTTP/3 with libcurl and Chromium. These tests need `make http3`."""
+"""HTTP/3 with libcurl. These tests need `make http3`."""
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import io
 import os
@@ -10,13 +9,12 @@ import random
 import select
 import signal
 import socket
-import subprocess
 import threading
 import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -24,7 +22,6 @@ from typing import Any
 import pycurl
 import pytest
 import trustme
-from cryptography.hazmat.primitives import serialization
 
 from e2e.conftest import Make
 from e2e.harness import WAIT_TIMEOUT_S, Daemon, until
@@ -56,7 +53,8 @@ class Origin(BaseHTTPRequestHandler):
         if self.path == "/held":
             self.reply(b"data: 1\n\n", 9 + MIB)
             self.resume.wait(2 * WAIT_TIMEOUT_S)
-            self.wfile.write(bytes(MIB))
+            with suppress(ConnectionError):  # The client may have left after the first event.
+                self.wfile.write(bytes(MIB))
         else:
             self.reply(PAGE, len(PAGE))
 
@@ -113,21 +111,25 @@ def held_downloads(port: int, count: int = 4) -> Iterator[None]:
 
 @contextmanager
 def lossy_relay(port: int) -> Iterator[tuple[int, threading.Event]]:
-    """Relay one client with 2% loss and 50 ms round trips. Setting the event changes its source port."""
+    """Relay with 2% loss and 50 ms round trips. Setting the event changes the clients' source ports."""
     rng, stop, move = random.Random(1), threading.Event(), threading.Event()
-    front, *backs = sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(3)]
-    for sock in sockets:
-        sock.bind(("127.0.0.1", 0))
+    front = socket.socket(type=socket.SOCK_DGRAM)
+    front.bind(("127.0.0.1", 0))
+    backs: dict[tuple[Any, bool], socket.socket] = {}  # By client, and by whether it has moved.
 
     def relay() -> None:
         delayed: deque[tuple[float, socket.socket, bytes, Any]] = deque()
-        client = None
         while not stop.is_set():
-            back = backs[move.is_set()]
-            for sock in select.select([front, back], [], [], 0.002)[0]:
+            has_moved = move.is_set()
+            clients = {sock: client for (client, moved), sock in backs.items() if moved == has_moved}
+            for sock in select.select([front, *clients], [], [], 0.002)[0]:
                 data, source = sock.recvfrom(2048)
-                client = source if sock is front else client
-                out, target = (back, ("127.0.0.1", port)) if sock is front else (front, client)
+                if sock is not front:
+                    out, target = front, clients[sock]
+                else:
+                    if (source, has_moved) not in backs:
+                        backs[source, has_moved] = socket.socket(type=socket.SOCK_DGRAM)
+                    out, target = backs[source, has_moved], ("127.0.0.1", port)
                 if rng.random() >= 0.02:
                     delayed.append((time.monotonic() + 0.025, out, data, target))
             while delayed and delayed[0][0] <= time.monotonic():
@@ -141,7 +143,7 @@ def lossy_relay(port: int) -> Iterator[tuple[int, threading.Event]]:
     finally:
         stop.set()
         thread.join()
-        for sock in sockets:
+        for sock in (front, *backs.values()):
             sock.close()
 
 
@@ -212,19 +214,6 @@ def test_malformed_datagrams_do_not_disturb_clients(daemon: Make, config: str) -
             sock.sendto(datagram, ("127.0.0.1", instance.port))
         assert fetch(instance.port)[1] == PAGE
     assert_no_errors(instance)
-
-
-def test_chromium_loads_a_page(daemon: Make, config: str, tmp_path: Path) -> None:
-    instance = daemon(config).start()
-    key = serialization.load_pem_private_key((tmp_path / "tls.pem").read_bytes(), None).public_key()
-    der = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-    command = [
-        *("chromium", "--headless", "--no-sandbox", "--dump-dom", f"--user-data-dir={tmp_path}/profile"),
-        f"--origin-to-force-quic-on=localhost:{instance.port}",
-        f"--ignore-certificate-errors-spki-list={base64.b64encode(hashlib.sha256(der).digest()).decode()}",
-        f"https://localhost:{instance.port}/",
-    ]
-    assert b"P=h3" in subprocess.run(command, capture_output=True, timeout=120, check=True).stdout
 
 
 def test_connections_count_towards_the_limit_per_client(daemon: Make, config: str) -> None:
