@@ -50,7 +50,7 @@ START_LOAD = """() => {
     }
     return [...versions];
   };
-  window.clients = Promise.all([client(), client()]);
+  window.clients = Promise.all([client().catch(String), client().catch(String)]);
 }"""
 STOP_LOAD = "() => { window.running = false; return window.clients; }"
 
@@ -112,6 +112,8 @@ def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_pat
     with chromium(tmp_path / "tls.pem", instance.port) as tab:
         assert protocol_of_page(tab, instance.port) == "h3"
         tab.evaluate(START_DOWNLOAD)
+        failures: list[str | None] = []
+        tab.on("requestfailed", lambda request: failures.append(request.failure))
         tab.evaluate(START_LOAD)
         assert instance.admin("/v1/upgrade", "POST").status < 300
         instance.wait_upgraded()
@@ -119,7 +121,7 @@ def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_pat
         Origin.resume.set()
         assert tab.evaluate(DOWNLOADED_BYTES) == 9 + MIB
         upgrade(instance, 1)
-        assert tab.evaluate(STOP_LOAD) == [["3.0"], ["3.0"]]
+        assert (tab.evaluate(STOP_LOAD), failures) == ([["3.0"], ["3.0"]], [])
     assert_no_errors(instance)
 
 
