@@ -249,6 +249,7 @@ cdef class Connection:
         ngtcp2_ccerr_default(&self.error)
         ngtcp2_settings_default(&settings)
         settings.initial_ts, settings.handshake_timeout = self.advance(now), limits.handshake_ns
+        settings.cc_algo = NGTCP2_CC_ALGO_BBR  # The default, CUBIC, takes any loss for congestion.
         ngtcp2_transport_params_default(&params)
         params.initial_max_stream_data_bidi_remote = params.initial_max_stream_data_uni = limits.window
         params.initial_max_data = limits.window

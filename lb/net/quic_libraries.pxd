@@ -95,11 +95,12 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
         void (*free)(void *, void *) noexcept
         void *(*calloc)(size_t, size_t, void *) noexcept
         void *(*realloc)(void *, size_t, void *) noexcept
+    enum: NGTCP2_CC_ALGO_BBR
     ctypedef struct ngtcp2_settings:
         uint64_t initial_ts, handshake_timeout
         const uint8_t *token
         size_t tokenlen
-        int token_type
+        int token_type, cc_algo
     ctypedef struct ngtcp2_transport_params:
         ngtcp2_cid original_dcid, retry_scid
         uint8_t original_dcid_present, retry_scid_present, stateless_reset_token_present
