@@ -106,7 +106,7 @@ simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7
 mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
 	PYTHONPATH=tests $(BIN)/python -m simulator.run_mutants
 
-soak: $(VENV)/.installed-dev test-packages soak-packages $(BINDING) ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
+soak: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages soak-packages $(BINDING) ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # Informational, so a failure is ignored.
 	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long --numprocesses 3 --dist loadfile
