@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import re
+import shutil
 import statistics
 import subprocess
 import sys
@@ -150,6 +152,7 @@ def main() -> int:
     options = parser.parse_args()
     lb = [str(options.lb.absolute())] if options.lb else [sys.executable, "-m", "lb.cli"]
     peer = f"Caddy {caddy_version(options.caddy)}"
+    caddy_path = os.path.abspath(shutil.which(options.caddy) or options.caddy)  # It runs elsewhere.
 
     def measure(port: int, server: Server, name: str) -> float:
         before, url = server.cpu_seconds(), f"https://localhost:{port}/{name}"
@@ -157,7 +160,7 @@ def main() -> int:
         return (server.cpu_seconds() - before) / done * 1e6
 
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        proxies = start_all(Path(directory), options.caddy, lb, stack)
+        proxies = start_all(Path(directory), caddy_path, lb, stack)
         print(f"| HTTP/3 proxying, CPU time | {peer}, µs | Accord, µs | x Caddy |\n|---|--:|--:|--:|")
         for name, size in SIZES.items():
             rounds = [[measure(*each, name) for each in proxies.items()] for _ in range(options.rounds)]
