@@ -177,7 +177,7 @@ class Listeners:
         """
         now = monotonic()
         until, drainer = now + seconds, ConnectionDrainer(now, idle, tunnels or seconds)
-        while self._server.clients and now < until:
+        while (self._server.clients or self._server.quic_handshakes) and now < until:
             drainer.close_due_connections(tuple(self._server.clients), now)
             await asyncio.sleep(DRAIN_POLL_S)
             now = monotonic()

@@ -163,6 +163,7 @@ class QuicListener(QuicServer):
             )
             transport = QuicTransport(self, initial, datagram, limits)
             self._handshakes[transport] = network
+            server.quic_handshakes += 1
             self._handshakes_by_network[network] += 1
             return transport
         self.socket.send(reply, path)
@@ -205,6 +206,7 @@ class QuicListener(QuicServer):
         network = self._handshakes.pop(transport, None)
         if network is None:
             return  # The client was not admitted.
+        self._server.quic_handshakes -= 1
         self._handshakes_by_network[network] -= 1
         if not self._handshakes_by_network[network]:
             del self._handshakes_by_network[network]

@@ -86,6 +86,8 @@ class ProxyServer(AdmissionServer):
         self.shutting_down = False  # Shutdown is imminent, so new connections start out draining.
         self.ready_probed = False  # Set by a readiness probe; the worker clears it at each heartbeat.
         self.clients: set[ClientConnection | Http2Connection | TcpConnection] = set()
+        # These are not in `clients` yet. A drain waits for them, because a request may be on its way.
+        self.quic_handshakes = 0
         self.config = LiveConfig(self.worker, workers, self.clients, table)
         self.tcp_routes = self.config.tcp_routes
         self.proxy_detector = UntrustedProxyDetector(meters, self.config.trusted_proxies_of)

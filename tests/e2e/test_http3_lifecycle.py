@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from time import monotonic
 
 import pycurl
 import pytest
@@ -23,6 +24,8 @@ from e2e.test_http3 import pytestmark as pytestmark  # noqa: PLC0414
 from e2e.test_systemd import activate
 from e2e.test_upgrade import change, of
 from lb.net.quic_steering import covers
+from lb.supervisor.udp_sockets import report_small_buffer
+from quic.peer import Peer, head, request
 
 REQUEST_TIMEOUT_S = 20  # This is less than the idle timeout, after which libcurl would silently retry.
 
@@ -126,6 +129,37 @@ def test_failed_upgrade_under_load(daemon: Make, config: str, tmp_path: Path) ->
     assert_no_errors(instance)
 
 
+def is_refused(port: int) -> bool:
+    try:
+        fetch(port, TIMEOUT=2)
+    except pycurl.error:
+        return True
+    return False
+
+
+def test_drain_waits_for_a_handshake(daemon: Make, config: str) -> None:
+    instance = daemon(config + 'timeouts.header = "1m"\n', workers=1, node='shutdown_delay = "0s"').start()
+    peer = Peer(monotonic())
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.connect(("127.0.0.1", instance.port))
+        sock.settimeout(REQUEST_TIMEOUT_S)
+
+        def exchange() -> bool:
+            for datagram in peer.datagrams(monotonic()):
+                sock.send(datagram)
+            peer.receive(sock.recv(2048), monotonic())
+            return peer.is_established
+
+        until(exchange, "the client's side of the handshake")  # Its last message has not been sent.
+        instance.send(signal.SIGTERM)
+        until(lambda: is_refused(instance.port), "new clients to be refused")
+        response = peer.responses[peer.open(head(request()))]
+        while not response.ended and peer.close_code is None:
+            exchange()
+        assert response.body == PAGE
+    assert_no_errors(instance)
+
+
 def test_killed_worker_and_graceful_stop(daemon: Make, config: str) -> None:
     instance = daemon(config, workers=1, node='shutdown_delay = "0s"').start()
     with closing(new_handle(instance.port)) as kept:
@@ -136,16 +170,9 @@ def test_killed_worker_and_graceful_stop(daemon: Make, config: str) -> None:
         assert fetch(instance.port)[1] == PAGE
         assert len(kept.perform_rb()) == 32  # A stateless reset makes libcurl reconnect.
 
-    def is_refused() -> bool:
-        try:
-            fetch(instance.port, TIMEOUT=2)
-        except pycurl.error:
-            return True
-        return False
-
     with held_downloads(instance.port):
         instance.send(signal.SIGTERM)
-        until(is_refused, "new clients to be refused")
+        until(lambda: is_refused(instance.port), "new clients to be refused")
     assert instance.wait() == 0
     assert_no_errors(instance)
 
@@ -225,3 +252,11 @@ def test_socket_activation(daemon: Make, config: str) -> None:
         instance.ready()
         assert [fetch(instance.port)[1] for _ in range(4)] == [PAGE] * 4
     assert_no_errors(instance)
+
+
+def test_small_receive_buffer_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)
+        report_small_buffer("udp::443", sock)
+    assert "only 64 KiB" in caplog.text
+    assert "set net.core.rmem_max" in caplog.text
