@@ -497,10 +497,8 @@ def _undefined_token_scope_warnings(config: Config) -> Iterator[str]:
     for token in config.admin.tokens:
         for name in token.upstreams:
             if name not in config.upstream:
-                yield (
-                    f"admin.tokens: {token.name} may register backends in upstream {name}, which"
-                    " is not defined"
-                )
+                action = "deploy to" if token.role == "deploy" else "register backends in"
+                yield f"admin.tokens: {token.name} may {action} upstream {name}, which is not defined"
         for name in token.sites:
             if name not in config.route or config.route[name].runtime_hosts is None:
                 yield f"admin.tokens: {token.name} may use site {name}, which has no runtime_hosts"

@@ -132,13 +132,14 @@ def test_invalid_tokens_are_rejected(workdir: ConfigDir, tokens: str, messages: 
     assert found == [each.replace("{directory}", str(workdir.path)) for each in messages]
 
 
-def test_questionable_tokens_cause_warnings(workdir: ConfigDir) -> None:
+@pytest.mark.parametrize(("role", "action"), [("register", "register backends in"), ("deploy", "deploy to")])
+def test_questionable_tokens_cause_warnings(workdir: ConfigDir, role: str, action: str) -> None:
     text = f"""{SMALLEST}
     [admin]
-    tokens = [{{ name = "o", token = "short", role = "register", upstreams = ["elsewhere"] }}]
+    tokens = [{{ name = "o", token = "short", role = "{role}", upstreams = ["elsewhere"] }}]
     """
     assert workdir.load(text).warnings == (
-        "admin.tokens: o may register backends in upstream elsewhere, which is not defined",
+        f"admin.tokens: o may {action} upstream elsewhere, which is not defined",
         "admin.tokens o is shorter than 16 characters and could be guessed",
     )
 
