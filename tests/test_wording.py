@@ -60,3 +60,11 @@ def test_the_documentation_has_one_spelling() -> None:
 )
 def test_spelling_rules(text: str, count: int) -> None:
     assert len(find(OTHER_SPELLINGS, {GLOSSARY: text})) == count
+
+
+def test_no_text_has_a_merge_conflict_marker() -> None:
+    """In a docstring, the formatter indents the markers, and then no other tool reports them."""
+    sources = [path for name in ("lb", "plugins", "tests") for path in (ROOT / name).rglob("*.py")]
+    marker = re.compile(r"^ *(?:<{7}|>{7}) ", re.MULTILINE)
+
+    assert [path for path in [*PAGES, *sources] if marker.search(path.read_text())] == []

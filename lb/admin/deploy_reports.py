@@ -215,6 +215,7 @@ def _figures(counts: StepCounts, groups: slice, latencies: Sequence[int]) -> Ver
     return VersionFigures(
         sum(requests),
         sum(counts.failures[groups]),
+        sum(counts.rejected[groups]),
         sum(map(bool, requests)),
         _percentile_ms(latencies, 0.5),
         _percentile_ms(latencies, 0.9),

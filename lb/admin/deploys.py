@@ -57,7 +57,8 @@ class DeployHandlers:
         instance, name = self._instance, request.match_info["upstream"]
         deploy = instance.store.registry.deploys.get(require_upstream(instance, name))
         if deploy is None:
-            raise ApiProblem("not-found", f"upstream {name} has no deploy", "start one with `lb deploy`")
+            hint = f"start one with `lb deploy {name} ADDRESS...`"
+            raise ApiProblem("not-found", f"upstream {name} has no deploy", hint)
         is_settled = deploy.stage is DeployStage.SUCCEEDED
         view = None if is_settled else (await view_deploys(instance, {name: deploy}))[name]
         splits = instance.store.registry.splits

@@ -49,7 +49,7 @@ def backup(file: str) -> None:
     data = resolve_admin_client().get(api.Backup, "/v1/cluster/backup")
     if dict(data).get("rollouts") == []:
         echo_err(
-            "configs deployed with `lb rollout apply` are not in this backup: rollouts "
+            "configs rolled out with `lb rollout apply` are not in this backup: rollouts "
             "were left out because no token was sent; back up rollout.toml from the "
             "data_dir separately"
         )

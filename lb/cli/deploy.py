@@ -66,6 +66,9 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
     This changes backends. To change the config of all instances, use `lb rollout`. Without new
     backends, the command follows the latest deploy. A deploy continues if the command is interrupted.
 
+    The exit status is 0 when the old backends can be stopped. It is 9 after a rollback and 10 after
+    an abort, when the new ones can be stopped. With --detach or --abort, 0 only confirms the request.
+
     \b
     Examples:
       lb deploy app 10.0.0.21:8000 10.0.0.22:8000
@@ -181,7 +184,10 @@ def _details(data: api.Deploy) -> str:
 
 
 def _counts(figures: api.VersionFigures) -> str:
-    return f"{figures['failures']} of {figures['requests']} failed"
+    if not figures["requests"]:
+        return "no requests"
+    rejected = f", {figures['rejected']} got 4xx" if figures["rejected"] else ""
+    return f"{figures['failures']} of {figures['requests']} failed{rejected}"
 
 
 def _print_outcome(data: api.Deploy) -> None:

@@ -31,6 +31,8 @@ class RolloutCommandGroup(SuggestingCommandGroup):
 def rollout() -> None:
     """Roll out one config to all instances, or roll it back.
 
+    This changes Accord's own config. To release a new version of an application, use `lb deploy`.
+
     \b
     Examples:
       lb rollout apply new.toml
@@ -99,7 +101,7 @@ def apply(file: str, confirm_within: float | None) -> None:
 @admin_options
 @output_option
 def status() -> None:
-    """Show which config was deployed to the whole cluster, and which instances use it.
+    """Show which config was rolled out to the whole cluster, and which instances use it.
 
     The exit status is 1 if an instance does not use the active rollout.
 

@@ -60,10 +60,16 @@ class DeploySettings:
 
 @dataclass(frozen=True, slots=True)
 class VersionFigures:
-    """One version's first attempts in a step. `groups` counts the groups of clients that sent any."""
+    """
+    One version's first attempts in a step.
+
+    `rejected` counts the responses with a 4xx status, which are not `failures`. `groups` counts the
+    groups of clients that sent any request.
+    """
 
     requests: int = 0
     failures: int = 0
+    rejected: int = 0
     groups: int = 0
     p50_ms: float | None = None
     p90_ms: float | None = None
@@ -82,19 +88,15 @@ class StepResult:
 @dataclass(frozen=True, slots=True)
 class Deploy(Row):
     """
-        The latest deploy of an upstream.
+    The latest deploy of an upstream.
 
-        Attributes:
-            id: The revision at which it started.
-            step: The number of the current step, or 0 before the first.
-            reused: The keys of the new backends that were in the upstream before, but drained.
-    <<<<<<< HEAD
-            replaced: The keys of the old backends, once they are draining.
-            replaced_values: The values that the other backends then had for the deploy's label.
-    =======
-            replaced: The keys of the backends that it drains: the old ones, or the new ones if it failed.
-    >>>>>>> aa59182a (deploy: say what the command waits for, and wait for a failed version to drain)
-            reason: Why it ended early. It always comes from a command; see `state_hash`.
+    Attributes:
+        id: The revision at which it started.
+        step: The number of the current step, or 0 before the first.
+        reused: The keys of the new backends that were in the upstream before, but drained.
+        replaced: The keys of the backends that it drains: the old ones, or the new ones if it failed.
+        replaced_values: The values that the other backends had for its label when their drain began.
+        reason: Why it ended early. It always comes from a command; see `state_hash`.
     """
 
     id: int
@@ -128,9 +130,10 @@ class Deploy(Row):
     def summary(self) -> str:
         """The state, as a clause that follows the name of the deploy."""
         baseline = " and a baseline" if self.settings.steps else ""
+        unit = "requests" if self.settings.split_by == "request" else "clients"
         text = {
             DeployStage.WAITING: f"is waiting for healthy backends{baseline}",
-            DeployStage.SHIFTING: f"sends {self.percentage}% of the clients to the new backends",
+            DeployStage.SHIFTING: f"sends {self.percentage}% of the {unit} to the new backends",
             DeployStage.DRAINING: "is draining the old backends",
             DeployStage.SUCCEEDED: "succeeded",
             DeployStage.ROLLED_BACK: "was rolled back",

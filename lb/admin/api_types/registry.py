@@ -460,6 +460,7 @@ class VersionFigures(TypedDict):
 
     requests: int
     failures: int
+    rejected: Annotated[int, "Responses with a 4xx status, which do not count as failures."]
     groups: int
     p50_ms: float | None
     p90_ms: float | None

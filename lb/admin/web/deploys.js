@@ -37,7 +37,8 @@ function describe({ id }, version) {
   const detail = details.get(id);
   const figures = (detail?.current ?? detail?.results.at(-1))?.[version];
   if (!figures?.requests) return null;
-  return `${count(figures.failures)} of ${count(figures.requests)} failed, p90 ${millis(figures.p90_ms)}`;
+  const rejected = figures.rejected ? `, ${count(figures.rejected)} got 4xx` : "";
+  return `${count(figures.failures)} of ${count(figures.requests)} failed${rejected}, p90 ${millis(figures.p90_ms)}`;
 }
 
 export function placeDeploys() {
