@@ -227,18 +227,23 @@ class Router:
 
         Otherwise `?action=view&action=delete` could select a public route for `view`, although the
         backend runs `delete`. Only a reading that leads to a protected route causes a ClientError,
-        because browsers do repeat cookies.
+        because browsers do repeat cookies. The exception is a request in which both the host and a
+        value are ambiguous, which no browser sends.
         """
         match = self.route(listener, host, path, method, values.get)
-        if values.was_queried and self._has_protected_routes and match.kind is MatchKind.FORWARD:
+        if match.kind is not MatchKind.FORWARD:
+            return match
+        other_hosts = other_host_readings(host)
+        for other_host in other_hosts:
+            other = self.route(listener, other_host, path, method, values.get)
+            if other.site not in ("", match.site) or other.is_bypassed_by(match):
+                raise ClientError(400, AMBIGUOUS_HOST)
+        if values.was_queried and self._has_protected_routes:
             for reading in values.alternative_interpretations():
+                if other_hosts:  # Trying every combination would cost hundreds of lookups.
+                    raise ClientError(400, AMBIGUOUS_HOST)
                 if reading is None or self.route(listener, host, path, method, reading).is_bypassed_by(match):
                     raise ClientError(400, AMBIGUOUS_VALUE)
-        if match.kind is MatchKind.FORWARD:
-            for other_host in other_host_readings(host):
-                other = self.route(listener, other_host, path, method, values.get)
-                if other.site not in ("", match.site) or other.is_bypassed_by(match):
-                    raise ClientError(400, AMBIGUOUS_HOST)
         return match
 
     def route(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> Match:

@@ -35,7 +35,7 @@ def outcome(router: Router, host: str, path: str = "/", listener: str = "http") 
     """Return the status of a refusal, or else the upstream."""
     values = HeaderCookieQueryLookup(b"\r\n", path.encode())
     try:
-        match = router.route_request(listener, host, normalise_path(path), "GET", values)
+        match = router.route_request(listener, host, normalise_path(path.partition("?")[0]), "GET", values)
     except ClientError as error:
         return error.status
     return match.route.respond.status if match.route and match.route.respond else match.upstream
@@ -61,6 +61,21 @@ def test_an_unusual_host_cannot_reach_a_protected_application(workdir: ConfigDir
 
     assert [host for host in ambiguous if outcome(router, host) != 400] == []
     assert [host for host in harmless if outcome(router, host) != "app"] == []
+
+
+def test_an_unusual_host_cannot_be_combined_with_an_ambiguous_parameter(workdir: ConfigDir) -> None:
+    text = f"""
+        upstream.app = {{}}
+        route.admin = {{ host = "a.test", query.do = "delete", upstream = "app", plugins = {OFFICE} }}
+        route.rest = {{ upstream = "app" }}
+        listener.http.address = ":80"
+    """
+    router = router_of(workdir, text)
+
+    assert outcome(router, "a.test,x", "/?do=view") == "app"
+    assert outcome(router, "b.test", "/?DO=delete") == "app"
+    for query in ("do=delete", "DO=delete", "do[]=delete", "do=view&DO=delete"):
+        assert outcome(router, "a.test,x", f"/?{query}") == 400, query
 
 
 @pytest.mark.parametrize(
