@@ -78,18 +78,8 @@ class SplitHandlers:
                 f"the shares of route {route} must map upstream names to percentages",
                 'for example {"api": "99%", "canary": "1%"}',
             )
-        for name in shares:
-            if name not in config.upstream:
-                known = ", ".join(config.upstream)
-                raise ApiProblem(
-                    "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
-                )
-        if name_with_primary := config.upstream_with_primary(route, shares):
-            raise ApiProblem(
-                "bad-request",
-                f"upstream {name_with_primary} has primary, so a split would send writes to two backends",
-                f"to move its connections, use `lb upstream switch {name_with_primary} ADDRESS`",
-            )
+        if problem := config.runtime_split_problem(route, shares):
+            raise ApiProblem("bad-request", *problem)
         # Keep the config file's order, so that an upstream keeps its clients as its share grows.
         order = [name for name in config.route[route].upstream_names() if name in shares]
         order += [name for name in shares if name not in order]

@@ -18,6 +18,7 @@ from lb.config.lint_auth_bypass import (
 from lb.config.lint_rewritten_paths import find_rewrites_to_protected_paths
 from lb.config.lint_shadowed_routes import find_shadowed_routes
 from lb.config.lint_unprotected_routes import find_unprotected_routes
+from lb.config.runtime_hosts import describe_divided_upstream
 from lb.config.schema import Certificate, Cluster, Config, ListenerLimits, Route
 from lb.config.store import STORE_KEYS
 from lb.config.tcp_checks import find_tcp_errors, tcp_warnings
@@ -297,7 +298,7 @@ def _check_divided_upstreams(config: Config) -> Iterator[ConfigErrorAtKey]:
         uses += [("route", name, route.site, each) for each in route.upstream_names()]
     for kind, name, site, upstream in uses:
         if upstream is not None and sites.get(upstream, site) != site:
-            message = f"site {sites[upstream]} divides upstream {upstream} among its names with own_backends"
+            message = describe_divided_upstream(sites[upstream], upstream)
             yield ConfigErrorAtKey((kind, name, "upstream"), message, "use another upstream")
     for upstream, site in sites.items():
         if config.upstream[upstream].backends:

@@ -87,3 +87,8 @@ class RuntimeHosts(Section):
         if not self.allow:
             raise value_error("allow must not be empty", 'write "*" or "*.example.com"', at=("allow",))
         return self
+
+
+def describe_divided_upstream(site: str, upstream: str) -> str:
+    """Return the error for a use of an upstream outside the site that has `own_backends` in it."""
+    return f"site {site} divides upstream {upstream} among its names with own_backends"

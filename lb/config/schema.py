@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Annotated, Any, Literal
 
 from pydantic import (
@@ -31,6 +31,7 @@ from lb.config.kubernetes import Kubernetes
 from lb.config.listeners import Listener, ListenerLimits, ListenerTimeouts
 from lb.config.plugin_sections import PluginEntry, Plugins, SectionWithInternalFields
 from lb.config.routes import Respond, Route, RouteCache, Target
+from lb.config.runtime_hosts import describe_divided_upstream
 from lb.config.secrets import redact_passwords
 from lb.config.section import (
     Bool,
@@ -308,10 +309,22 @@ class Config(Section):
         """Return the upstream of listeners that name none: the only one, in a config without routes."""
         return next(iter(self.upstream)) if len(self.upstream) == 1 and not self.route else None
 
-    def upstream_with_primary(self, route: str, others: Iterable[str]) -> str:
-        """Return one of a route's upstreams, or of `others`, that has `primary`. Return "" if none has."""
-        names = (*self.route[route].upstream_names(), *others)
-        return next((name for name in names if self.upstream[name].primary), "")
+    def runtime_split_problem(self, route: str, upstreams: Collection[str]) -> tuple[str, str] | None:
+        """Return why a route's traffic must not be split among `upstreams` and a hint, or else None."""
+        for name in upstreams:
+            if name not in self.upstream:
+                return f"there is no upstream {name}", f"configured upstreams: {', '.join(self.upstream)}"
+        for name in (*self.route[route].upstream_names(), *upstreams):
+            if self.upstream[name].primary:
+                return (
+                    f"upstream {name} has primary, so a split would send writes to two backends",
+                    f"to move its connections, use `lb upstream switch {name} ADDRESS`",
+                )
+        own_site = self.route[route].site
+        for each in self.route.values():
+            if each.runtime_hosts and each.site != own_site and each.divided_upstream in upstreams:
+                return describe_divided_upstream(each.site, each.divided_upstream), "use another upstream"
+        return None
 
     def upstreams_by_use(self) -> tuple[set[str], set[str]]:
         """Return the names of the upstreams that get TCP connections, and of those that get requests."""

@@ -306,10 +306,7 @@ def runtime_split_shares(
     # A split can outlive its route's upstream, or come from a backup. It must not make a route forward.
     if split is None or config.route[route].upstream is None:
         return ()
-    names = [name for name, _ in split.shares]
-    if any(name not in config.upstream for name in names) or config.upstream_with_primary(route, names):
-        return ()
-    return split.shares
+    return () if config.runtime_split_problem(route, dict(split.shares)) else split.shares
 
 
 def has_health_check(health: schema.Health | None) -> bool:

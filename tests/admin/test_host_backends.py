@@ -10,6 +10,7 @@ from admin_harness import AdminHarness
 
 from admin.test_sites import configure, run
 from lb.config.load import ConfigErrors, load
+from lb.ipc.worker_config import runtime_split_shares
 
 CONFIG = """
 listener.web.address = "127.0.0.1:8080"
@@ -134,3 +135,22 @@ def test_repeated_removal_does_not_abort_the_requests_of_another_token(admin_api
 
     assert admin_api.ask("DELETE", path + "?now=true", **headers).status == 409
     assert not admin_api.instance.cuts
+
+
+def test_split_cannot_send_another_route_to_the_backends_of_the_names(admin_api: AdminHarness) -> None:
+    """The route would bypass the site's plugins, and create a balancer for every Host that it receives."""
+    configure(admin_api, CONFIG + '[route.any]\nupstream = "other"\n[upstream.other]\n')
+    shares = {"app": "50%", "other": "50%"}
+
+    for method, path, body in (
+        ("PUT", "/v1/splits/any", {"shares": shares}),
+        ("PATCH", "/v1/splits", {"splits": {"any": shares}}),
+    ):
+        assert admin_api.ask(method, path, body).status == 400
+    assert "divides upstream app" in run(admin_api, "split", "set", "any", "app=100%").output
+    assert admin_api.ask("PUT", "/v1/splits/app", {"shares": shares}).status == 200
+
+    # A split can also come from a backup, or be older than the config.
+    split, config = admin_api.instance.store.registry.splits["app"], admin_api.instance.config
+    assert runtime_split_shares("app", split, config) == split.shares
+    assert runtime_split_shares("any", split, config) == ()
