@@ -90,14 +90,14 @@ class ActionHandlers:
             add_candidate_roles(self._instance, result["upstream"], result["candidates"])
         changes = None
         if uses := plugin_uses_in_explanation(result, decoded.config):
-            code = self._instance.config.plugins.code
+            config = self._instance.config
             if self._waiting >= WAITING_MAX:
                 detail = f"{WAITING_MAX} explain requests are already waiting to run plugins"
                 raise ApiProblem("busy", detail, "try again later")
             self._waiting += 1
             try:
                 async with self._plugin_lock:
-                    tried = await dry_run_plugins(uses, code, to_plugin_request(query, result))
+                    tried = await dry_run_plugins(uses, config, to_plugin_request(query, result))
             finally:
                 self._waiting -= 1
             changes = tried.changes

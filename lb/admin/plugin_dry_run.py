@@ -13,8 +13,9 @@ import inspect
 import json
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from dataclasses import field
+from typing import TYPE_CHECKING, Any, Final
 
 from lb.admin import api_types as api
 from lb.errors import AccordError
@@ -26,8 +27,12 @@ from lb.ipc.worker_reports import RequestChanges
 from lb.model import PluginUse
 from lb.plugin.api import Request, is_async_hook
 from lb.plugin.loader import PLUGIN_FAILURES, build_config, format_error, load_plugin_class
+from lb.support.safe_open import PluginFileRules, set_plugin_file_rules
 from lb.support.typed_json import from_json
 from lb.testing import FakeContext, FakeRequestSource, request_head
+
+if TYPE_CHECKING:
+    from lb.config.schema import Config
 
 TIMEOUT_S: Final = 10.0
 PASSES: Final = "allows the request"
@@ -40,6 +45,7 @@ class DryRunJob(Message):
     uses: list[tuple[str, str, str]]  # The plugin, config path and settings of each `PluginUse`.
     code: dict[str, dict[str, str]]
     request: SimulatedRequest
+    file_rules: PluginFileRules = field(default_factory=PluginFileRules)
 
 
 class DryRunResult(Message):
@@ -50,13 +56,15 @@ class DryRunResult(Message):
 
 
 async def dry_run_plugins(
-    uses: Sequence[PluginUse], code: Mapping[str, Mapping[str, str]], request: SimulatedRequest
+    uses: Sequence[PluginUse], config: Config, request: SimulatedRequest
 ) -> DryRunResult:
-    """Run the plugins in a subprocess. Return their results, up to the first that responds."""
+    """Run plugins of `config` in a subprocess. Return their results, up to the first that responds."""
+    code = config.plugins.code
     job = DryRunJob(
         uses=[(use.plugin, use.config_path, use.settings) for use in uses],
         code={use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
         request=request,
+        file_rules=PluginFileRules(tuple(config.node.protected), tuple(config.plugins.public_only)),
     )
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "lb.admin.plugin_dry_run"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
@@ -83,6 +91,7 @@ def run_request_hooks(job: DryRunJob) -> DryRunResult:
             task.cancel()  # It has not started yet, and may call an external service.
         return result
 
+    set_plugin_file_rules(job.file_rules)
     return asyncio.run(run())
 
 

@@ -109,13 +109,13 @@ def protected_from_certificates(config: Config) -> ProtectedFiles | None:
     """
     Return the files that the certificate settings of a rollout must not lead to.
 
-    The files of the local sections and of ACME certificates are exempt under their own names. The
-    loader rejects a rollout that uses one of those names for a protected file.
+    The files of the local sections, and those of ACME and self-signed certificates, are exempt under
+    their own names. The loader rejects a rollout that uses one of those names for a protected file.
     """
     if not config.node.protected:
         return None
-    acme = (pair for each in config.listener.values() for pair in each.tls if pair.acme)
-    own = [name for pair in acme for files in pair.file_pairs() for name in files]
+    managed = (pair for each in config.listener.values() for pair in each.tls if pair.managed_names)
+    own = [name for pair in managed for files in pair.file_pairs() for name in files]
     for path, cert, key, _, ca in _non_listener_cert_files(config):
         if path[0] in LOCAL_SECTIONS:
             own += filter(None, (cert, key, ca))

@@ -8,12 +8,15 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from config.harness import SMALLEST, ConfigDir
+from lb.admin.plugin_dry_run import dry_run_plugins
 from lb.config.certificates import BadCertificateError
 from lb.config.load import ConfigErrors, LoadedConfig, load
 from lb.config.rollout import LOCAL_SECTIONS, SHARED_SECTIONS, StoredRollout
 from lb.config.schema import Config
 from lb.config.section import config_keys
 from lb.control.certificates import CertificateStore
+from lb.ipc.worker_config import build_worker_config
+from lb.ipc.worker_messages import SimulatedRequest
 from lb.plugin.external import read_file
 from lb.support.linux import create_memfd
 from lb.support.safe_open import PluginFileRules, set_plugin_file_rules
@@ -194,3 +197,29 @@ def test_the_secrets_of_named_dns_providers_are_protected(workdir: ConfigDir) ->
     workdir.write(f"{SMALLEST}[acme_dns.providers.files]\n{provider}")
     assert REFUSED in errors_of('acme.secret_file = "dns.token"')
     assert "the instance's own secrets" in errors_of('acme.email = "${X}"', {"X": f"{SECRET}@a.example"})
+
+
+async def test_a_rollout_can_have_a_site_with_a_self_signed_certificate(instance: ConfigDir) -> None:
+    text = 'listener.secure = { address = ":1", tls = true }\nsite.a = { host = "a.test", upstream = "app" }'
+    config = roll_out(text).config
+    store = CertificateStore(lambda: 0.0, lambda: None, grace_s=0.0)
+
+    await store.preload(config)
+    store.activate(config)
+
+    assert [each.names for each in store.current.pairs.values()] == [("a.test",)]
+    assert not [each for each in roll_out(text).warnings if REFUSED in each]
+    assert REFUSED in errors_of('upstream_defaults.tls.ca = "lb-data/self-signed/a.test.pem"')
+
+
+async def test_a_dry_run_cannot_read_a_file_that_became_a_link_to_a_secret(instance: ConfigDir) -> None:
+    instance.write("", "users")
+    config = roll_out('plugins.use = { use = "basic_auth", file = "users" }').config
+    (instance.path / "users").unlink()
+    (instance.path / "users").symlink_to("ops.token")
+    worker_config = build_worker_config(config, "a", "lb")
+    request = SimulatedRequest("GET /", "192.0.2.1", "http", listener="", route="", upstream="")
+
+    result = await dry_run_plugins(worker_config.plugins, config, request)
+
+    assert REFUSED in result.plugins[0]["message"]
