@@ -119,11 +119,12 @@ soak: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages soak-packages $(B
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --clients 1000 --times 6
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --how upgrade --clients 1000 --times 3
 
-soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a long time (options: SECONDS=600 each, EXAMPLES=10000)
+soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the fuzzers for a long time (options: SECONDS=600 each, EXAMPLES=10000)
 	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
 	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_fast_parser.py
 	HELLO_EXAMPLES=$(or $(EXAMPLES),100000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/net/test_client_hello.py
 	PLUGIN_EXAMPLES=$(or $(EXAMPLES),10000) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
+	PYTHONPATH=tests $(BIN)/python -m quic.fuzzer --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
 	@packaging/debian/build.sh $(VENV) $(or $(DEB),out)

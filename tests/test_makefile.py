@@ -29,7 +29,10 @@ SHORT_RUNS = {
     "instructions-python": ("OPTIONS='--only kept'", "kept, no two alike"),
     "pictures": ("", "[100%]"),
     "simulate": ("SECONDS=1", " runs, "),
-    "soak-deep": ("SECONDS=3 EXAMPLES=5 PYTEST_ADDOPTS='-k \"not mutant and not driver\"'", " passed"),
+    "soak-deep": (
+        "SECONDS=3 EXAMPLES=5 PYTEST_ADDOPTS='-k \"not mutant and not driver\"'",
+        "sanitized",
+    ),
     "test-unit": ("PYTEST_ADDOPTS=tests/support/test_host_port.py", " passed"),
 }
 GENERATORS = ("compat-list", "docs", "fmt", "transcripts")

@@ -11,7 +11,12 @@ def library_versions() -> dict[str, str]:
     """Return the version of each loaded library, by its name."""
 
 class ConnectionEnded(Exception):  # noqa: N818
-    """The connection has ended, and only `close` remains to be called. The argument is the reason."""
+    """
+    The connection has ended, and only `close` remains to be called.
+
+    The argument is the reason: `client`, `silent`, `protocol_error`, or `retry` if the ClientHello has
+    arrived without its start. ngtcp2 buffers such data only for a client that has answered a Retry.
+    """
 
 class Credentials:
     def __init__(self, pems: Iterable[bytes]) -> None:

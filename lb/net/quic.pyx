@@ -355,7 +355,9 @@ cdef class Connection:
         self.has_ended = True
         raise_pending()
         reason = "protocol_error"
-        if result in (NGTCP2_ERR_DRAINING, NGTCP2_ERR_DROP_CONN, NGTCP2_ERR_RETRY):
+        if result == NGTCP2_ERR_RETRY:
+            self.is_silent, reason = True, "retry"
+        elif result in (NGTCP2_ERR_DRAINING, NGTCP2_ERR_DROP_CONN):
             self.is_silent, reason = True, "client"
         elif result in (NGTCP2_ERR_IDLE_CLOSE, NGTCP2_ERR_HANDSHAKE_TIMEOUT):
             self.is_silent, reason = True, "silent"

@@ -8,6 +8,7 @@ import os
 import socket
 import ssl
 from collections import Counter, deque
+from contextlib import suppress
 from time import monotonic, monotonic_ns
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -183,6 +184,11 @@ class QuicListener(QuicServer):
     def new_id(self) -> tuple[bytes, bytes]:
         connection_id = self._prefix + os.urandom(RANDOM_ID_BYTES)
         return connection_id, self._reset_token(connection_id)
+
+    def send_retry(self, datagram: bytes, path: bytes) -> None:
+        with suppress(ValueError):  # The datagram is too small, or starts with another kind of packet.
+            retry = quic.Initial(datagram, path).retry(self.secret, self.new_id()[0], monotonic_ns())
+            self.socket.send(retry, path)
 
     def select_certificate(self, server_name: str) -> tuple[ssl.SSLContext, quic.Credentials] | None:
         listener = self._server.listener_of(self._address)

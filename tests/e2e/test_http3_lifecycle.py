@@ -8,7 +8,7 @@ import socket
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from time import monotonic
 
@@ -25,6 +25,7 @@ from e2e.test_systemd import activate
 from e2e.test_upgrade import change, of
 from lb.net.quic_steering import covers
 from lb.supervisor.udp_sockets import report_small_buffer
+from quic.harness import Client
 from quic.peer import Peer, head, request
 
 REQUEST_TIMEOUT_S = 20  # This is less than the idle timeout, after which libcurl would silently retry.
@@ -174,6 +175,22 @@ def test_killed_worker_and_graceful_stop(daemon: Make, config: str) -> None:
         instance.send(signal.SIGTERM)
         until(lambda: is_refused(instance.port), "new clients to be refused")
     assert instance.wait() == 0
+    assert_no_errors(instance)
+
+
+def test_replacement_worker_resets_the_connections_of_a_killed_one(daemon: Make, config: str) -> None:
+    instance = daemon(config, workers=2).start()
+    with ExitStack() as stack:
+        clients = [stack.enter_context(Client(instance.port, server_name="localhost")) for _ in range(4)]
+        assert [each.connect().ask().status for each in clients] == [200] * 4
+        for worker in instance.workers():
+            os.kill(worker, signal.SIGKILL)
+            until(lambda: not is_alive(worker), "the worker to die")  # noqa: B023
+        for client in clients:
+            token = client.quic._peer_cid.stateless_reset_token
+            assert len(token) == 16
+            client.send()
+            client.run_until(lambda: client.received[-1].endswith(token))  # noqa: B023
     assert_no_errors(instance)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from dataclasses import replace
 from time import monotonic
@@ -12,18 +13,20 @@ from aioquic.quic.packet import QuicErrorCode
 from aioquic.quic.stream import QuicStream
 from aioquic.tls import Epoch
 
+from http2.harness import Client as Http2Client
 from lb.model import ListenerTimeouts
 from lb.net.quic_steering import RANDOM_ID_BYTES, id_prefix
 from quic.harness import Client, Server, serving, udp_socket, waiting_datagrams
 from quic.peer import head, request
-from wire.harness import LISTENER, response, until
-from wire.tls_harness import CA, PEM_FILES, pem_of
+from wire.harness import LISTENER, read_response, response, response_script, until
+from wire.tls_harness import CA, GET, PEM_FILES, connected, pem_of, trusting_context
 
 pytestmark = pytest.mark.http3
 
 MODULE = "lb.proxy.quic_listener"
 PATIENT = replace(LISTENER, timeouts=ListenerTimeouts(header=120))
 CRYPTO = b"\x06"
+FLOOD_DATAGRAMS_MAX = 500_000
 LARGE = response(bytes(1_000_000))
 UNEXPECTED_MESSAGE, NO_APPLICATION_PROTOCOL = 0x10A, 0x178  # These are TLS alerts as QUIC error codes.
 
@@ -32,11 +35,20 @@ def is_retry(datagram: bytes) -> bool:
     return datagram[0] & 0xB0 == 0xB0
 
 
+def catch_up(port: int) -> None:
+    """Wait until the server has answered everything that was sent before."""
+    with udp_socket(port) as sock:
+        for _ in range(2):  # The first reset may overtake the replies to its own batch.
+            sock.send(b"\x40" + id_prefix(0) + bytes(40))
+            until(lambda: waiting_datagrams(sock), "a stateless reset")
+
+
 def first_reply(client: Client) -> bytes:
     """Send what is due once, and return the first datagram that follows."""
     count = len(client.received)
     client.flush()
-    client.run_until(lambda: len(client.received) > count, replies=False)
+    catch_up(client.sock.getpeername()[1])
+    client.read()
     return client.received[count]
 
 
@@ -46,14 +58,6 @@ def proven(server: Server, source: str = "127.0.0.1") -> Client:
     assert is_retry(first_reply(client))
     first_reply(client)
     return client
-
-
-def catch_up(server: Server) -> None:
-    """Wait until the server has read everything that was sent before."""
-    with udp_socket(server.port) as sock:
-        sock.send(b"\x40" + id_prefix(0) + bytes(40))
-        until(lambda: waiting_datagrams(sock), "a stateless reset")
-    server.proxy.call(lambda: None)
 
 
 def test_clients_must_prove_their_address_from_32_open_handshakes() -> None:
@@ -67,13 +71,14 @@ def test_clients_must_prove_their_address_from_32_open_handshakes() -> None:
         assert client.ask().body == b"ok"
 
 
-def test_failed_handshakes_also_lead_to_retry() -> None:
+def test_failed_handshakes_also_lead_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a forger could end each of its handshakes, and have the server sign without limit."""
+    monkeypatch.setattr(f"{MODULE}.FAILURE_MEMORY_NS", 10**12)
     with serving(listener=PATIENT) as server:
         for _ in range(32):
             client = server.client(alpn_protocols=["h2"])
             assert not is_retry(first_reply(client))
-            assert client.wait_for_close() == NO_APPLICATION_PROTOCOL
+            assert client.close_code == NO_APPLICATION_PROTOCOL
         assert server.connections == 0
         assert is_retry(first_reply(server.client()))
         assert server.connect().ask().body == b"ok"
@@ -82,10 +87,21 @@ def test_failed_handshakes_also_lead_to_retry() -> None:
 def test_retry_ends_some_time_after_the_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{MODULE}.RETRY_FROM_HANDSHAKES", 1)
     with serving() as server:
-        server.client(alpn_protocols=["h2"]).wait_for_close()
+        first_reply(server.client(alpn_protocols=["h2"]))
         assert is_retry(first_reply(server.client()))
         monkeypatch.setattr(f"{MODULE}.FAILURE_MEMORY_NS", 1)
         assert not is_retry(first_reply(server.client()))
+
+
+def test_client_hello_whose_start_is_lost_gets_a_retry() -> None:
+    """Otherwise the client would wait for its first retransmission, which can take a second."""
+    with serving() as server:
+        client = server.client()
+        _, second = client.datagrams(monotonic())
+        client.sock.send(second)
+        client.run_until(lambda: client.received, replies=False)
+        assert is_retry(client.received[0])
+        assert client.connect().ask().body == b"ok"
 
 
 def test_handshakes_are_limited_per_network_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,22 +162,27 @@ def test_replies_without_a_connection_are_smaller_than_their_cause(monkeypatch: 
         ignored += [b"\x40" + id_prefix(1) + bytes(99), b"\xc0" + bytes(1199)]
         for datagram in answered + ignored:
             sock.send(datagram)
-            catch_up(server)
+            catch_up(server.port)
             is_smaller = [len(reply) < len(datagram) for reply in waiting_datagrams(sock)]
             assert is_smaller == [True] * (datagram in answered), datagram[:20]
         assert server.connections == 0
 
 
 def test_download_cannot_be_redirected_to_a_forged_address() -> None:
-    with serving(lambda connection, _: connection.send(LARGE)) as server:
+    with serving(response_script(LARGE)) as server:
         client = server.connect()
         client.flush()
         with udp_socket(server.port, "127.0.0.2") as victim:
             client.open(head(request()))
-            sent = sum(map(victim.send, client.datagrams(monotonic())))
-            until(lambda: server.memory > 100_000, "the response")
+            sent: list[int] = []
+
+            def has_response() -> bool:
+                sent.extend(map(victim.send, client.datagrams(monotonic())))
+                return server.memory > 100_000
+
+            until(has_response, "the response")
             server.proxy.await_ticks(2)
-            assert 0 < sum(map(len, waiting_datagrams(victim))) <= 3 * sent
+            assert 0 < sum(map(len, waiting_datagrams(victim))) <= 3 * sum(sent)
 
 
 def test_replayed_and_damaged_packets_do_not_move_a_connection() -> None:
@@ -203,3 +224,34 @@ def test_failure_in_one_connection_leaves_no_other_behind(monkeypatch: pytest.Mo
         until(lambda: server.proxy.errors, "the failure")
         assert isinstance(server.proxy.errors.pop()["exception"], ZeroDivisionError)
         until(lambda: not server.connections, "the timeout")
+
+
+def test_flood_does_not_starve_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    with serving() as server, udp_socket(server.port) as attacker:
+        established = server.connect()
+        hellos = [each for _ in range(40) for each in server.client().datagrams(monotonic())]
+        junk = [hellos[0][:6] + os.urandom(8) + hellos[0][14:], b"\x40" + id_prefix(0) + bytes(99), b"x" * 99]
+        flood = itertools.islice(itertools.cycle(hellos + junk * 20), FLOOD_DATAGRAMS_MAX)
+        receive = server.listener.socket.receive
+
+        def refill_and_receive() -> tuple[bytes, bytes] | None:
+            """Add a datagram for each one that is read, so that the queue is never empty."""
+            if datagram := next(flood, None):
+                attacker.send(datagram)
+            return receive()
+
+        monkeypatch.setattr(server.listener.socket, "receive", refill_and_receive)
+        attacker.send(junk[0])
+        until(lambda: any(map(is_retry, waiting_datagrams(attacker))), "the flood")
+        with connected(server.proxy) as sock:
+            sock.sendall(GET)
+            assert read_response(sock)[1] == b"ok"
+        context = trusting_context()
+        context.set_alpn_protocols(["h2"])
+        with connected(server.proxy, context=context) as sock:
+            assert Http2Client(sock).ask().body == b"ok"
+        assert established.ask().body == server.connect().ask().body == b"ok"
+
+        assert server.proxy.call(lambda: next(flood, None)), "the clients were served only after the flood"
+        server.proxy.call(monkeypatch.undo)
+        assert server.handshakes <= 32

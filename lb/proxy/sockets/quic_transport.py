@@ -56,6 +56,10 @@ class QuicServer(ABC):
         """Return the context that TCP would use for a name and its certificates, or None to refuse."""
 
     @abstractmethod
+    def send_retry(self, datagram: bytes, path: bytes) -> None:
+        """Ask the sender of a first packet to prove its address."""
+
+    @abstractmethod
     def on_handshake_end(self, transport: QuicTransport, result: str) -> None:
         """Admit the client if `result` is `ok`, or else count the failure."""
 
@@ -116,6 +120,8 @@ class QuicTransport(asyncio.Transport):
             self.connection.receive(datagram, path, now)
         except quic.ConnectionEnded as error:
             self._end(error.args[0])
+            if error.args[0] == "retry":
+                self._server.send_retry(datagram, path)
         except Exception as error:
             self._fail(error)
         else:
