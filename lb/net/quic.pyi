@@ -72,6 +72,7 @@ class Limits(Protocol):
     handshake_ns: int
     idle_ns: int
     keep_alive_ns: int
+    black_hole_ns: int
 
 class Connection:
     """

@@ -22,9 +22,11 @@ from collections import deque
 cdef enum:
     ADDRESS_BYTES = 28  # The size of a `sockaddr_in6`. A path consists of two.
     PACKET_BYTES_MAX = 1452  # This is ngtcp2's default limit, which fits Ethernet with IPv6.
+    PACKET_BYTES_MIN = 1200  # Every path must carry this size (RFC 9000 14).
     SEGMENTS_MAX = 44  # A UDP send of this many packets stays below 64 KiB.
     PULL_BYTES_MAX = 32768  # The body bytes that nghttp3 gets at a time, before the next stream's turn.
     VECTORS_MAX = 16
+    BLACK_HOLE_PROBES = 4  # Ordinary loss is repaired within this many probe timeouts.
     UNIDIRECTIONAL_STREAMS_MAX = 16  # HTTP/3 needs three, and clients may open reserved types.
     TLS_BYTES_MAX = 16384  # The size of a client's handshake messages at each encryption level.
     FIELD_BYTES = 32  # The overhead of a field in a size limit (RFC 9114 4.2.2).
@@ -170,6 +172,7 @@ cdef class Stream:
     cdef uint64_t error_code
     cdef object unsent, unacked  # These queues hold pieces of the body. A piece can be in both.
     cdef size_t unsent_offset, unacked_offset, pulled, acked
+    cdef uint64_t in_flight, waiting_since  # The bytes that await acknowledgement, and when they last advanced.
     cdef bint has_response, response_ended, has_trailers
 
 
@@ -228,7 +231,8 @@ cdef class Connection:
     cdef dict streams, unidirectional
     cdef list changed
     cdef size_t head_bytes_max, fields_max, advertised_head_bytes
-    cdef uint64_t streams_max, keep_alive, latest
+    cdef uint64_t streams_max, keep_alive, latest, black_hole, black_hole_checked
+    cdef ssize_t packet_bytes_max
     cdef int goaways  # This is 1 after the notice, and 2 after the final GOAWAY.
     cdef int64_t unsent_end  # This stream has only its end left to send, or the value is -1.
     cdef bint has_ended, is_silent, has_error, is_in_library
@@ -245,6 +249,7 @@ cdef class Connection:
         self.head_bytes_max, self.fields_max = limits.head_bytes, limits.fields
         self.advertised_head_bytes, self.streams_max = limits.advertised_head_bytes, limits.streams
         self.keep_alive, self.unsent_end = limits.keep_alive_ns, -1
+        self.black_hole, self.packet_bytes_max = limits.black_hole_ns, PACKET_BYTES_MAX
         self.allocator = ngtcp2_mem(&self.library_bytes, count_malloc, count_free, count_calloc, count_realloc)
         ngtcp2_ccerr_default(&self.error)
         ngtcp2_settings_default(&settings)
@@ -406,7 +411,9 @@ cdef class Connection:
             return size, size, self.held_path
         if ngtcp2_conn_get_expiry(self.quic) <= now:
             self.check(ngtcp2_conn_handle_expiry(self.quic, now))
-        cdef ssize_t full = ngtcp2_conn_get_path_max_tx_udp_payload_size(self.quic)
+        if now - self.black_hole_checked >= self.black_hole // 4:
+            self.detect_black_hole(now)
+        cdef ssize_t full = min(<ssize_t> ngtcp2_conn_get_path_max_tx_udp_payload_size(self.quic), self.packet_bytes_max)
         cdef ssize_t limit = min(<ssize_t> ngtcp2_conn_get_send_quantum(self.quic), SEGMENTS_MAX * full)
         cdef ngtcp2_path first
         ngtcp2_path_storage_zero(&storage)
@@ -423,11 +430,26 @@ cdef class Connection:
         ngtcp2_conn_update_pkt_tx_time(self.quic, now)
         return used, segment, path
 
+    cdef int detect_black_hole(self, uint64_t now) except -1:
+        """
+        Use the smallest packets from now on if a response is stuck, because the path MTU may have shrunk.
+
+        ngtcp2 only ever raises the size, so it would resend packets that cannot arrive (RFC 8899 4.3).
+        """
+        cdef Stream stream
+        cdef uint64_t patience = max(self.black_hole, BLACK_HOLE_PROBES * ngtcp2_conn_get_pto(self.quic))
+        self.black_hole_checked = now
+        for stream in self.streams.values():
+            if stream.in_flight and not stream.is_over and now - stream.waiting_since >= patience:
+                self.packet_bytes_max = PACKET_BYTES_MIN
+        return 0
+
     cdef ssize_t write_packet(self, ngtcp2_path *path, uint8_t *target, uint64_t now) except -1:
         cdef nghttp3_vec[VECTORS_MAX] vectors
         cdef ssize_t count, size, taken
         cdef int64_t stream_id
         cdef int ends
+        cdef Stream stream
         while True:
             stream_id, ends, count = -1, 0, 0
             if self.unsent_end >= 0:  # nghttp3 may not offer it again once the body is acknowledged.
@@ -436,7 +458,7 @@ cdef class Connection:
                 count = nghttp3_conn_writev_stream(self.http, &stream_id, &ends, vectors, VECTORS_MAX)
                 self.check(self.fail(nghttp3_err_infer_quic_app_error_code(count)) if count < 0 else 0)
             size = ngtcp2_conn_writev_stream(
-                self.quic, path, NULL, target, PACKET_BYTES_MAX, &taken,
+                self.quic, path, NULL, target, self.packet_bytes_max, &taken,
                 NGTCP2_WRITE_STREAM_FLAG_MORE | (NGTCP2_WRITE_STREAM_FLAG_FIN if ends else 0),
                 stream_id, <ngtcp2_vec *> vectors, count, now,
             )
@@ -449,6 +471,9 @@ cdef class Connection:
                 self.check(0 if size == NGTCP2_ERR_WRITE_MORE else size)
                 if taken >= 0 and stream_id >= 0:
                     self.check(self.from_http(nghttp3_conn_add_write_offset(self.http, stream_id, taken)))
+                    if (stream := self.streams.get(stream_id)) is not None:
+                        stream.waiting_since = stream.waiting_since if stream.in_flight else now
+                        stream.in_flight += taken
                 elif ends and not count:
                     self.unsent_end = stream_id
                 if size >= 0:
@@ -740,6 +765,10 @@ cdef int on_stream_data(
 
 cdef int on_acknowledged(ngtcp2_conn *quic, int64_t stream_id, uint64_t offset, uint64_t size, void *owner, void *unused) except? -1:
     cdef Connection self = <Connection> owner
+    cdef Stream stream = self.streams.get(stream_id)
+    if stream is not None:
+        stream.in_flight -= size
+        stream.waiting_since = self.latest
     return self.from_http(nghttp3_conn_add_ack_offset(self.http, stream_id, size)) if self.http else 0
 
 

@@ -148,6 +148,7 @@ cdef extern from "<ngtcp2/ngtcp2_crypto_gnutls.h>":
     void ngtcp2_conn_get_conn_info(ngtcp2_conn *, ngtcp2_conn_info *)
     const ngtcp2_path *ngtcp2_conn_get_path(ngtcp2_conn *)
     size_t ngtcp2_conn_get_path_max_tx_udp_payload_size(ngtcp2_conn *)
+    uint64_t ngtcp2_conn_get_pto(ngtcp2_conn *)
     size_t ngtcp2_conn_get_send_quantum(ngtcp2_conn *)
     uint64_t ngtcp2_conn_get_max_data_left(ngtcp2_conn *)
     uint64_t ngtcp2_conn_get_max_stream_data_left(ngtcp2_conn *, int64_t)

@@ -35,6 +35,7 @@ class QuicLimits:
     handshake_ns: int
     idle_ns: int
     keep_alive_ns: int = 10_000_000_000  # While a request is open, this keeps NAT mappings alive.
+    black_hole_ns: int = 1_000_000_000  # A response that is stuck for this long gets smaller packets.
     window: int = INITIAL_WINDOW
     head_bytes: int = HEAD_BYTES_MAX
     fields: int = HEAD_FIELDS_MAX
