@@ -18,7 +18,7 @@ from lb.admin.register_token import insufficient_role_error
 from lb.admin.tokens import Caller
 from lb.config.acme import Acme, needs_self_signed_cert
 from lb.config.value_types import did_you_mean
-from lb.registry.commands import BackendCommand, RefusalError
+from lb.registry.commands import BackendCommand
 from lb.registry.host_backends import requested_hosts
 from lb.registry.host_commands import check_site_and_names
 
@@ -40,14 +40,6 @@ def check_site_scope(caller: Caller, site: str) -> None:
             f'the token "{caller.token}" is not allowed to use the site "{site[:80]}"',
             f"allowed sites: {', '.join(caller.sites) or 'none'}",
         )
-
-
-def check_valid_names(site: str, names: Sequence[str]) -> None:
-    """Raise ApiProblem if the site or a name is invalid, so that the command need not reach the log."""
-    try:
-        check_site_and_names(site, names)
-    except RefusalError as error:
-        raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
 
 
 def check_site_accepts(instance: ControllerApi, site: str, names: Sequence[str]) -> None:
@@ -77,7 +69,7 @@ def authorize_host_labels(instance: ControllerApi, caller: Caller, command: Back
     names = list(dict.fromkeys(name for _, name in requested_hosts(command) if name)) if site else []
     if names:
         check_site_scope(caller, site)
-        check_valid_names(site, names)
+        check_site_and_names(site, names)
         check_site_accepts(instance, site, names)
     return replace(
         command, site=site, own_only=caller.role == "register", hosts_max=caller.hosts_max if site else 0

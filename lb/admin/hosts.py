@@ -20,7 +20,6 @@ from lb.admin.controller_api import ControllerApi, run_in_thread
 from lb.admin.host_access import (
     check_site_accepts,
     check_site_scope,
-    check_valid_names,
     may_see_all_hosts,
     may_use_site,
 )
@@ -34,7 +33,7 @@ from lb.admin.tokens import Caller
 from lb.admin.write_endpoints import WriteHandlers
 from lb.http.runtime_hosts import HostRules
 from lb.registry import Host, HostState, HostTable, PutHosts, RemoveHosts, RetryHosts
-from lb.registry.host_commands import SiteHostCommand, canonical_host_name
+from lb.registry.host_commands import SiteHostCommand, canonical_host_name, check_site_and_names
 from lb.registry.hosts import REPORTED_HOST_STATES, site_of_row
 from lb.support.wall_clock import wall_time
 
@@ -184,7 +183,7 @@ class HostHandlers:
                 'omit it, or use a token with the role "write"',
             )
         names = tuple(dict.fromkeys(map(canonical_host_name, written)))
-        check_valid_names(site, names)
+        check_site_and_names(site, names)  # An invalid command need not reach the log.
         if kind is PutHosts:
             check_site_accepts(self._instance, site, names)
         command = kind(site=site, names=names, own_only=own_only, hosts_max=caller.hosts_max, **common)

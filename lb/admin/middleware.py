@@ -29,6 +29,7 @@ from lb.config.diagnostics import ConfigErrors
 from lb.config.value_types import Duration, ValueType
 from lb.errors import AccordError
 from lb.http.routing import host_matches
+from lb.registry import RefusalError
 from lb.support.host_port import split_host_port
 
 BODY_BYTES_MAX = 1024 * 1024
@@ -128,6 +129,8 @@ async def error_middleware(request: web.Request, handler: Handler) -> web.Stream
         response = problem_response(_http_error_problem(error, request))
         if response.status == 405 and "Allow" in error.headers:
             response.headers["Allow"] = error.headers["Allow"]
+    except RefusalError as error:  # A handler has applied one of the registry's checks in advance.
+        response = problem_response(ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint))
     except AccordError as error:
         response = problem_response(error_to_api_problem(error))
     # Catch everything else here, so that a bug still produces a response.

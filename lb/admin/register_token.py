@@ -18,7 +18,7 @@ from lb.admin.read_endpoints import canonical_backend_key
 from lb.admin.tokens import Caller
 from lb.ipc.backend_endpoints import needs_resolving
 from lb.ipc.dial_policy import is_endpoint_allowed
-from lb.registry import BackendEntry, BackendFields, RefusalError, Registry
+from lb.registry import BackendEntry, BackendFields, Registry
 from lb.registry.host_backends import check_backend_owner
 from lb.support.wall_clock import wall_time
 
@@ -58,11 +58,8 @@ def check_register_token_scope(request: web.Request, caller: Caller, registry: R
             "manage backends with a lease",
             "the backend was added by an operator or by the config file",
         )
-    try:
-        # The registry checks this too, but not for a renewal or for the replay of an idempotency key.
-        check_backend_owner(registry, existing, caller.token)
-    except RefusalError as error:
-        raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
+    # The registry checks this too, but not for a renewal or for the replay of an idempotency key.
+    check_backend_owner(registry, existing, caller.token)
 
 
 def check_register_ttl_and_weight(caller: Caller, fields: BackendFields) -> None:

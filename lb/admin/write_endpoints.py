@@ -72,7 +72,7 @@ from lb.registry import (
     restorable_parts,
     split_restore,
 )
-from lb.registry.commands import BackendCommand, RefusalError
+from lb.registry.commands import BackendCommand
 from lb.registry.deregistration import force_if_deregistration, removed_backend_keys
 from lb.support.wall_clock import wall_time
 
@@ -181,10 +181,7 @@ class WriteHandlers:
     ) -> JsonResponse[api.WriteResult]:
         """Restore the registry from a backup with the names `hosts`, by one or more ordinary writes."""
         command = Restore(content=restorable_parts(content), **self.common_command_fields(request))
-        try:
-            first, batches = await run_in_thread(lambda: split_restore(command, hosts))
-        except RefusalError as error:
-            raise ApiProblem(error.refusal.code, error.refusal.detail, error.refusal.hint) from None
+        first, batches = await run_in_thread(lambda: split_restore(command, hosts))
         response = await self.write(request, first)
         if not batches:
             return response

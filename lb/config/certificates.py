@@ -26,6 +26,7 @@ from lb.config.rollout import LOCAL_SECTIONS
 from lb.config.schema import ClusterTls, Config
 from lb.config.toml_positions import Path
 from lb.errors import OperatorError
+from lb.http.host_patterns import wildcard_for
 from lb.net.tls import load_cert_and_key
 from lb.support.lazy_import import LazyModule
 from lb.support.safe_open import ProtectedFiles, describe_read_error, protect, read_regular_file
@@ -325,7 +326,7 @@ def _uncovered_site_warnings(config: Config, read: PairReader) -> Iterator[str]:
         except BadCertificateError:
             continue  # Already reported by `_find_errors`.
         for host, route in owners.items() if listener.tls else ():
-            is_covered = host in covered or f"*.{host.partition('.')[2]}" in covered
+            is_covered = host in covered or wildcard_for(host) in covered
             if name in route.listener and not is_covered and is_host_name(host.removeprefix("*.")):
                 yield (
                     f"site.{route.site}: no certificate of listener.{name} is valid for {host}, so clients"

@@ -12,17 +12,16 @@ import errno
 import os
 import socket
 import ssl
-import struct
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Self, TypeVar
 
 from lb.net.proxy_protocol import UNKNOWN, ProxyAddresses, encode_proxy_header
 from lb.support.host_port import split_host_port
+from lb.support.linux import reset_on_close
 
 RECEIVE_BYTES_MAX: Final = 16 * 1024
 FULL_BACKLOG_RETRY_S: Final = 0.05
-_LINGER_RST: Final = struct.pack("ii", 1, 0)  # With this SO_LINGER value, closing a socket sends RST.
 
 T = TypeVar("T")
 
@@ -70,7 +69,7 @@ class ProbeConnection:
         """
         sock = self._sock
         if self._is_tcp and half_open:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
+            reset_on_close(sock)
             with suppress(OSError):  # MPTCP sockets lack this option.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
         elif self._is_tcp:

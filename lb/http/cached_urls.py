@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from lb.http.cache_ignore import CookieAndQueryFilter
 from lb.http.cache_policy import invalidation_key, lenient_path
+from lb.http.host_patterns import patterns_that_cover
 from lb.http.host_readings import HOST_LENGTH_MAX
 from lb.http.routing import normalise_host, path_matches
 from lb.http.runtime_hosts import is_runtime_pattern
@@ -55,8 +56,7 @@ class CachedUrls:
         name = normalise_host(host).removesuffix(".")
         patterns = {_ANY_HOST, name}
         if len(name) <= HOST_LENGTH_MAX:
-            labels = name.split(".")
-            patterns.update("*." + ".".join(labels[start:]) for start in range(1, len(labels)))
+            patterns.update(patterns_that_cover(name))
         return [each for pattern in patterns for each in self._by_host.get(pattern, [])]
 
 

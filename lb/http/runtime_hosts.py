@@ -8,9 +8,10 @@ always takes precedence: a name that it covers is not served by its site at all.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
+from lb.http.host_patterns import patterns_that_cover, wildcard_for
 from lb.http.host_readings import HOST_LENGTH_MAX
 from lb.model import RUNTIME_PREFIX, RuntimeHostConfig, RuntimeSite, runtime_pattern
 from lb.support.host_shards import shard_of
@@ -23,25 +24,11 @@ def is_runtime_pattern(host: str) -> bool:
     return host.startswith(RUNTIME_PREFIX)
 
 
-def patterns_that_cover(host: str) -> Iterator[str]:
-    """Yield a host name or wildcard, and then each wildcard above it."""
-    yield host
-    dot = host.find(".")
-    while dot >= 0:
-        yield "*" + host[dot:]
-        dot = host.find(".", dot + 1)
-
-
 def _first_covering(patterns: Collection[str], name: str) -> str:
     for pattern in patterns_that_cover(name):
         if pattern in patterns:
             return pattern
     return ""
-
-
-def _wildcard_for(name: str) -> str:
-    """Return the only wildcard name in a certificate that covers `name` (RFC 9525 6.3)."""
-    return "*." + name.partition(".")[2]
 
 
 class HostRules:
@@ -79,7 +66,7 @@ class HostRules:
                 return f"site {self._allowed_by[pattern][0]} reserves {pattern} with runtime_hosts.allow"
             return f"runtime_hosts.allow of site {site} matches only {', '.join(settings.allow)}"
         # A listener's default upstream may serve the names of its certificates, which no route lists.
-        for each in [name, _wildcard_for(name)] if pattern == ANY_NAME else [name]:
+        for each in [name, wildcard_for(name)] if pattern == ANY_NAME else [name]:
             is_own = settings.tls == "listed" and each in self._certified[site]
             if each in self._reserved and not is_own:
                 return f"the config file uses {each}, and takes precedence"
@@ -88,7 +75,7 @@ class HostRules:
     def has_file_certificate(self, name: str, site: str) -> bool:
         """Whether a certificate from the config file covers a name of a site that has `runtime_hosts`."""
         certified = self._certified[site]
-        return name in certified or _wildcard_for(name) in certified
+        return name in certified or wildcard_for(name) in certified
 
     def needs_certificate(self, name: str, site: str) -> bool:
         """Whether `site` serves `name` with a certificate that is ordered for that name alone."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from lb.http.host_patterns import wildcard_for
 from lb.model import CertificateRef
 
 FilePair = tuple[str, str]  # The paths of a certificate and its key.
@@ -26,11 +27,11 @@ def reserve_site_hosts(
             listing.setdefault(name, set()).add(files)
     owners: dict[str, set[FilePair]] = {}
     for files, host in chosen:
-        if files in listing.get(host, ()) or files in listing.get(_wildcard_for(host), ()):
+        if files in listing.get(host, ()) or files in listing.get(wildcard_for(host), ()):
             owners.setdefault(host, set()).add(files)
     for host, wanted in owners.items():
         exact = listing.get(host, set())
-        if not (exact or listing[_wildcard_for(host)]) <= wanted:
+        if not (exact or listing[wildcard_for(host)]) <= wanted:
             for files in exact - wanted:
                 del names[files][host]
             for files in wanted:
@@ -38,7 +39,3 @@ def reserve_site_hosts(
     for files, certificate in served.items():
         selecting = tuple(names[files])
         yield certificate if selecting == certificate.names else CertificateRef(certificate.digest, selecting)
-
-
-def _wildcard_for(host: str) -> str:
-    return f"*.{host.partition('.')[2]}"

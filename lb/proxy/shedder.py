@@ -23,6 +23,7 @@ from lb.net.shedding import (
 )
 from lb.proxy.sockets.deadlines import TICK_S
 from lb.proxy.worker_state import WorkerState
+from lb.support.linux import reset_on_close
 from lb.support.log_throttle import LogThrottle
 
 log = logging.getLogger(__name__)
@@ -35,7 +36,6 @@ PROBERS_MAX: Final = 64  # The remembered addresses that have sent readiness che
 PROBES_PER_TICK_MAX: Final = 16  # The connections of one queue that are spared as readiness checks.
 PROBES_PER_ADDRESS_MAX: Final = 2  # The same limit for one address, if only the address identifies them.
 PEEK_BYTES: Final = 512  # Enough for a PROXY header and a request line.
-_LINGER_RST: Final = struct.pack("ii", 1, 0)
 _SO_MEMINFO: Final = 55
 _MEMINFO_DROPS: Final = struct.Struct("32xI")  # `SK_MEMINFO_DROPS` in linux/sock_diag.h
 
@@ -158,7 +158,7 @@ class QueueShedder:
                 self._serve(connection)
             else:
                 with connection:
-                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
+                    reset_on_close(connection)
                 discarded += 1
         return discarded
 

@@ -11,6 +11,7 @@ import errno
 import fcntl
 import os
 import socket
+import struct
 from contextlib import suppress
 from functools import cache
 from math import ceil
@@ -31,6 +32,7 @@ DISCARD_PORT: Final = 9  # An arbitrary port, because nothing is sent.
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _ADD_SEALS = 1033
 _SEAL_SEAL, _SEAL_SHRINK, _SEAL_GROW, _SEAL_WRITE = 1, 2, 4, 8
+_LINGER_RST = struct.pack("ii", 1, 0)  # `struct linger`: enabled, with a timeout of zero.
 _PIDFD_OPEN = 434
 _RWF_NOWAIT = 8
 _SET_PDEATHSIG = 1
@@ -57,6 +59,11 @@ def is_local_resource_error(error: OSError, ip: str) -> bool:
     except OSError as other:
         return other.errno != errno.EADDRNOTAVAIL
     return True
+
+
+def reset_on_close(sock: socket.SocketType) -> None:
+    """Make closing a TCP socket send RST, and discard its unsent data. May raise OSError."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
 
 
 def create_memfd(name: str) -> int:

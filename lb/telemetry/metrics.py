@@ -318,13 +318,6 @@ class Histogram(NamedTuple):
     def observations(self) -> int:
         return sum(self.buckets)
 
-    def minus(self, earlier: Histogram) -> Histogram:
-        """Return the observations made since `earlier`."""
-        pairs = zip(self.buckets, earlier.buckets, strict=True)
-        return Histogram(
-            tuple(max(0, now - before) for now, before in pairs), max(0.0, self.seconds - earlier.seconds)
-        )
-
     def quantile(self, q: float) -> float | None:
         """
         Estimate the `q` quantile (0 to 1) in seconds, or return None without observations.

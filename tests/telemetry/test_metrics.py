@@ -25,7 +25,7 @@ from lb.support.linux import create_memfd
 from lb.telemetry import metrics
 from lb.telemetry.exposition import OPENMETRICS, build_and_process_metrics, make_family, render_metrics
 from lb.telemetry.metric_names import FAMILIES, MetricType, method_label
-from lb.telemetry.metrics import BOUNDS, SUM, Histogram, MetricsSnapshot, MetricsWriter, create_metrics_memory
+from lb.telemetry.metrics import BOUNDS, SUM, MetricsSnapshot, MetricsWriter, create_metrics_memory
 
 REQUESTS = {"listener": "web", "route": "api", "upstream": "app", "method": "GET", "code": "200"}
 
@@ -165,10 +165,7 @@ def test_histogram_and_its_quantiles(memory: int) -> None:
     assert histogram.quantile(0.99) == 10.0  # Values above the last bound report that bound.
     assert reading.histogram("lb_request_duration_seconds", upstream="none").quantile(0.5) is None
     meters.observe(base, 0.02)
-    since = reading.refresh().histogram("lb_request_duration_seconds").minus(histogram)
-    assert since.observations == 1
-    assert since.quantile(0.5) == pytest.approx(0.0175)
-    assert since.seconds == pytest.approx(0.02)
+    assert reading.refresh().histogram("lb_request_duration_seconds").observations == 6
 
 
 def test_quantile_of_random_observations_is_in_the_right_bucket(memory: int) -> None:
@@ -535,7 +532,6 @@ def test_gauges_in_microseconds_are_shown_in_seconds(memory: int) -> None:
 def test_labels_of_methods() -> None:
     assert method_label(b"GET") == "GET"
     assert method_label(b"get") == method_label(b"BREW") == method_label(b"\xff") == "other"
-    assert Histogram((1,) * SUM, 0.0).minus(Histogram((2,) * SUM, 0.0)).observations == 0
 
 
 def test_unknown_methods_share_one_slot(memory: int) -> None:

@@ -14,7 +14,6 @@ import os
 import re
 import select
 import socket
-import struct
 import sys
 import termios
 from abc import abstractmethod
@@ -77,6 +76,7 @@ from lb.proxy.sockets.send_progress import (
 )
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.worker_state import WRITE_HIGH, WRITE_LOW
+from lb.support.linux import reset_on_close
 from lb.telemetry.request_record import delays_of
 
 JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writelines()
@@ -86,7 +86,6 @@ LINGER_MAX_S = 30.0  # total limit; many clients read only after they have sent 
 DISCONNECT_POLL_S: Final = 0.5  # interval for polling for a disconnect while reading is paused
 EMPTY_LINE_BYTES_MAX: Final = 128  # Before a request line. Some clients send one after each body.
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
-_LINGER_RST: Final = struct.pack("ii", 1, 0)
 _EMPTY: Final[BytesLike] = b""
 _NO_CLIENT_INFO: Final = direct_client("")
 
@@ -905,7 +904,7 @@ class ClientConnection(Client):
         """Close immediately. `reset` sends RST, so a truncated response cannot look complete."""
         if reset and not self._transport.is_closing():
             sock = self._transport.get_extra_info("socket")
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
+            reset_on_close(sock)
         self._transport.abort()
 
     def _abort_exchange(self) -> None:

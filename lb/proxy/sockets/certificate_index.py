@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lb.http.host_patterns import wildcard_for
 from lb.model import CertificateRef
 
 
@@ -42,8 +43,3 @@ class CertificateIndex:
     def find(self, name: str) -> CertificateGroup | None:
         """Return the group for a lower-case name, preferring an exact name to a wildcard."""
         return self._by_name.get(name) or self._by_name.get(wildcard_for(name))
-
-
-def wildcard_for(name: str) -> str:
-    """Return the only wildcard name that covers `name` (RFC 9525 6.3)."""
-    return f"*.{name.partition('.')[2]}"

@@ -22,6 +22,7 @@ from time import monotonic, time  # noqa: TID251  # certificate validity is in w
 from typing import Any, Final, NamedTuple
 
 from lb.http.client_info import ClientCertificate
+from lb.http.host_patterns import wildcard_for
 from lb.http.local_reply import Reply
 from lb.model import TCP, Listener, ListenerTls
 from lb.net.tls import (
@@ -36,7 +37,7 @@ from lb.net.tls import (
 from lb.plugin import Table
 from lb.proxy.clients.addresses import peer_address
 from lb.proxy.clients.connection_limits import LOG_INTERVAL_S
-from lb.proxy.sockets.certificate_index import CertificateGroup, CertificateIndex, wildcard_for
+from lb.proxy.sockets.certificate_index import CertificateGroup, CertificateIndex
 from lb.proxy.sockets.host_contexts import HostCertificateSource, HostContexts
 from lb.proxy.sockets.session_tickets import TicketKeys, missed_rotations
 from lb.proxy.sockets.tls import AppProtocol, TlsTransport, format_tls_error

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import select
-import socket
-import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from time import monotonic
-from typing import Final
 
 from lb.proxy.sockets.read_after_reset import read_remaining
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.tcp.routes import ByteCounter
-
-_LINGER_RST: Final = struct.pack("ii", 1, 0)
+from lb.support.linux import reset_on_close
 
 
 def discard(data: bytes) -> None:
@@ -158,5 +154,5 @@ class RelaySocket:
         elif transport is not None:
             if not transport.is_closing():
                 sock = transport.get_extra_info("socket")
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RST)
+                reset_on_close(sock)
             transport.abort()

@@ -1,0 +1,19 @@
+"""Finds the wildcards that cover a host name, in routes and in certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+
+def patterns_that_cover(host: str) -> Iterator[str]:
+    """Yield a host name or wildcard, and then each wildcard above it. In a route, any of them matches."""
+    yield host
+    dot = host.find(".")
+    while dot >= 0:
+        yield "*" + host[dot:]
+        dot = host.find(".", dot + 1)
+
+
+def wildcard_for(name: str) -> str:
+    """Return the only wildcard name in a certificate that covers `name` (RFC 9525 6.3)."""
+    return "*." + name.partition(".")[2]
