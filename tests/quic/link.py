@@ -44,6 +44,7 @@ class Limits:
     handshake_ns: int = 1000 * SECOND
     idle_ns: int = 10_000 * SECOND
     keep_alive_ns: int = 10 * SECOND
+    black_hole_ns: int = SECOND
 
 
 class Link:
