@@ -73,8 +73,8 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
     Restores upstreams, backends, traffic splits and blocked clients in a single new revision.
-    Runtime host names are restored too; more than 1,000 take further revisions. Rollouts are
-    restored only if the cluster has none. Cluster membership and locks are not changed.
+    Runtime host names are restored too, in further revisions if there are more than 1,000. Rollouts
+    are restored only if the cluster has none. Cluster membership and locks are not changed.
 
     The command lists the changes and asks for confirmation before it applies them.
 

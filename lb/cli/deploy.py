@@ -47,10 +47,16 @@ EXIT_CODES: Final = {
 @click.option("--label", metavar="KEY=VALUE", help="Deploy the backends that will register with this label.")
 @click.option("--expect", type=int, metavar="COUNT", help="Number of backends with the label to wait for.")
 @click.option(
-    "--steps", metavar="PERCENT,...", help="Percentages of the clients before 100%. Defaults to 10,50."
+    "--steps",
+    metavar="PERCENT,...",
+    help="Percentage of clients that get the new version in each step. Defaults to 10,50.",
 )
 @click.option("--step-time", metavar="DURATION", help="Duration of each step. Defaults to 1m.")
-@click.option("--health-timeout", metavar="DURATION", help="How long to wait for health. Defaults to 2m.")
+@click.option(
+    "--health-timeout",
+    metavar="DURATION",
+    help="How long to wait for the new backends to become healthy. Defaults to 2m.",
+)
 @click.option(
     "--by", metavar="KEY", help="Divide traffic by client_ip (default), cookie:NAME, header:NAME or request."
 )
@@ -66,8 +72,9 @@ def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: A
     This changes backends. To change the config of all instances, use `lb rollout`. Without new
     backends, the command follows the latest deploy. A deploy continues if the command is interrupted.
 
-    The exit status is 0 when the old backends can be stopped. It is 9 after a rollback and 10 after
-    an abort, when the new ones can be stopped. With --detach or --abort, 0 only confirms the request.
+    The exit status 0 means that you can stop the old backends. It is 9 after a rollback and 10 after
+    an abort, and you can then stop the new backends. With --detach or --abort, 0 only means that the
+    request was accepted.
 
     \b
     Examples:

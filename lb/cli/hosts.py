@@ -199,7 +199,7 @@ def retry(site: str, name: str) -> None:
 @site_argument
 @click.argument("file", type=click.File(encoding="utf-8-sig", errors="replace"))
 def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
-    """Add and remove names so that a site has those in a file.
+    """Make a site's host names match the list in a file.
 
     FILE has one name per line, and "-" reads standard input. Empty lines and comments that start with
     "#" are ignored. Names are removed only after all new ones were added, so you can run the command

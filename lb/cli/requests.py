@@ -51,7 +51,7 @@ def slow(limit: int, **filters: str | float | None) -> None:
 
     Covers the last five minutes on all instances. A request is slow if it takes at least 100 ms.
     WebSockets, event streams and TCP connections are left out. The figures for paths are estimated
-    from a sample of all requests, and a * in a path replaces an identifier.
+    from a sample of all requests. A * in a path stands for an identifier, such as a number.
 
     The MOSTLY column names the phase in which a request spent the most time. To see all phases,
     run `lb explain ID`.

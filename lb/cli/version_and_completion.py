@@ -49,7 +49,7 @@ def version() -> None:
     """Print the version and build information.
 
     Shows whether this build is compiled or pure Python, the Python and OpenSSL versions, and whether
-    HTTP/3 is available. If it is, a second line has the versions of its libraries.
+    HTTP/3 is available. If it is, a second line shows the versions of the HTTP/3 libraries.
 
     \b
     Examples:

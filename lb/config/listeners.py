@@ -176,7 +176,10 @@ class Listener(SectionWithInternalFields):
         " requires tls, and an installation that includes HTTP/3.",
     )
     http3_port: Annotated[int, Integer(1, 65535)] | None = setting(
-        None, "UDP port that Alt-Svc advertises, if a container or router maps it to the listener's.", 443
+        None,
+        "UDP port to advertise in the Alt-Svc header. Set it if a container or router forwards another"
+        " public port to this listener.",
+        443,
     )
     limits: ListenerLimits = setting(ListenerLimits(), "Limits on client connections and request sizes.")
     timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "Timeouts for client connections.")

@@ -18,7 +18,7 @@ It is generated from the config schema by `make docs`.
 - `lb config schema` prints a JSON Schema for editors, which also covers the built-in plugins' settings.
 
 A dotted key is in a nested table: `limits.headers` can be written `limits = { headers = 50 }`.
-A site's route without a destination also [inherits](../how-to/sites.md) the site's, and its options.
+A site's route that has no destination [inherits](../how-to/sites.md) the site's destination and its options.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
 String values can contain [environment variables](environment-variables.md).

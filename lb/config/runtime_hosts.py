@@ -77,7 +77,7 @@ class RuntimeHosts(Section):
     )
     own_backends: Bool = setting(
         False,
-        "Give each name its own backends: those that have the name in their label host. Adding such a"
+        "Give each name its own backends. A backend belongs to the name in its `host` label. Adding such a"
         " backend also adds the name. The backends are in the site's upstream, which by default is created"
         " with the site's name.",
     )

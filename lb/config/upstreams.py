@@ -110,9 +110,9 @@ class Health(Section):
 
     type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
         "http",
-        'Type of health check: "http" requests `path`, "tcp" checks that the port is open or exchanges'
-        ' `send` for `body`, "grpc" calls the gRPC health service, and "redis" passes only for the Redis'
-        " master. Plugins can add other types.",
+        'Type of health check: "http" requests `path`, "tcp" checks that the port is open or that its'
+        ' reply contains `body`, "grpc" calls the gRPC health service, and "redis" passes only for the'
+        " Redis master. Plugins can add other types.",
     )
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
@@ -497,9 +497,9 @@ class Upstream(Section):
     )
     without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
         "serve",
-        'What an instance does with primary after 5 seconds without a quorum. With "serve", it chooses'
-        ' the primary alone, and may disagree with other instances. With "stop", it resets its connections'
-        " and queues new ones.",
+        'Behaviour of an upstream with `primary` after 5 seconds without a quorum. With "serve", the'
+        ' instance chooses the primary alone, and may disagree with other instances. With "stop", it resets'
+        " its connections and queues new ones.",
     )
     outlier: Outlier = setting(
         Outlier(),

@@ -203,7 +203,9 @@ FAMILIES: dict[str, MetricFamily] = {
         "plugin hook", "Duration of plugin hook calls, sampled up to four times per second."
     ),
     "lb_plugin_events_total": _counter("plugin event", "Custom events counted by plugins."),
-    "lb_plugin_disabled": _gauge("plugin", "Uses of a plugin that are disabled after repeated failures."),
+    "lb_plugin_disabled": _gauge(
+        "plugin", "A plugin's config entries that are disabled after repeated failures."
+    ),
     # The cluster.
     "lb_cluster_role": _gauge(
         "role", "1 for this member's role: leader, follower, candidate, learner, forming, removed or damaged."
@@ -241,8 +243,8 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_worker_max_fds": _gauge("worker", "The worker's limit on open file descriptors."),
     "lb_worker_shed_ratio": _gauge(
         "worker",
-        "Fraction of new requests, or of one socket's new connections if that is higher, that the worker "
-        "rejects because it is overloaded (load shedding).",
+        "Fraction of new requests that the worker rejects because it is overloaded (load shedding). If it "
+        "rejects a larger fraction of one socket's new connections, that fraction is reported instead.",
         MICRO,
     ),
     "lb_worker_shed_total": _counter(
@@ -272,7 +274,7 @@ FAMILIES: dict[str, MetricFamily] = {
         "route site", "Always 1, for each route of a site. Join on the route label to group a metric by site."
     ),
     "lb_site_maintenance": _gauge("site", "1 while the site is in maintenance mode."),
-    "lb_deploy_stage": _gauge("upstream stage", "1 for the stage of the upstream's latest deploy."),
+    "lb_deploy_stage": _gauge("upstream stage", "1 for the current stage of the upstream's latest deploy."),
     "lb_deploy_clients_ratio": _gauge(
         "upstream", "Share of the clients that the upstream's latest deploy sends to the new version."
     ),

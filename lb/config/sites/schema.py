@@ -44,7 +44,8 @@ class SiteHandling(RouteHandling):
     backends: OneOrMany[Backend] | None = setting(
         None,
         "Backends that receive the requests. This creates an upstream with the name of the route, such as"
-        ' "shop" or "shop.api". For more settings than health, use [upstream.NAME] and upstream instead.',
+        ' "shop" or "shop.api". For upstream settings other than `health`, define [upstream.NAME]'
+        " and set `upstream` instead.",
         "127.0.0.1:8000",
         ["10.0.0.11:8000", "10.0.0.12:8000"],
     )
@@ -84,8 +85,8 @@ class SiteRoute(SiteHandling, RouteMatch):
     )
     skip: OneOrMany[NameStr] = setting(
         [],
-        "Plugins of the site that do not run on this route, by name or by id. It also confirms that this"
-        " route may take requests from another route of the site without that route's plugin. With"
+        "Plugins of the site that do not run on this route, by name or by id. If this route takes"
+        " requests from a protected route of the site, list that route's plugin to allow this. With"
         ' "maintenance", the route stays available during `lb maintenance on`.',
         "basic_auth",
     )
