@@ -143,7 +143,9 @@ def build_http3_into(directory: Path, root: Path) -> list[Path]:
     output = directory / "lib/lb/net"
     options = ("--output", output, "--downloads", directory / "downloads")
     command = (sys.executable, root / "packaging/build_http3.py", *options)
-    if subprocess.run(command, stdout=subprocess.DEVNULL, check=False).returncode:
+    # pipx sets PYTHONSAFEPATH, which would keep the script from importing the module next to it.
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONSAFEPATH"}
+    if subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=False).returncode:
         sys.exit("HTTP/3 could not be built. Fix the error above, or unset ACCORD_HTTP3.")
     return sorted(path for path in output.rglob("*") if path.is_file())
 

@@ -128,6 +128,7 @@ def test_packages_have_the_source_of_the_http3_binding_but_never_a_built_one(tmp
 
 def test_build_fails_if_http3_is_requested_but_cannot_be_built(tmp_path: Path) -> None:
     environment = clean_environment() | {"ACCORD_HTTP3": "1", "CC": "no-such-compiler"}
+    environment["PYTHONSAFEPATH"] = "1"  # pipx sets it, and the build script must still start.
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
 
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
