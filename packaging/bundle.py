@@ -101,6 +101,7 @@ def build_bundle(native_python: Path, wheel: Path, http3: Http3Build, architectu
     for package in conda_packages:
         if (licences := Path(package["extracted_package_dir"], "info/licenses")).exists():
             shutil.copytree(licences, base_dir / "licenses" / package["name"])
+    shutil.copytree(python / "share/licenses", base_dir / "licenses", dirs_exist_ok=True)  # GCC's runtime.
     shutil.copytree(http3.binding.with_name(LIBRARY_DIR) / "licenses", base_dir / "licenses/http3")
     remove_matching(python, UNUSED_FILES)
     # Drop the RECORD entries of the removed scripts, which depend on the build directory.
