@@ -29,7 +29,7 @@ from aioquic.quic.crypto import CryptoPair
 from aioquic.quic.exceptions import StreamStateError
 
 from quic.link import OK, SECOND, Link, path_from
-from quic.peer import CANCELLED, CONTROL_STREAM, DATA, HEADERS, PRIORITY_UPDATE, frame, head, request
+from quic.peer import CANCELLED, CONTROL_STREAM, DATA, HEADERS, frame, head, request
 
 with suppress(ImportError):  # Without the binding, the tests that use this module are skipped.
     from lb.net import quic
@@ -41,7 +41,7 @@ SEED_SECONDS_MAX = 60  # A seed that takes longer has hung.
 ACTIONS_MAX = 150
 INTEGERS = (0, 0, 1, 2, 3, 4, 6, 8, 10, 12, 63, 64, 1200, 16383, 16384, 2**30, 2**62 - 1)
 SIZES = (0, 1, 2, 100, 1200, 5000, 40_000)
-FRAME_TYPES = (DATA, HEADERS, 2, 3, 4, 5, 7, 0x0D, 0x21, PRIORITY_UPDATE, PRIORITY_UPDATE + 1)
+FRAME_TYPES = (DATA, HEADERS, 2, 3, 4, 5, 7, 0x0D, 0x21, 0x21 + 0x1F * 1000)
 NAMES = (b"x", b"X", b"", b":path", b"content-length", b"priority", b"host", b"te", b"cookie")
 VALUES = (b"", b"0", b"5", b"u=1, i", b" a", b"trailers", b"x" * 3000)
 

@@ -154,12 +154,20 @@ def test_unknown_frames_and_streams_are_ignored(shared: Server) -> None:
     assert client.wait(client.open(unknown + head(request()) + unknown)).body == b"ok"
 
 
-@pytest.mark.parametrize("cut", [0, 1, 4])
-def test_priority_updates_are_ignored(shared: Server, cut: int) -> None:
+def test_priority_updates_are_ignored(shared: Server) -> None:
     """The stream in this one is beyond the limit, which is an error only for servers that use priorities."""
     client = shared.connect()
-    data = frame(PRIORITY_UPDATE, encode_uint_var(4000) + b"u=1") + frame(0x21, b"abc")
-    for piece in (data[:cut], data[cut:]):  # The frame's header may arrive in pieces.
+    client.quic.send_stream_data(CONTROL_STREAM, frame(PRIORITY_UPDATE, encode_uint_var(4000) + b"u=1"))
+    assert client.ask().body == b"ok"
+    client.quic.send_stream_data(CONTROL_STREAM, frame(DATA))  # The later frames are still checked.
+    assert client.wait_for_close() == FRAME_UNEXPECTED
+
+
+@pytest.mark.parametrize("cut", [1, 4, 6])
+def test_reserved_control_frame_may_arrive_in_pieces(shared: Server, cut: int) -> None:
+    client = shared.connect()
+    data = frame(0x21 + 0x1F * 1000, b"abc")  # This reserved type takes four bytes (RFC 9114 7.2.8).
+    for piece in (data[:cut], data[cut:]):
         client.quic.send_stream_data(CONTROL_STREAM, piece)
         assert client.ask().body == b"ok"
     client.quic.send_stream_data(CONTROL_STREAM, frame(DATA))  # The later frames are still checked.
