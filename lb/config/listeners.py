@@ -240,7 +240,9 @@ class Listener(SectionWithInternalFields):
     def _check_http3(self) -> Listener:
         if not self.http3 and self.http3_port is not None:
             raise value_error(
-                "http3_port has no effect without http3", "add http3 = true", at=("http3_port",)
+                "http3_port has no effect without http3",
+                "remove it, or set http3 = true",
+                at=("http3_port",),
             )
         if self.http3 and self.protocol == "http" and (problem := self._http3_problem()):
             raise value_error(*problem, at=("http3",))

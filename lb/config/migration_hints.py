@@ -146,6 +146,7 @@ _SITE_HINTS: Final[Mapping[str, str]] = {
         ("rule", "header_regexp", "args", "query_parameters"), "put conditions in [site.NAME.route.NAME]"
     ),
     "root": "write files",
+    "http3_port": "set http3_port in [listener.NAME], together with address and tls = true",
 }
 
 # Complete hints for unknown keys, by `Section.noun` and then by key.

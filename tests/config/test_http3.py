@@ -72,6 +72,19 @@ def test_refused_combinations(workdir: ConfigDir, text: str, line: int, message:
     assert (problem.line, message in problem.message) == (line, True), problem
 
 
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        (f"{SHOP}http3 = true\nhttp3_port = 443", "set http3_port in [listener.NAME]"),
+        (LISTENER.replace("http3 = true", "http3_port = 443") + ACME, "remove it"),
+    ],
+)
+def test_hint_for_a_misplaced_http3_port(workdir: ConfigDir, text: str, hint: str) -> None:
+    [problem] = workdir.errors(text)
+
+    assert hint in problem.hint
+
+
 def test_without_the_binding_the_error_says_where_to_get_it(
     workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
