@@ -8,10 +8,10 @@ The difference is that a response stays in this process until the client has ack
 from __future__ import annotations
 
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from lb.http.message import RequestHead
-from lb.http2.fields import Headers
+from lb.http2.fields import Headers, as_pairs, memory_size
 from lb.http2.memory_budget import PROGRESS_BYTES_MIN
 from lb.http2.translate import HTTP3
 from lb.http3.engine import Http3Engine
@@ -24,11 +24,61 @@ from lb.proxy.sockets.deadlines import NEVER
 if TYPE_CHECKING:
     from lb.proxy.sockets.quic_transport import QuicTransport
 
+END_WAIT_S = 0.5  # How long a request that probably has no body waits for the end of its stream.
+_METHODS_WITHOUT_BODY: Final = frozenset({b"GET", b"HEAD", b"DELETE", b"OPTIONS"})
+
+
+def _probably_has_no_body(fields: Headers) -> bool:
+    by_name = dict(as_pairs(fields))
+    announces_body = b"content-length" in by_name or b"expect" in by_name
+    return by_name.get(b":method", b"") in _METHODS_WITHOUT_BODY and not announces_body
+
 
 class Http3Stream(Http2Stream):
-    """One request. The stall timeout also covers the bytes that are sent but not acknowledged."""
+    """
+    One request. The stall timeout also covers the bytes that are sent but not acknowledged.
 
-    __slots__ = ()
+    Unlike in HTTP/2, the headers do not say whether a body follows, and the end of the stream can be in a
+    later packet. A request such as a GET waits briefly for it, or else it would count as having a body.
+    """
+
+    __slots__ = ("_held_fields",)
+
+    def __init__(self, connection: Http2Connection, stream_id: int, *, end_stream: bool) -> None:
+        super().__init__(connection, stream_id, end_stream=end_stream)
+        self._held_fields: Headers | None = None
+
+    def start_request(self, fields: Headers, now: float) -> None:
+        if self._request_done or not _probably_has_no_body(fields):
+            super().start_request(fields, now)
+            return
+        self._held_fields = fields
+        self.set_memory_charge(memory_size(fields), 0)
+        self.deadline = now + END_WAIT_S
+        self._watch_deadline()
+
+    def _start_held_request(self, fields: Headers) -> None:
+        self._held_fields, self.deadline = None, NEVER
+        self.set_memory_charge(0, 0)
+        if not self.is_shed:
+            super().start_request(fields, monotonic())
+
+    def on_data(self, payload: bytes, *, end_stream: bool) -> None:
+        if self._held_fields is not None and (payload or end_stream):
+            self._request_done = not payload
+            self._start_held_request(self._held_fields)
+        super().on_data(payload, end_stream=end_stream)
+
+    def on_trailers(self, fields: Headers) -> None:
+        if self._held_fields is not None:
+            self._start_held_request(self._held_fields)
+        super().on_trailers(fields)
+
+    def on_deadline(self, now: float) -> None:
+        if self._held_fields is None:
+            super().on_deadline(now)
+        else:
+            self._start_held_request(self._held_fields)
 
     def schedule_reset_or_send_timeout(self, now: float) -> None:
         if not self._response_done or self.write_paused:
