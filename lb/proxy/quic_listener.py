@@ -148,7 +148,7 @@ class QuicListener(QuicServer):
             reply = initial.refusal(_INVALID_TOKEN)
         elif (
             not (self.is_accepting and listener.http3)
-            or server.shedder.gate.state.budget > 0  # The client uses TCP, whose queue sheds fairly.
+            or not server.can_admit_without_queue(self._address)
             or len(self._handshakes) >= HANDSHAKES_MAX
             or (is_validated and self._handshakes_by_network[network] >= HANDSHAKES_PER_NETWORK_MAX)
         ):

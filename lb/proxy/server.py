@@ -184,6 +184,15 @@ class ProxyServer(AdmissionServer):
         self.clients.add(client)
         return free > 0
 
+    def can_admit_without_queue(self, address: str) -> bool:
+        """
+        Whether the worker has a connection slot, descriptors and CPU time for a new client of `address`.
+
+        QUIC has no accept queue. Its clients are refused otherwise, so that they use TCP, where they wait
+        their turn and can take the slot of an unused connection.
+        """
+        return self.shedder.gate.state.budget <= 0 and self.free_connection_slots(address) > 0
+
     def admit_quic_client(self, address: str, peer: str) -> ClientConnection | None:
         """
         Apply the connection limits and blocks to a client that has proven its address in a QUIC handshake.

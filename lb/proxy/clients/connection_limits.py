@@ -183,11 +183,11 @@ class ConnectionCounters:
         """Count an HTTP/2 stream that either side reset."""
         self._view[self._resets[reason]] += 1
 
-    def count_goaway(self, reason: str, address: str) -> None:
-        """Count an HTTP/2 connection that we ended, and log it if the client is at fault."""
+    def count_goaway(self, reason: str, address: str, version: int) -> None:
+        """Count a connection of HTTP `version` 2 or 3 that we ended, and log it if the client is at fault."""
         self._view[self._goaways[reason]] += 1
         if reason in CLIENT_FAULTS:
-            self._log_refusal(reason, address, f"HTTP/2: {reason.replace('_', ' ')}", monotonic())
+            self._log_refusal(reason, address, f"HTTP/{version}: {reason.replace('_', ' ')}", monotonic())
 
     def count_dropped_connection(self, reason: str, address: str, detail: str, now: float) -> None:
         """Count a connection closed without a response, and log each reason once a minute."""

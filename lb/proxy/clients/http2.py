@@ -575,7 +575,7 @@ class Http2Connection(Http2Socket):
         if not self.engine.streams:
             self.terminate("enhance_your_calm")
             return
-        self.connection_limits.count_goaway("enhance_your_calm", self.info.address)
+        self.connection_limits.count_goaway("enhance_your_calm", self.peer, self.version)
         self._calm_goaway_sent = True
         with suppress(H2ClosedError):  # The connection is ending already.
             self.engine.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
@@ -743,7 +743,7 @@ class Http2Connection(Http2Socket):
                 self.lagging.discard(stream)
         if size - freed > (UNCOUNTED_BYTES_MAX if freed else 0):
             if not self.end_reason:
-                self.connection_limits.count_goaway("memory", self.info.address)
+                self.connection_limits.count_goaway("memory", self.peer, self.version)
             self.end_reason = "memory"
             self.engine.close_and_drop_buffers()
             self._transport.abort()
@@ -928,7 +928,7 @@ class Http2Connection(Http2Socket):
         self.end_reason = reason
         self._unacked = UNKNOWN
         if not self._calm_goaway_sent:
-            self.connection_limits.count_goaway(reason, self.info.address)
+            self.connection_limits.count_goaway(reason, self.peer, self.version)
         transport = self._transport
         if final_frames and not transport.is_closing():
             transport.write(final_frames)

@@ -117,6 +117,8 @@ class QuicTransport(asyncio.Transport):
 
     def receive(self, datagram: bytes, path: bytes, now: int) -> None:
         """Read a datagram. The caller calls `process` after the last one of a batch."""
+        if self.protocol is None and path != self._path:
+            return  # The handshake must prove the address that the client is admitted with (RFC 9000 9).
         try:
             self.connection.receive(datagram, path, now)
         except quic.ConnectionEnded as error:
@@ -205,7 +207,7 @@ class QuicTransport(asyncio.Transport):
             server.on_handshake_end(self, {"silent": "timeout", "client": "closed"}.get(reason, "failed"))
             return
         if reason not in ("", "client") and not protocol.end_reason:
-            protocol.connection_limits.count_goaway(reason, protocol.peer)
+            protocol.connection_limits.count_goaway(reason, protocol.peer, protocol.version)
         server.loop.call_soon(protocol.connection_lost, None)
 
     # The part of the transport interface that `Http2Connection` uses.
