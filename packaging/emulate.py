@@ -36,6 +36,9 @@ def emulate(architecture: str, command: list[str]) -> int:
     """Run `command` with an emulator for `architecture`, and return its exit status."""
     # Debian's cross compiler installs the target's C and C++ runtimes here.
     os.environ["QEMU_LD_PREFIX"] = f"/usr/{architecture}-linux-gnu"
+    if architecture == "aarch64":
+        # Debian 13 uses pointer authentication, which QEMU emulates very slowly. This CPU lacks it.
+        os.environ["QEMU_CPU"] = "cortex-a72"
     if Path(BINFMT, f"qemu-{architecture}").exists():
         return subprocess.call(command)
     emulator = shutil.which(f"qemu-{architecture}-static")

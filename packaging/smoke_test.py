@@ -172,9 +172,8 @@ def bare_environment(directory: str) -> dict[str, str]:
         (bin_dir / name).symlink_to(f"/usr/bin/{name}")
     Path(directory, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
     environ = {"PATH": str(bin_dir), "HOME": directory, "LANG": "C.UTF-8"}
-    if "QEMU_LD_PREFIX" in os.environ:  # Set by emulate.py.
-        environ["QEMU_LD_PREFIX"] = os.environ["QEMU_LD_PREFIX"]
-    return environ
+    # emulate.py sets these.
+    return environ | {name: value for name, value in os.environ.items() if name.startswith("QEMU_")}
 
 
 def check_clean_stop(process: subprocess.Popen[bytes], log: Path) -> None:
