@@ -83,6 +83,10 @@ class ListenTable:
         wildcard = owners.get(_WILDCARDS[ip.version], owners.get(""))
         return wildcard if wildcard is not None and is_local_host(host) else None
 
+    def exact_owner_of(self, host: str, port: int) -> str | None:
+        """Return the owner that listens on this very IP address and port, not on a wildcard, or None."""
+        return self._by_port.get(str(port), {}).get(str(parse_client_ip(host)))
+
     def owner_of_peer(self, name: object) -> str | None:
         """
         Return the owner of a connected Unix socket's peer, or None.

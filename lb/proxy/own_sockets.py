@@ -43,6 +43,10 @@ class OwnSockets:
             self._owners[endpoint] = self._table.owner_of(endpoint.removeprefix(HTTPS))
         return self._owners[endpoint]
 
+    def belongs_to_another(self, listener: str, host: str, port: int) -> bool:
+        """Whether TCP connections to this local address go to another owner despite `listener`'s wildcard."""
+        return self._table.exact_owner_of(host, port) not in (None, listener)
+
     def may_be_own(self, endpoint: str) -> bool:
         """Whether an endpoint leads into this instance, or that cannot be determined."""
         try:

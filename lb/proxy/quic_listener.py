@@ -143,11 +143,14 @@ class QuicListener(QuicServer):
         server.worker.deadlines.wake()
         listener = server.listener_of(self._address)
         is_validated = initial.validate(self.secret, TOKEN_LIFETIME_NS, now)
-        network = client_network(endpoints(path)[1][0]) if is_validated else ""
+        local, peer = endpoints(path)
+        network = client_network(peer[0]) if is_validated else ""
         if initial.has_retry_token and not is_validated:
             reply = initial.refusal(_INVALID_TOKEN)
         elif (
             not (self.is_accepting and listener.http3)
+            # A wildcard also gets the datagrams for a more specific address that has no UDP socket.
+            or server.worker.own_sockets.belongs_to_another(listener.name, *local)
             or not server.can_admit_without_queue(self._address)
             or len(self._handshakes) >= HANDSHAKES_MAX
             or (is_validated and self._handshakes_by_network[network] >= HANDSHAKES_PER_NETWORK_MAX)

@@ -239,6 +239,19 @@ def test_change_between_overlapping_addresses(daemon: Make, config: str, upgrade
     assert_no_errors(instance)
 
 
+def test_wildcard_does_not_serve_the_address_of_another_listener(daemon: Make, config: str) -> None:
+    """The other listener may face another network, and keeps its TCP clients away from the wildcard."""
+    other = '[listener.other]\naddress = "127.0.0.2:{port}"\nupstream = "app"\n'
+    instance = daemon(config + other, workers=1).start()
+    assert page_at("127.0.0.3", instance.port) == PAGE
+    with pytest.raises(pycurl.error):
+        page_at("127.0.0.2", instance.port)
+
+    reload(instance, config)
+    assert page_at("127.0.0.2", instance.port) == PAGE
+    assert_no_errors(instance)
+
+
 def test_connection_outlives_the_socket_that_received_its_handshake(daemon: Make, config: str) -> None:
     instance = daemon(config.replace('":{port}"', '"127.0.0.1:{port}"'), node='drain_timeout = "1s"').start()
     reload(instance, config)
