@@ -287,7 +287,8 @@ def describe_inheritance(name: str | None, config: Config) -> dict[str, Any]:
         return {}
     if name is not None and name.startswith(f"{route.site}._"):  # Generated, such as `shop._deny`.
         return {}
-    inherited = route.model_dump(mode="json", include=set(route.inherited))
+    dump = route.model_dump(mode="json", include=set(route.inherited))  # It also has `site` and `skip`.
+    inherited = {key: value for key, value in dump.items() if key in route.inherited}
     return {"inherited": inherited, "skipped": list(route.skipped)}
 
 
