@@ -7,6 +7,7 @@ import gc
 import inspect
 import os
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -110,11 +111,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Apply `--unit` to the markers, and prepare the event loop."""
+    """Apply `--unit` to the markers, and prepare the event loop and the signals."""
     if config.getoption("unit"):
         config.option.markexpr = f"not slow and ({config.option.markexpr or 'not long'})"
     # Create the first event loop's global pipe early, so that no test is blamed for it.
     uvloop.new_event_loop().close()
+    # A background job ignores SIGINT, and the programs that the tests interrupt would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -195,7 +195,7 @@ def test_only_a_terminal_shows_live_figures(shared: Shared, backends: list[Backe
     def shows_the_request() -> bool:
         with contextlib.suppress(BlockingIOError):
             shown.extend(os.read(screen, 4096))
-        return b"old: 0 of 1 failed; new: 0 of 0 failed" in shown
+        return b"old: 0 of 1 failed; new: no requests" in shown
 
     with contextlib.ExitStack() as stack:
         for fd in (screen, terminal):
