@@ -52,8 +52,8 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
     The next request for a purged response goes to a backend. Matching responses that are still
     being fetched are invalidated too.
 
-    With --wait all, exit status 0 means that no worker of any instance serves a purged response any
-    more. The exit status is 1 if an instance did not confirm the purge.
+    With `--wait all`, exit status 0 means that every instance has stopped serving the purged
+    responses. The exit status is 1 if an instance did not confirm the purge.
 
     \b
     Examples:
