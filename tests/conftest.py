@@ -183,7 +183,8 @@ def http3_problem() -> str:
     if reason := missing_http3_reason():
         return f"{reason}; run `make http3`"
     binding = str(import_module("lb.net.quic").__file__)
-    command = [sys.executable, str(HERE.parent / "packaging/build_http3.py"), "--check", binding]
+    # -E ignores PYTHONSAFEPATH, which would keep the script from importing the module next to it.
+    command = [sys.executable, "-E", str(HERE.parent / "packaging/build_http3.py"), "--check", binding]
     return subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 
