@@ -28,7 +28,7 @@ WITH_HTTP3 := ACCORD_HTTP3=$(or $(ACCORD_HTTP3),1)
 # test_budget.py subclasses a compiled class, which mypyc forbids; test_client_memory.py covers it.
 COMPILED_TESTS := --ignore tests/http2/test_budget.py \
   tests/http_semantics/test_headers.py \
-  tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/telemetry \
+  tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/quic tests/telemetry \
   tests/raft tests/registry tests/cluster/transport/test_frames.py tests/ipc/test_shared_table.py \
   tests/simulator/test_seeds.py::test_invariants_hold_and_every_fault_is_injected \
   tests/wire/test_forward.py tests/wire/test_rfc_requests.py tests/wire/test_rfc_responses.py \

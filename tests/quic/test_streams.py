@@ -15,6 +15,7 @@ from aioquic.quic.packet import QuicErrorCode
 from http2.test_clients import OVERSIZED_OR_INVALID, SMUGGLING
 from http2.test_stream_isolation import MALFORMED_HEADS
 from lb.http2 import settings
+from lb.http2.memory_budget import MemoryBudget
 from lb.model import Listener, ListenerLimits, ListenerTimeouts
 from quic.harness import Client, Server, serving
 from quic.peer import (
@@ -235,7 +236,7 @@ def test_client_that_never_acknowledges_pauses_the_backend_and_times_out() -> No
 def test_one_unacknowledged_packet_cannot_pin_a_whole_download() -> None:
     """Nothing after a gap can be freed, although the congestion window keeps moving."""
     with serving(endless) as server:
-        server.proxy.server.worker.budget.__init__(2 * MIB, MIB)  # type: ignore[misc]
+        server.proxy.server.worker.budget = MemoryBudget(2 * MIB, MIB)
         client, peak = server.connect(max_data=1 << 40, max_stream_data=1 << 40), 0
         client.lose_packets_with(lambda stream, offset, _: (stream, offset) == (0, 0))
         reply = client.responses[client.send()]
@@ -250,8 +251,7 @@ def test_one_unacknowledged_packet_cannot_pin_a_whole_download() -> None:
 @pytest.mark.parametrize("attack", ["unread responses", "incomplete heads"])
 def test_memory_budget_applies(attack: str) -> None:
     with serving(endless) as server:
-        budget = server.proxy.server.worker.budget
-        budget.__init__(MIB, MIB // 2)  # type: ignore[misc]
+        budget = server.proxy.server.worker.budget = MemoryBudget(MIB, MIB // 2)
         client = server.connect(max_stream_data=KIB)
         client.stop_granting_credit()
         for _ in range(32):

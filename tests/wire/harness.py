@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import uvloop
 
@@ -196,7 +196,10 @@ class Proxy:
     @property
     def http_clients(self) -> list[ClientConnection | Http2Connection]:
         """The open HTTP client connections."""
-        return [each for each in self.server.clients if isinstance(each, ClientConnection | Http2Connection)]
+        # `isinstance` fails for compiled subclasses: findings/mypyc-abc-shares-isinstance-cache.sh.
+        kinds = {ClientConnection, Http2Connection}
+        clients = [each for each in self.server.clients if kinds.intersection(type(each).__mro__)]
+        return cast("list[ClientConnection | Http2Connection]", clients)
 
     @property
     def is_write_blocked(self) -> bool:
