@@ -68,6 +68,8 @@ def start_engine(host: Machine, engine: str = "docker") -> None:
     if engine == "podman":
         host.put("/etc/containers/storage.conf", PODMAN_STORAGE)
         host.put("/etc/containers/containers.conf", PODMAN_CONFIG)
+    else:  # The machine inherits this host's /var/lib/docker, whose storage driver it may be unable to use.
+        host.put("/etc/docker/daemon.json", '{"data-root": "/var/lib/docker-test"}')
     host.put("/image/etc/nginx/nginx.conf", NGINX_CONFIG)
     host.run(f"systemctl start dbus {engine}.socket")
     host.run(BUILD_IMAGE.format(engine=engine))
