@@ -121,7 +121,12 @@ def lossy_relay(port: int) -> Iterator[tuple[int, threading.Event]]:
         delayed: deque[tuple[float, socket.socket, bytes, Any]] = deque()
         while not stop.is_set():
             has_moved = move.is_set()
-            clients = {sock: client for (client, moved), sock in backs.items() if moved == has_moved}
+            # The old port works until the client sends again, because no server can find a silent client.
+            clients = {
+                sock: client
+                for (client, moved), sock in backs.items()
+                if moved or (client, True) not in backs
+            }
             for sock in select.select([front, *clients], [], [], 0.002)[0]:
                 data, source = sock.recvfrom(2048)
                 if sock is not front:
