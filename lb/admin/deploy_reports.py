@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from itertools import accumulate
 from typing import Annotated, Final
 
@@ -29,7 +29,7 @@ from lb.registry.validate import EDITS_MAX
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200
 PERCENTILE_SAMPLES_MIN: Final = 10
-COLUMNS: Final = 7  # The fields of `StepCounts`.
+COLUMNS: Final = len(fields(StepCounts))
 COUNTERS: Final = COLUMNS * GROUPS + 2 * LATENCY_BUCKETS
 Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 
