@@ -125,8 +125,8 @@ wait_option = query_param_option(
     "--wait",
     type=click.Choice(["all"]),
     help=(
-        "With `--wait all` ('all' is the only value), wait until all live cluster members have"
-        " applied the change, and report any that have not."
+        "Wait until all live cluster members have applied the change, and report any members that have not."
+        " The only value is 'all'."
     ),
 )
 for_option = query_param_option(
@@ -138,8 +138,8 @@ write_options = combine_options(
     query_param_option(
         "--force",
         is_flag=True,
-        help="Apply the change even if it leaves an upstream without an active backend, or adds a backend"
-        " to a host name of another token.",
+        help="Apply the change even if it leaves an upstream without an active backend, or adds a backend to"
+        " a runtime host name that another token owns.",
     ),
     query_param_option(
         "--idempotency-key",
@@ -152,8 +152,8 @@ write_options = combine_options(
     query_param_option(
         "--if-match",
         metavar="REVISION",
-        help="Apply the change only if the target has not changed since this revision (the "
-        "change number that write commands print).",
+        help="Apply the change only if its target, such as the backend, has not been modified since this"
+        " revision. A revision is the change number that write commands print.",
     ),
     note_option,
 )
@@ -195,8 +195,9 @@ def show(upstream: str | None, consistent: bool, view: str | None, member: str |
 
     `lb backend list` and `lb upstream show` are the same command.
 
-    Requests, errors and latency are summed over all cluster members. REQUESTS and ERRORS count from
-    each member's start, and P50 and P99 cover about 30 seconds. HEALTH is this instance's view.
+    Requests, errors and latency are summed over all cluster members. REQUESTS and ERRORS are totals
+    since each member started. P50 and P99 are latency percentiles for about the last 30 seconds. HEALTH
+    is the result of this instance's own health checks.
 
     \b
     Examples:
@@ -311,10 +312,12 @@ def remove_upstream(upstream: str) -> None:
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def switch(upstream: str, address: str) -> None:
-    """Make a backend the primary of an upstream that has `primary`.
+    """Make a backend the primary, which receives all of an upstream's connections.
 
-    All instances reset their connections to the old primary before any connects to the new one. The
-    backend must pass its health check. This command does not promote a database server.
+    The upstream must have the `primary` key in the config, and the backend must pass its health check.
+    All instances reset their connections to the old primary before any instance connects to the new
+    primary. This command changes only where Accord sends connections; it does not promote a database
+    server.
 
     \b
     Examples:
@@ -343,7 +346,10 @@ ttl_option = click.option(
     "--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic. Defaults to 1."
 )
 @click.option(
-    "--backup", is_flag=True, default=None, help="Use the backend only when no primary backend is available."
+    "--backup",
+    is_flag=True,
+    default=None,
+    help="Use the backend only if no regular (non-backup) backend is available.",
 )
 @click.option(
     "--name",
@@ -391,7 +397,9 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
 @ttl_option
 @click.option("--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic.")
 @click.option(
-    "--backup/--no-backup", default=None, help="Use the backend only when no primary backend is available."
+    "--backup/--no-backup",
+    default=None,
+    help="Use the backend only if no regular (non-backup) backend is available.",
 )
 @click.option("--address", "moved", metavar="ADDRESS", help="New address for a backend that has a name.")
 @click.option(
@@ -430,8 +438,8 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
     "--wait",
     type=DURATION_OR_ALL,
     help=(
-        "Wait up to DURATION until no instance has requests in flight to the backend. With 'all',"
-        " wait only until all live members have applied the change."
+        "Wait up to DURATION until no instance has requests in flight to the backend. With 'all', wait until"
+        " all live members have applied the drain, but do not wait for requests to finish."
     ),
     metavar="DURATION|all",
 )
@@ -481,8 +489,8 @@ def enable(upstream: str, address: str) -> None:
 def disable(upstream: str, address: str) -> None:
     """Stop sending any requests to a backend, without removing it.
 
-    The proxy treats disabled and drained backends alike: neither gets new requests, and
-    in-flight requests have the same time to finish. The state only records the operator's intent.
+    The proxy treats disabled and drained backends alike: neither gets new requests, and in-flight
+    requests have the same time to finish. The two states differ only in what they tell other operators.
 
     ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
 
@@ -523,8 +531,9 @@ def remove(upstream: str, address: str) -> None:
 def force(to: str, upstream: str, address: str) -> None:
     """Force a backend up or down on this instance only.
 
-    The override takes precedence over health checks and over the backend's state in the cluster. It
-    works without a quorum, is not replicated, and is lost on restart. Use "auto" to clear it.
+    The override takes precedence over health checks and over the backend's state in the cluster. The
+    override works without a quorum. It is not sent to other instances, and is lost on restart. Use
+    "auto" to clear the override.
 
     \b
     Examples:

@@ -63,9 +63,9 @@ def cluster() -> None:
 def status() -> None:
     """Show the cluster's health, leader and members.
 
-    The exit status is 1 if the cluster needs attention. In the table, MATCH is the last log entry
-    that a member has stored, LAG is the number of entries that it is behind, and CONFIG is a hash
-    of its config.
+    The exit status is 1 if the cluster needs attention. In the table, MATCH is the index of the last
+    cluster log entry that a member has stored. LAG is the number of entries by which the member is
+    behind the leader. CONFIG is a hash of the member's config.
 
     \b
     Examples:
@@ -85,8 +85,9 @@ def status() -> None:
 def add(name: str, address: str) -> None:
     """Add an instance that is waiting to join the cluster.
 
-    NAME is the instance's name, and ADDRESS is the address at which the other members can reach it.
-    The new member first catches up as a learner, and becomes a voter if the cluster needs one.
+    NAME is the instance's name, and ADDRESS is the address at which the other members can reach it. The
+    new member first copies the cluster's data as a non-voting member (learner). By default, it then
+    becomes a voter if the cluster has fewer voters than cluster.voters.
 
     An instance that lists existing members in cluster.join joins automatically and does not need
     this command.
@@ -147,8 +148,8 @@ def transfer(name: str | None) -> None:
 def ok_to_stop() -> None:
     """Check whether the cluster keeps its quorum if this instance stops.
 
-    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling
-    restart, run the example on one instance at a time.
+    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling restart,
+    run the command line in the example on one instance at a time.
 
     \b
     Examples:
@@ -169,8 +170,9 @@ def bootstrap(yes: bool) -> None:
 
     This instance becomes the first member, and the others join when they start.
 
-    Use this command only on the very first start. If any other member already belongs to a cluster,
-    you get two independent clusters that serve the same traffic.
+    Use this command only when the cluster starts for the very first time. If another configured member
+    already belongs to a cluster, the command creates a second, independent cluster that serves the same
+    traffic.
 
     \b
     Examples:
@@ -200,11 +202,12 @@ def bootstrap(yes: bool) -> None:
 def recover(lost: str, yes: bool) -> None:
     """Rebuild the cluster from this instance after a permanent loss of quorum.
 
-    Creates a new single-member cluster from this instance's data. Traffic is not interrupted. You
-    must list all other voters in --lost, and none of them may still be able to vote.
+    Creates a new single-member cluster from this instance's data. Traffic is not interrupted. You must
+    list all other voters in --lost. Make sure that none of those members can still vote in the old
+    cluster.
 
-    Changes that only the lost members had stored are lost. Run this command on the most up-to-date
-    survivor, which has the highest "applied" value in `lb cluster status -o json`.
+    Changes that were stored only on the lost members cannot be recovered. Run this command on the most
+    up-to-date survivor, which has the highest "applied" value in `lb cluster status -o json`.
 
     \b
     Examples:
@@ -238,9 +241,10 @@ def recover(lost: str, yes: bool) -> None:
 def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
 
-    If all members are restored to the same point in time, they cannot detect it, and would reuse
-    revision numbers and lock fencing tokens. This command raises the revision far above any value
-    used before. All earlier ETag and If-Match values become invalid.
+    The revision is the cluster's change counter, from which ETags and the fencing tokens of locks are
+    derived. If all members are restored to the same point in time, they cannot detect the restore, and
+    would issue the same revisions again. This command raises the revision far above any value used
+    before. All earlier ETag and If-Match values become invalid.
 
     \b
     Examples:

@@ -35,9 +35,8 @@ UNRESTORED_FIELDS = ("changed", "revision", "lease")  # Fields that a restore do
 def backup(file: str) -> None:
     """Back up backends and other runtime state to a file.
 
-    The registry holds the backends and the other runtime changes. This command saves this
-    instance's copy, so it works without a quorum. It requires an API token or the admin Unix
-    socket.
+    The command saves this instance's copy of the cluster's shared state (the registry), so it works
+    without a quorum. It requires an API token or the admin Unix socket.
 
     FILE is replaced atomically and is readable only by its owner. If FILE is "-", the backup is
     printed to standard output.
@@ -72,9 +71,10 @@ def backup(file: str) -> None:
 def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
-    Restores upstreams, backends, traffic splits and blocked clients in a single new revision.
-    Runtime host names are restored too, in further revisions if there are more than 1,000. Rollouts
-    are restored only if the cluster has none. Cluster membership and locks are not changed.
+    Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Runtime host
+    names are restored too; if there are more than 1,000, they follow in batches. Config rollouts are
+    restored only if the cluster has no rollouts of its own. Cluster membership and locks are not
+    changed.
 
     The command lists the changes and asks for confirmation before it applies them.
 

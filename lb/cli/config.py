@@ -62,8 +62,8 @@ def init(file: str) -> None:
     "place",
     metavar="PATH",
     help=(
-        "Validate FILE as if it were installed at PATH, either as the main config file or as a"
-        " file that the config given with -c includes."
+        "Validate FILE as if it were installed at PATH. If PATH is an included file, give the main config"
+        " file with -c."
     ),
 )
 @click.argument("file", required=False)
@@ -147,7 +147,8 @@ def config() -> None:
 def show(path: str | None, *, expanded: bool) -> None:
     """Print the config file with all defaults filled in.
 
-    Secrets are shown as ***. Sites are printed as they were written, unless you give --expanded.
+    Secrets are shown as ***. Sites are printed as they were written. To see the listeners, routes and
+    upstreams that Accord creates from them, use --expanded.
 
     \b
     Examples:
@@ -175,8 +176,8 @@ def diff() -> None:
     The exit status is 1 if they differ. Secrets are not compared. The output also lists backends
     that were changed at runtime, and who changed them.
 
-    Without -c, the instance's own config file is compared, even while a rollout overrides most of
-    that file.
+    Without -c, the command compares the instance's own config file, even if the running config came
+    from `lb rollout`.
 
     \b
     Examples:
@@ -242,9 +243,9 @@ def doc(key: str) -> None:
 def sync(dry_run: bool) -> None:
     """Apply the backends in this instance's config to the cluster.
 
-    Use this command if a reload reports that the config file's backends differ from the registry.
-    It uses the running config and does not
-    read the file again, so reload first.
+    Use this command if a reload reports that the config file's backends differ from those that the
+    cluster has stored (the registry). The command takes the backends from the running config, so run
+    `lb reload` first if you have edited the file.
 
     \b
     Examples:

@@ -42,10 +42,14 @@ EXIT_CODES: Final = {
 @output_option
 @note_option
 @query_param_option(
-    "--force", is_flag=True, help="Start or abort even if too few active backends would remain."
+    "--force", is_flag=True, help="Start or abort the deploy even if too few active backends would remain."
 )
-@click.option("--label", metavar="KEY=VALUE", help="Deploy the backends that will register with this label.")
-@click.option("--expect", type=int, metavar="COUNT", help="Number of backends with the label to wait for.")
+@click.option(
+    "--label", metavar="KEY=VALUE", help="Use the backends that register with this label as the new version."
+)
+@click.option(
+    "--expect", type=int, metavar="COUNT", help="Number of new backends to wait for when you use --label."
+)
 @click.option(
     "--steps",
     metavar="PERCENT,...",
@@ -58,23 +62,39 @@ EXIT_CODES: Final = {
     help="How long to wait for the new backends to become healthy. Defaults to 2m.",
 )
 @click.option(
-    "--by", metavar="KEY", help="Divide traffic by client_ip (default), cookie:NAME, header:NAME or request."
+    "--by",
+    metavar="KEY",
+    help="How to assign traffic to the old or new version: by client_ip (default), cookie:NAME, header:NAME,"
+    " or separately for each request (request).",
 )
-@click.option("--now", is_flag=True, help="Switch as soon as the new backends are healthy, without steps.")
-@click.option("--detach", is_flag=True, help="Do not wait for the deploy and its drain to end.")
-@click.option("--promote", is_flag=True, help="Skip the remaining steps of the running deploy.")
+@click.option(
+    "--now",
+    is_flag=True,
+    help="Switch all traffic as soon as the new backends are healthy, without intermediate steps.",
+)
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Return without waiting for the deploy to finish and the replaced backends to drain.",
+)
+@click.option(
+    "--promote",
+    is_flag=True,
+    help="Skip the remaining steps of the running deploy, and switch all traffic to the new version.",
+)
 @click.option("--abort", is_flag=True, help="Abort the running deploy.")
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("addresses", metavar="[ADDRESS]...", nargs=-1)
 def deploy(upstream: str, detach: bool, promote: bool, abort: bool, **options: Any) -> None:
     """Replace an upstream's backends in steps, with automatic rollback.
 
-    This changes backends. To change the config of all instances, use `lb rollout`. Without new
-    backends, the command follows the latest deploy. A deploy continues if the command is interrupted.
+    Use this command to release a new version of an application. To change Accord's own config on all
+    instances, use `lb rollout`. If you specify no new backends, the command shows the progress of the
+    latest deploy. A deploy continues if the command is interrupted.
 
-    The exit status 0 means that you can stop the old backends. It is 9 after a rollback and 10 after
-    an abort, and you can then stop the new backends. With --detach or --abort, 0 only means that the
-    request was accepted.
+    Exit status 0 means that the deploy succeeded, and you can stop the old backends. The exit status is
+    9 after a rollback and 10 after an abort; in both cases, you can stop the new backends. With
+    --detach or --abort, exit status 0 means only that Accord accepted the command.
 
     \b
     Examples:

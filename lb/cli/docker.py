@@ -64,23 +64,25 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
     "admins",
     metavar="URL",
     multiple=True,
-    help="Address of the admin API. Repeat it for each instance; if one fails, the next is used.",
+    help="Address of the admin API. Repeat the option for each Accord instance. If one instance fails, the"
+    " next is used.",
 )
 @config_and_ca_options
 @output_option
 @click.option(
     "--advertise",
     metavar="IP",
-    help="Address at which Accord reaches this host. If it is set, containers are registered with"
-    " this address and their published ports, instead of their own addresses.",
+    help="Address at which Accord reaches this host. With this option, each container is registered with"
+    " this address and its published port, instead of the container's own address.",
 )
 @click.option(
     "--network",
     "networks",
     metavar="NAME",
     multiple=True,
-    help="Network to use for containers that are connected to several and have no label lb.network."
-    " If it is repeated, the first that applies is used. Defaults to each container's first network.",
+    help="Docker network to use for a container that is on several networks and has no lb.network label. If"
+    " you repeat the option, the first listed network that the container is on is used. Defaults to each"
+    " container's first network.",
 )
 @click.option(
     "--host",
@@ -111,14 +113,14 @@ def docker(
 ) -> None:
     """Register this host's Docker or Podman containers as backends.
 
-    Runs until it is stopped. A container with the label lb.upstream is added to that upstream when
-    it is running and healthy, and is removed as soon as it is told to stop. The optional labels are
-    lb.port, lb.network, lb.weight, lb.backup and lb.release. For a further port, use labels such as
-    lb.ssh.upstream and lb.ssh.port. If the upstream's site has runtime_hosts.own_backends, the label
-    lb.host publishes the container under a host name.
+    Runs until it is stopped. A container with the label lb.upstream is added to that upstream when it
+    is running and healthy, and is removed as soon as Docker begins to stop it. The optional labels are
+    lb.port, lb.network, lb.weight, lb.backup and lb.release. To register a second port of the same
+    container, put a name into the labels, as in lb.ssh.upstream and lb.ssh.port. If the upstream's site
+    has runtime_hosts.own_backends, the label lb.host publishes the container under a host name.
 
-    Run one copy on each container host, with a token that has the role "register". Stopping the
-    command removes nothing, so it can be restarted without affecting traffic.
+    Run this command once on each container host, with a token that has the role "register". Stopping
+    the command does not remove any backends, so you can restart it without affecting traffic.
 
     \b
     Examples:

@@ -39,7 +39,8 @@ CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events 
 @click.option(
     "--since",
     type=DURATION,
-    help="Maximum age of the changes to list, such as 2h. With --follow, they are listed first.",
+    help="Maximum age of the changes to list, such as 2h. With --follow, these past changes are listed"
+    " before the new events.",
 )
 def events(follow: bool, first: int | None, since: float | None) -> None:
     """Show recent changes, or follow changes as they happen.
@@ -47,8 +48,8 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
     Without options, lists the past month's changes to this instance and its cluster, with the time
     and author of each.
 
-    With --follow or --from, prints one event per revision of the registry.
-    With -o json, prints one JSON object per line.
+    With --follow or --from, prints one event for each change to the cluster's shared state (the
+    registry). With -o json, prints one JSON object per line.
 
     \b
     Examples:

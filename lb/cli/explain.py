@@ -46,14 +46,16 @@ def explain(
 ) -> None:
     """Explain how a request would be routed, or how a recent request was handled.
 
-    Given a URL, shows the listener, route, plugins and backends that would handle the request.
-    For a site, only its own routes are listed, with the settings that the route inherits or skips.
-    METHOD defaults to GET. No request is sent to a backend. For a TCP listener or a passthrough
-    route, use tcp://HOST:PORT, where HOST is the TLS server name.
+    Given a URL, shows the listener, route, plugins and backends that would handle the request. If the
+    URL belongs to a site, only that site's routes are listed. The output also shows which of the site's
+    settings the matching route inherits, and which plugins it skips. METHOD defaults to GET. No request
+    is sent to a backend. For a TCP listener or a passthrough route, use tcp://HOST:PORT, where HOST is
+    the TLS server name.
 
-    Given a request ID, shows what happened to that request on any instance, and divides its time into
-    waiting for the client, plugins, the queue, connecting, the backend and sending. The ID is the
-    value of the X-Request-Id header, or the "id" field in the access log.
+    Given a request ID, shows what happened to that request, whichever instance handled it. The
+    request's duration is broken down into phases: waiting for the client, running plugins, waiting in
+    the queue, connecting, waiting for the backend, and sending the response. The ID is the value of the
+    X-Request-Id header, or the "id" field in the access log.
 
     \b
     Examples:

@@ -52,8 +52,9 @@ def host() -> None:
 def add(site: str, name: str, wait: float | None) -> None:
     """Add a host name to a site.
 
-    The name is routed immediately, and its certificate is ordered in the background. If --wait
-    expires first, the command fails, but the name stays and the order continues.
+    Accord routes requests for the name immediately, and orders its certificate in the background. If
+    the certificate is not ready within the --wait time, the command fails, but the name stays on the
+    site and the order continues.
 
     \b
     Examples:
@@ -172,15 +173,16 @@ def show(names: tuple[str, ...]) -> None:
 @query_param_option(
     "--force",
     is_flag=True,
-    help="Order the certificate without checking DNS first. The token needs the role write or admin.",
+    help="Order the certificate without checking DNS first. This option requires a token with the role"
+    ' "write" or "admin".',
 )
 @site_argument
 @click.argument("name")
 def retry(site: str, name: str) -> None:
     """Retry the certificate order of a host name now.
 
-    Use it after you have corrected the name's DNS records, or fixed the cause of a failed order. It
-    has no effect unless the name is waiting for its next attempt.
+    Use this command after you have corrected the name's DNS records, or fixed the cause of a failed
+    order. The command has an effect only while Accord is waiting to retry the name's order.
 
     \b
     Examples:
@@ -201,9 +203,10 @@ def retry(site: str, name: str) -> None:
 def sync(site: str, file: TextIO, force: bool, dry_run: bool) -> None:
     """Make a site's host names match the list in a file.
 
-    FILE has one name per line, and "-" reads standard input. Empty lines and comments that start with
-    "#" are ignored. Names are removed only after all new ones were added, so you can run the command
-    again after an error. A register token removes only its own names.
+    FILE has one name per line. If FILE is "-", the names are read from standard input. Empty lines and
+    comments that start with "#" are ignored. The command adds all new names before it removes any, so
+    it is safe to run again after an error. With a token that has the role "register", it removes only
+    the names that this token added.
 
     \b
     Examples:

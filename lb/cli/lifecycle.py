@@ -115,8 +115,8 @@ def reload(dry_run: bool, undo: bool) -> None:
 
     If the file is invalid, the errors are reported and the running config stays active.
 
-    To revert a reload, use --undo, which restores the previous config and its backends. It does not
-    change the file, so fix the file before the next reload or restart.
+    To revert a reload, use --undo, which restores the previous config and its backends. The --undo
+    option does not change the config file, so fix the file before the next reload or restart.
 
     \b
     Examples:

@@ -104,8 +104,8 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     If the lock cannot be renewed, COMMAND is sent SIGTERM and then SIGKILL before another owner can
     acquire the lock.
 
-    For a short scheduled job, use --hold so that a machine whose clock is behind does not run the
-    job a second time.
+    A short scheduled job can finish before a machine with a slow clock starts the same job. To prevent
+    that second run, use --hold to keep the lock for longer.
 
     \b
     Examples:

@@ -31,14 +31,14 @@ def maintenance() -> None:
     "--allow",
     metavar="NETWORK",
     multiple=True,
-    help="IP address or network whose clients are still served. Can be repeated.",
+    help="IP address or network of clients that can still use the site. Can be repeated.",
 )
 @click.argument("site", shell_complete=site_names)
 def on(site: str, allow: tuple[str, ...]) -> None:
     """Return the 503 page for all new requests to a site.
 
-    SITE is the name in [site.NAME]. Routes with skip = "maintenance" stay available. If you run the
-    command again, its --allow options replace the previous ones.
+    SITE is the name of a [site.NAME] section in the config file. Routes with skip = "maintenance" stay
+    available. If you run the command again, its --allow options replace the previous ones.
 
     \b
     Examples:

@@ -92,7 +92,7 @@ instance_option = click.option(
     "--instance",
     "member",
     metavar="NAME",
-    help="Show only the traffic of this cluster member. By default, it is summed over all members.",
+    help="Show only the traffic of this cluster member. By default, traffic is summed over all members.",
 )
 note_option = query_param_option(
     "--note", default="", metavar="TEXT", help="Reason for the change, recorded in the change history."

@@ -30,7 +30,9 @@ filter_options = combine_options(
     click.option("--status", metavar="LIST", help="Show only these statuses or classes, such as 404,5xx."),
     click.option("--client", metavar="ADDRESS", help="Show only requests from this IP address or network."),
     click.option("--min-duration", type=DURATION, help="Show only requests that took at least this long."),
-    click.option("--instance", metavar="NAME", help="Show only this member's requests, instead of all."),
+    click.option(
+        "--instance", metavar="NAME", help="Show only the requests that this cluster member handled."
+    ),
 )
 
 
@@ -44,14 +46,14 @@ filter_options = combine_options(
     type=click.IntRange(1, 100),
     default=10,
     show_default=True,
-    help="Maximum number of paths and of requests to show.",
+    help="Maximum number of rows in each of the two lists (paths and requests).",
 )
 def slow(limit: int, **filters: str | float | None) -> None:
     """Show the paths that take the most time, and recent slow requests.
 
-    Covers the last five minutes on all instances. A request is slow if it takes at least 100 ms.
-    WebSockets, event streams and TCP connections are left out. The figures for paths are estimated
-    from a sample of all requests. A * in a path stands for an identifier, such as a number.
+    The report covers the last five minutes on all instances. A request is slow if it takes at least 100
+    ms. WebSockets, event streams and TCP connections are left out. The statistics for each path are
+    estimated from a sample of the requests. A * in a path stands for an identifier, such as a number.
 
     The MOSTLY column names the phase in which a request spent the most time. To see all phases,
     run `lb explain ID`.
@@ -78,8 +80,9 @@ def tail(as_json: bool, **filters: str | float | None) -> None:
     Prints each request or TCP connection when it ends, even if the access log is off. Each line has
     the time (UTC), instance, client, status, duration, request, backend and request ID.
 
-    At most about 400 requests per second are shown. The number of dropped lines is reported on
-    standard error. The workers apply the filters, so a filter finds rare requests in heavy traffic.
+    At most about 400 requests per second are shown. If there are more, the number of skipped requests
+    is reported on standard error. Filters are applied before this limit, so a filter can find rare
+    requests even in heavy traffic.
 
     \b
     Examples:

@@ -31,7 +31,7 @@ class RolloutCommandGroup(SuggestingCommandGroup):
 def rollout() -> None:
     """Roll out one config to all instances, or roll it back.
 
-    This changes Accord's own config. To release a new version of an application, use `lb deploy`.
+    A rollout changes Accord's own config. To release a new version of an application, use `lb deploy`.
 
     \b
     Examples:
@@ -56,11 +56,11 @@ def rollout() -> None:
 def apply(file: str, confirm_within: float | None) -> None:
     """Apply a config file to all instances, or to none if any instance rejects it.
 
-    FILE replaces the whole config, so name the main config file. The files that it includes are
-    sent with it, but certificates, password files and static files are not.
+    FILE replaces the whole config, so name the main config file. Included config files are sent to the
+    instances together with FILE. Certificates, password files and static files are not sent.
 
-    Each instance validates FILE with its own environment variables and certificates, and then
-    votes. A single rejection cancels the rollout.
+    Each instance validates FILE with its own environment variables and certificates, and then accepts
+    or rejects it. A single rejection cancels the rollout.
 
     The [node], [cluster], [admin], [kubernetes], [acme_dns], [log] and [access_log] sections are
     not rolled out. Each instance keeps reading them from its own config file.
@@ -167,7 +167,8 @@ def confirm() -> None:
 def rollback() -> None:
     """Restore the previous config on all instances, or cancel a pending rollout.
 
-    The previous backends are restored too. The instances do not vote on a rollback.
+    The previous backends are restored too. Unlike a new rollout, a rollback does not wait for the
+    instances to accept the config.
 
     \b
     Examples:
@@ -184,8 +185,9 @@ def rollback() -> None:
 def detach() -> None:
     """Return control of the config to each instance's own config file.
 
-    The running config does not change until an instance is reloaded or restarted. Update the config
-    files first. The rolled-out config is stored as rollout.toml in each instance's data_dir.
+    The running config does not change until an instance is reloaded or restarted. Before you detach,
+    bring each instance's config file up to date. You can copy from rollout.toml in the instance's
+    data_dir, which holds the rolled-out config.
 
     \b
     Examples:

@@ -222,9 +222,9 @@ class RootGroup(LazyGroup):
 def lb() -> None:
     """Run and manage Accord, an HTTP load balancer with built-in clustering.
 
-    Most commands connect to the admin API of a running instance. They use the first address that
-    they find in --admin, $LB_ADMIN, or admin.address in the config file. The default is
-    127.0.0.1:9900. The config file is the first of -c, $LB_CONFIG, ./lb.toml and /etc/lb/lb.toml.
+    Most commands connect to the admin API of a running instance. They take its address from --admin,
+    $LB_ADMIN, or admin.address in the config file, in that order. The default is 127.0.0.1:9900. To
+    find the config file, they try -c, $LB_CONFIG, ./lb.toml and /etc/lb/lb.toml, in that order.
 
     If the admin API requires a token, set $LB_TOKEN or $LB_TOKEN_FILE. For HTTPS, set $LB_CA to a
     file of CA certificates. If a client certificate is required, set $LB_CERT and $LB_KEY.

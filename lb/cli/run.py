@@ -54,8 +54,8 @@ PORT = click.IntRange(1, 65535)
     metavar="DOMAIN",
     multiple=True,
     help=(
-        "Domain to serve over HTTPS, on :443 by default. The certificate is obtained"
-        " automatically, or self-signed for a private name. Can be repeated."
+        "Domain to serve over HTTPS, on :443 by default. Accord obtains the certificate automatically. A"
+        " private name gets a self-signed certificate. Can be repeated."
     ),
 )
 @click.option(

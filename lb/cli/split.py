@@ -40,10 +40,12 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
     """Set the percentage of a route's traffic that each upstream receives.
 
     The split overrides the config file until you run `lb split reset`. When the percentages change,
-    only the clients in the reassigned portion move to another upstream.
+    most clients keep their upstream. For example, raising a canary from 1% to 5% moves only about 4% of
+    the clients.
 
     If you list several routes, they are switched atomically: either all of them change at the same
-    moment, or none does. Consecutive routes get the same percentages.
+    moment, or none does. If several route names precede one list of percentages, those percentages
+    apply to each of the routes.
 
     \b
     Examples:

@@ -31,7 +31,10 @@ def store() -> None:
 @click.option(
     "--to",
     metavar="URL",
-    help=("URL of the destination store, such as etcd://10.0.0.9, or 'members' for the embedded log."),
+    help=(
+        "URL of the destination store, such as etcd://10.0.0.9, or 'members' to store the registry on the"
+        " members' own disks."
+    ),
 )
 @click.option(
     "--undo",
@@ -44,19 +47,19 @@ def store() -> None:
     "--password-file",
     metavar="FILE",
     help=(
-        "File that contains the password of the user in the store URL. With --undo, the password"
-        " for the cancelled migration's destination."
+        "File that contains the password of the user in the store URL. With --undo, give the password of the"
+        " store that you were migrating to."
     ),
 )
 @note_option
 def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     """Move the registry to an external store such as etcd, or back to the members' disks.
 
-    The registry holds the backends and other runtime data. After it is copied, update
-    cluster.store in each instance's config file and reload the instance.
+    The registry holds the backends and other runtime data. After the command has copied the registry,
+    update cluster.store in each instance's config file and reload the instance.
 
-    Until then, writes are refused and the instances keep routing with their current backends.
-    Traffic is not interrupted.
+    Until the instances are reloaded, Accord refuses changes to the registry, and the instances keep
+    using their current backends. Traffic is not interrupted.
 
     \b
     Examples:

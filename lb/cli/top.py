@@ -33,7 +33,7 @@ ROWS_MAX: Final = 2_000
 def top(member: str | None) -> None:
     """Monitor traffic and manage backends in an interactive terminal view.
 
-    Traffic is summed over all cluster members, unless you select one.
+    Traffic is summed over all cluster members, unless you select a member with --instance or the i key.
 
     \b
     Keys:

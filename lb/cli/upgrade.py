@@ -27,8 +27,8 @@ READY_TIMEOUT_S = 30.0  # Further time for the new or the old controller to resp
 def upgrade() -> None:
     """Switch to the installed version without dropping requests.
 
-    Install the new version first. If it cannot start, the old version keeps running and this
-    command reports the reason.
+    Install the new version first. If the new version cannot start, the old version keeps running and
+    this command reports the reason.
 
     \b
     Examples:

@@ -49,7 +49,8 @@ def version() -> None:
     """Print the version and build information.
 
     Shows whether this build is compiled or pure Python, the Python and OpenSSL versions, and whether
-    HTTP/3 is available. If it is, a second line shows the versions of the HTTP/3 libraries.
+    HTTP/3 is available. If HTTP/3 is available, a second line shows the versions of the HTTP/3
+    libraries.
 
     \b
     Examples:
@@ -73,7 +74,7 @@ def version() -> None:
 def completion(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
-    To enable completion, add the example for your shell to its startup file.
+    To enable completion, add the matching line from the examples to your shell's startup file.
 
     \b
     Examples:

@@ -53,9 +53,9 @@ def verify(directory: str) -> None:
 
     DIR is a data_dir, or the log directory inside it. The exit status is 1 if corruption is found.
 
-    A torn tail is an incomplete last write, for example after a power failure. That write was never
-    acknowledged, so it does not count as corruption. While the instance is running, its latest
-    write can look like a torn tail.
+    The command may report a "torn tail", which is an incomplete last write, for example after a power
+    failure. That write was never acknowledged, so a torn tail does not count as corruption. While the
+    instance is running, its latest write can look like a torn tail.
 
     \b
     Examples:

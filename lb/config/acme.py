@@ -173,8 +173,9 @@ class Certificate(SectionWithInternalFields):
     )
     self_signed: OneOrMany[Annotated[str, SelfSignedName()]] = setting(
         [],
-        "Host names or IP addresses to create self-signed certificates for, instead of using cert and"
-        " key. Each instance stores its own in the directory self-signed in node.data_dir.",
+        "Host names or IP addresses to create self-signed certificates for, instead of using cert and key."
+        " Each instance creates its own certificates, and stores them in the subdirectory `self-signed` of"
+        " node.data_dir.",
         ["localhost"],
     )
     directory: str = internal_field("", "*directory")  # the directory for ACME or self-signed certificates
@@ -257,13 +258,13 @@ class Acme(Section):
     )
     profile: String | None = setting(
         None,
-        "Certificate profile to request, from those that the CA offers. If it is not set, the CA chooses.",
+        "Name of the certificate profile to request from the CA. By default, the CA chooses a profile.",
         "shortlived",
     )
     secret: Annotated[str, UnhashedSecret()] = setting(
         "",
-        "Secret from which the ACME account key is derived. It must be the same on all cluster"
-        " members. Defaults to cluster.secret; a standalone instance generates its own.",
+        "Secret from which the ACME account key is derived. It must be the same on all cluster members."
+        " Defaults to cluster.secret. A standalone instance generates its own secret by default.",
         repr=False,
     )
     secret_file: File | None = setting(
@@ -294,7 +295,10 @@ class DnsProvider(Section):
     noun = "a DNS provider"
 
     provider: Annotated[str, Choice(tuple(_PROVIDER_KEYS))] | None = setting(
-        None, "How to change DNS records: by dynamic updates, Cloudflare's API, or a program.", "rfc2136"
+        None,
+        'How Accord changes DNS records: "rfc2136" sends dynamic DNS updates, "cloudflare" calls'
+        ' Cloudflare\'s API, and "command" runs your own program.',
+        "rfc2136",
     )
     server: Annotated[str, DnsUpdateServer()] | None = setting(
         None, "For rfc2136: the primary DNS server, which receives the updates over TCP.", "ns1.example.com"
@@ -311,42 +315,51 @@ class DnsProvider(Section):
     )
     command: File | None = setting(
         None,
-        "For command: the program to run, without a shell. Its arguments are `present` or `cleanup`,"
-        " the name of the TXT record, and its value.",
+        'For the provider "command": the program to run, without a shell. It receives three arguments: the'
+        " action (`present` or `cleanup`), the name of the TXT record, and the record's value.",
         "/usr/local/bin/dns-hook",
     )
     names: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
-        'Host names to validate through this provider. "*.example.com" selects all names below that'
-        " domain. Wildcard certificates and their base domains always use DNS, by default through the"
-        " provider in [acme_dns] itself.",
+        'Host names to validate through this provider. "*.example.com" selects all names below that domain.'
+        " Wildcard certificates and their base domains are always validated through DNS. If no provider"
+        " lists them, the provider in [acme_dns] itself is used.",
         ["*.internal.example.com"],
     )
     delegation: dict[Annotated[str, DelegatedHost()], Annotated[str, RecordName()]] = setting(
         {},
-        "For each host name, the record in which to publish its challenges and those of its wildcard."
-        " By default, Accord follows the CNAME records from `_acme-challenge.HOST`.",
+        "Maps a host name to the DNS name at which Accord publishes the challenge TXT records for that host"
+        " and its wildcard. By default, Accord follows the CNAME records from `_acme-challenge.HOST`.",
         {"example.com": "example.com.challenges.example.net"},
     )
     resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
-        "DNS servers for finding the zone and its name servers. Defaults to node.resolver.",
+        "DNS servers that Accord queries to find a host name's DNS zone and that zone's name servers."
+        " Defaults to node.resolver.",
         ["1.1.1.1"],
     )
     propagation_servers: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
-        "DNS servers that must return the TXT record before the CA validates it. Defaults to all"
-        " authoritative servers of the zone.",
+        "DNS servers that must return the challenge TXT record before Accord asks the CA to validate the"
+        " record. Defaults to all authoritative servers of the zone.",
         ["10.0.0.2", "10.0.0.3"],
     )
     propagation_timeout: PositiveSeconds = setting(
-        120.0, "Maximum time to wait for those servers to return the TXT record, up to 30 minutes.", "10m"
+        120.0,
+        "Maximum time to wait until the `propagation_servers` return the TXT record. The value can be at"
+        " most 30 minutes.",
+        "10m",
     )
     propagation_delay: Seconds = setting(
-        0.0, "Fixed wait between publishing the TXT record and checking it, up to 30 minutes.", "90s"
+        0.0,
+        "Time to wait after publishing the TXT record and before checking it. The value can be at most 30"
+        " minutes.",
+        "90s",
     )
     propagation_check: Bool = setting(
-        True, "Whether to check that the DNS servers return the TXT record. If false, set propagation_delay."
+        True,
+        "Whether to check that the DNS servers return the TXT record. If you turn the check off, set"
+        " propagation_delay instead.",
     )
 
     @model_validator(mode="after")
@@ -395,8 +408,9 @@ class AcmeDns(DnsProvider):
 
     providers: dict[NameStr, DnsProvider] = setting(
         {},
-        "Further DNS providers, each in a table [acme_dns.providers.NAME]. Each is used for the host names"
-        " in its `names` and `delegation`, and inherits no settings. The most specific match wins.",
+        "Further DNS providers, each in a table [acme_dns.providers.NAME]. A provider is used for the host"
+        " names in its `names` and `delegation`. If several providers match a host name, the most specific"
+        " match wins. Providers do not inherit settings from [acme_dns].",
     )
 
     def _check_provider_keys(self) -> None:

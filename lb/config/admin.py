@@ -38,10 +38,10 @@ class Token(Section):
     )
     role: Annotated[str, Choice(ROLES)] = setting(
         ...,
-        'Permissions of the token: "read" gives read-only access, "register" can register backends'
-        ' with a TTL in the listed upstreams and add host names to the listed sites, "deploy" can run'
-        ' deploys of the listed upstreams, "write" can change'
-        ' backends, host names and locks, and "admin" can do everything.',
+        'Permissions of the token. "read" gives read-only access. "register" can register backends with a'
+        ' TTL in the token\'s `upstreams`, and add host names to its `sites`. "deploy" can run deploys of'
+        ' the token\'s `upstreams`. "write" can change backends, host names and locks. "admin" can do'
+        " everything.",
         "admin",
     )
     upstreams: OneOrMany[NameStr] = setting(
@@ -49,22 +49,23 @@ class Token(Section):
     )
     sites: OneOrMany[NameStr] = setting(
         [],
-        'Sites to which a "register" token can add host names. It can see and change only the names that it'
-        " has added.",
+        'Sites to which a "register" token can add host names. The token can see and change only the names'
+        " that it has added.",
         ["customers"],
     )
     networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
-        'Networks in which a "register" or "deploy" token can add backends. Host names are checked by the'
-        " addresses that they resolve to. If empty, any address is allowed except loopback and"
-        " link-local addresses.",
+        'Networks in which a "register" or "deploy" token can add backends. If a backend has a host name,'
+        " the addresses that the name resolves to are checked. If the list is empty, any address is allowed"
+        " except loopback and link-local addresses.",
         ["10.0.0.0/8"],
     )
     weight_max: Annotated[int, Integer(1, WEIGHT_MAX)] = setting(
         100, 'Maximum weight that a "register" token can give a backend.'
     )
     hosts_max: Annotated[int, Integer(1, HOSTS_MAX)] = setting(
-        10_000, 'Maximum number of host names that a "register" token can have, in all of its `sites`.'
+        10_000,
+        'Maximum number of host names that a "register" token can own, summed over all of its `sites`.',
     )
 
     @model_validator(mode="after")
@@ -111,15 +112,15 @@ class Admin(Section):
 
     address: Annotated[str, ListenAddress()] = restart_only_setting(
         "127.0.0.1:9900",
-        "Address of the admin API. An address other than loopback or a Unix socket (created with"
-        " mode 0660) requires tls and tokens.",
+        "Address of the admin API. Unless it is a loopback address or a Unix socket, you must also set `tls`"
+        " and `tokens`. A Unix socket is created with mode 0660.",
         "unix:/run/lb/admin.sock",
     )
     tokens: OneOrMany[Token] = setting(
         [],
-        "Bearer tokens for the admin API. If none is configured, loopback clients can perform"
-        " every operation that does not disclose secrets. If any is configured, all TCP clients"
-        " need a token. Clients on a Unix socket never need one.",
+        "Bearer tokens for the admin API. Without tokens, loopback clients can perform every operation that"
+        " does not disclose secrets. Once a token is configured, all TCP clients need a token. Clients on a"
+        " Unix socket never need a token.",
         [{"name": "ops", "token_file": "ops.token", "role": "admin"}],
     )
     tls: AdminTls | None = restart_only_setting(

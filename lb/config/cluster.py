@@ -113,8 +113,8 @@ class Cluster(Section):
     )
     join: OneOrMany[Annotated[str, MemberAddress()]] = restart_only_setting(
         [],
-        "Addresses of members of an existing cluster to join. Use it instead of `members` or in"
-        " addition to it.",
+        "Addresses of members of an existing cluster to join. You can set this key instead of `members`, or"
+        " together with `members`.",
         ["10.0.0.2:9901"],
     )
     voter: Annotated[Literal["auto"] | bool, BoolOrAuto()] = restart_only_setting(
@@ -137,9 +137,9 @@ class Cluster(Section):
     )
     store: Annotated[str, StoreUrl()] | None = setting(
         None,
-        "URL of an external etcd, ZooKeeper or Redis store that holds the registry instead of"
-        " the embedded Raft/Paxos log. The scheme is etcd://, zookeeper:// or redis://. Put the"
-        " password in store_password, not in the URL.",
+        "URL of an external etcd, ZooKeeper or Redis store. The cluster then keeps its shared state (the"
+        " registry) in that store instead of on the members' disks. The scheme is etcd://, zookeeper:// or"
+        " redis://. Put the password in store_password, not in the URL.",
         "etcd://10.0.0.9:2379,10.0.0.10:2379",
     )
     store_password: Annotated[str, UnhashedSecret()] = setting(
@@ -163,8 +163,9 @@ class Cluster(Section):
     )
     secret: Annotated[tuple[str, ...], SharedSecrets()] = setting(
         (),
-        "Shared secret that authenticates cluster members. To rotate it, give two secrets on"
-        " separate lines: the first is sent, and both are accepted.",
+        "Shared secret that authenticates cluster members. To rotate the secret, give two secrets on"
+        " separate lines. This member then authenticates with the first secret, and accepts either secret"
+        " from other members.",
         repr=False,
     )
     secret_file: File | None = setting(

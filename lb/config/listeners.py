@@ -86,8 +86,8 @@ class ListenerTimeouts(Section):
 
     header: PositiveSeconds = setting(
         10.0,
-        "Time allowed for receiving a request's headers, counted from its first byte. Slower"
-        " requests get a 408 response. It also limits the wait for a TLS ClientHello.",
+        "Time allowed for receiving a request's headers, counted from its first byte. Slower requests get a"
+        " 408 response. This timeout also limits the wait for a TLS ClientHello.",
     )
     stall: PositiveSeconds = setting(
         30.0,
@@ -109,12 +109,14 @@ class Listener(SectionWithInternalFields):
     )
     protocol: Annotated[str, Choice(("http", "tcp"))] = setting(
         "http",
-        'With "tcp", the listener relays each connection to a backend without parsing it, for protocols'
-        " such as PostgreSQL, MySQL, SSH and MQTT. If it also has tls, it decrypts the connection first.",
+        'With "tcp", the listener relays each connection to a backend without parsing it, for protocols such'
+        " as PostgreSQL, MySQL, SSH and MQTT. If a TCP listener also has `tls`, it terminates TLS and relays"
+        " the decrypted data.",
     )
     allow: OneOrMany[Annotated[str, Network()]] = setting(
         [],
-        'Clients that may connect to a TCP listener: networks, IP addresses, or "unix". By default, all may.',
+        'Clients that may connect to a TCP listener: networks, IP addresses, or "unix". By default, all'
+        " clients are allowed.",
         ["10.0.0.0/8"],
     )
     upstream: NameStr | None = setting(
@@ -122,18 +124,18 @@ class Listener(SectionWithInternalFields):
     )
     tls: OneOrMany[Certificate] = setting(
         [],
-        "Enable TLS with these certificates. The certificate is selected by server name (SNI), and"
-        " the first one is the default. Certificates are reloaded when their files change. With true, the"
-        " listener has only the certificates of its sites.",
+        "Enable TLS with these certificates. Accord selects a certificate by server name (SNI), and uses the"
+        " first certificate as the default. Certificates are reloaded when their files change. With `tls ="
+        " true`, the listener uses only the certificates of its sites.",
         {"cert": "example.pem", "key": "example.key"},
         {"acme": ["example.com"]},
     )
     tls_min: Annotated[str, Choice(("1.2", "1.3"))] = setting("1.2", "Minimum TLS version.")
     tls_ciphers: OneOrMany[Annotated[str, CipherList()]] = setting(
         [],
-        "Cipher suites for TLS 1.2, in order of preference and in OpenSSL's syntax. By default, only"
-        " suites with ECDHE and either AES-GCM or ChaCha20 are enabled, so CBC suites are not. TLS 1.3"
-        " is not affected.",
+        "Cipher suites for TLS 1.2, in order of preference and in OpenSSL's syntax. By default, only suites"
+        " with ECDHE and either AES-GCM or ChaCha20 are enabled. CBC suites are disabled. TLS 1.3 is not"
+        " affected.",
         ["ECDHE+AESGCM", "ECDHE+CHACHA20", "ECDHE-RSA-AES128-SHA256"],
     )
     client_auth: Annotated[str, Choice(("none", "request", "require"))] = setting(
@@ -163,12 +165,13 @@ class Listener(SectionWithInternalFields):
     )
     proxy_protocol: Bool = setting(
         False,
-        "Require a PROXY protocol header (version 1 or 2) at the start of each connection, before"
-        " any TLS handshake. Only trusted_proxies can then connect.",
+        "Require a PROXY protocol header (version 1 or 2) at the start of each connection, before any TLS"
+        " handshake. Only the addresses in trusted_proxies can then connect.",
     )
     http2: Bool = setting(
         True,
-        "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c) without TLS.",
+        "Enable HTTP/2 for clients. With TLS, HTTP/2 is negotiated by ALPN. Without TLS, clients must use"
+        " prior knowledge (h2c).",
     )
     http3: Bool = setting(
         False,
@@ -177,8 +180,8 @@ class Listener(SectionWithInternalFields):
     )
     http3_port: Annotated[int, Integer(1, 65535)] | None = setting(
         None,
-        "UDP port to advertise in the Alt-Svc header. Set it if a container or router forwards another"
-        " public port to this listener.",
+        "UDP port to advertise in the Alt-Svc header. Set it if clients reach this listener through a"
+        " different port, for example because of a container's port mapping.",
         443,
     )
     limits: ListenerLimits = setting(ListenerLimits(), "Limits on client connections and request sizes.")
@@ -196,7 +199,7 @@ class Listener(SectionWithInternalFields):
     )
     replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
-        "Status codes for which a backend's response is also replaced with the page from error_pages.",
+        "Status codes for which Accord replaces a backend's own response with the page from error_pages.",
         [502, 503],
     )
     pages: dict[str, dict[str, str]] = internal_field({}, "*pages")

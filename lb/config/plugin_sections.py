@@ -82,7 +82,10 @@ class PluginEntry(SectionWithInternalFields):
         " request without the plugin.",
     )
     id: NameStr | None = setting(
-        None, "In a site: a name for this entry, by which the site's routes can skip it.", "staff"
+        None,
+        "Name for this entry in a site's plugin list. A route of the site can put the name in `skip` to run"
+        " without this plugin.",
+        "staff",
     )
     # Set if a route inherits this entry, as in "site.shop#2". Equal entries share one plugin instance.
     owner: str = internal_field("", "*owner")
@@ -108,7 +111,7 @@ class PluginEntry(SectionWithInternalFields):
 
 
 class Plugins(SectionWithInternalFields):
-    """Plugin sources, and the plugins that run for all requests."""
+    """Where to load plugins from, and which plugins run for all requests."""
 
     noun = "[plugins]"
 

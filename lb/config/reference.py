@@ -15,18 +15,19 @@ It is generated from the config schema by `make docs`.
 
 - `lb config doc KEY` describes one key, with examples.
 - `lb init` writes a commented config file, and `lb check` validates a config file.
-- `lb config schema` prints a JSON Schema for editors, which also covers the built-in plugins' settings.
+- `lb config schema` prints a JSON Schema for editors. The schema includes the built-in plugins' settings.
 
-A dotted key is in a nested table: `limits.headers` can be written `limits = { headers = 50 }`.
-A site's route that has no destination [inherits](../how-to/sites.md) the site's destination and its options.
+A key with a dot in its name belongs to a nested table.
+For example, you can write `limits.headers = 50` or `limits = { headers = 50 }`.
+If a site's route sets none of `backends`, `upstream`, `files` and `respond`, \
+it [inherits](../how-to/sites.md) these keys from the site, together with their options, such as `cache`.
 A key that takes a list also accepts a single value.
 Relative file names are relative to the directory of the config file.
 String values can contain [environment variables](environment-variables.md).
 For the settings of each built-in plugin, see the [plugin reference](plugins.md).
 
-In a file that defines a listener and has no `include`, `plugins.dirs` or `plugins.enable`,
-the JSON Schema allows only built-in plugins, balancers and health check types.
-If such a file is itself included and uses your own plugins, add `include = []` to it.
+If your editor rejects your own plugin's name in an included file, add `include = []` to that file.
+The JSON Schema then accepts plugins, balancers and health check types that are not built in.
 """
 _TABLE = re.compile(r"  keys:$", re.MULTILINE)
 _LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')

@@ -67,8 +67,8 @@ class RouteCache(Section):
 
     default_ttl: Seconds = setting(
         0.0,
-        "How long to cache a 200 or 301 response that has no caching headers, if the request has"
-        ' no cookie or credentials. With "0s", such responses are not cached.',
+        "How long to cache a 200 or 301 response that has no caching headers. This applies only to requests"
+        ' without cookies or credentials. With "0s", responses without caching headers are not cached.',
         "1s",
     )
     stale: Seconds = setting(
@@ -79,8 +79,8 @@ class RouteCache(Section):
     )
     stale_if_error: Seconds = setting(
         0.0,
-        "How long an expired response may still be served if the backends are failing. Unlike"
-        " `stale`, it does not apply while they work.",
+        "How long an expired response may still be served if the backends are failing. Unlike `stale`, this"
+        " key has no effect while the backends are working.",
         "1h",
     )
     ignore_cookies: OneOrMany[Annotated[str, CookieOrQueryNamePattern("cookie")]] = setting(
@@ -91,8 +91,8 @@ class RouteCache(Section):
     )
     ignore_query: OneOrMany[Annotated[str, CookieOrQueryNamePattern("query parameter")]] = setting(
         list,
-        "Query parameters to remove from GET and HEAD requests, so that URLs that differ only in"
-        " them share a cached response. A name that ends in `*` matches by prefix.",
+        "Query parameters to remove from GET and HEAD requests, so that URLs that differ only in these"
+        " parameters share one cached response. A name that ends in `*` matches by prefix.",
         ["utm_*", "gclid", "fbclid"],
     )
     body_max: Bytes = setting(
@@ -167,7 +167,7 @@ class _RouteScope(Section):
     host: OneOrMany[Annotated[str, HostPattern()]] = setting(
         list,
         'Match only requests for these host names. A name can start with the wildcard "*.". On a TCP'
-        " listener or a passthrough route, this is the TLS server name (SNI).",
+        " listener or a passthrough route, the names are compared with the TLS server name (SNI).",
         ["api.example.com", "*.api.example.com"],
     )
 
@@ -191,21 +191,24 @@ class RouteMatch(Section):
     )
     header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, ValueMatchPattern()]] = setting(
         dict,
-        'Match only requests that have all of these headers. A value is exact, or a pattern: "a*" is a'
-        ' prefix, "*a" a suffix, "*a*" a substring, "*" any value, and "~^a+$" a regular expression in'
-        ' RE2 syntax. If an exact value looks like a pattern, put "=" in front of it.',
+        "Match only requests that have all of these headers. Each value is either an exact string or a"
+        ' pattern: "a*" matches a prefix, "*a" a suffix, "*a*" a substring, and "*" any value. A value that'
+        ' starts with a tilde, such as "~^a+$", is a regular expression in RE2 syntax. If an exact value'
+        ' looks like a pattern, put "=" in front of it.',
         {"x-canary": "1"},
         {"content-type": "application/grpc*"},
     )
     cookie: dict[Annotated[str, CookieName()], Annotated[str, ValueMatchPattern(source="cookie")]] = setting(
         dict,
-        "Match only requests that have all of these cookies. A value is exact, or a pattern as in header.",
+        "Match only requests that have all of these cookies. Each value is either an exact string or a"
+        " pattern, with the same syntax as in `header`.",
         {"canary": "always"},
     )
     query: dict[Annotated[str, ParameterName()], Annotated[str, ValueMatchPattern(source="query")]] = setting(
         dict,
-        "Match only requests that have all of these query parameters. A value is exact, or a pattern as"
-        " in header. Names and values are percent-decoded before matching.",
+        "Match only requests that have all of these query parameters. Each value is either an exact string"
+        " or a pattern, with the same syntax as in `header`. Names and values are percent-decoded before"
+        " matching.",
         {"version": "2"},
     )
 
@@ -238,9 +241,9 @@ class RouteHandling(Section):
     )
     split_by: Annotated[str, RequestHashKey(("client_ip", "request"))] = setting(
         "client_ip",
-        "Request attribute that keeps a client on the same upstream of a traffic split:"
-        ' "client_ip", "cookie:NAME" or "header:NAME". If the cookie or header is missing, the'
-        ' client IP address is used. With "request", each request is assigned at random instead.',
+        'Request attribute that keeps a client on the same upstream of a traffic split: "client_ip",'
+        ' "cookie:NAME" or "header:NAME". If the cookie or header is missing, the client IP address is used.'
+        ' With "request", each request goes to a random upstream according to the percentages.',
     )
     respond: Respond | None = setting(
         None,
@@ -278,7 +281,9 @@ class RouteHandling(Section):
         ["websocket"],
     )
     access_log: Bool = setting(
-        True, "Write this route's requests to the access log. If false, they still count in the metrics."
+        True,
+        "Write this route's requests to the access log. Requests that are not logged are still counted in"
+        " the metrics.",
     )
     cache: RouteCache | None = setting(
         None,
@@ -296,8 +301,8 @@ class RouteHandling(Section):
     )
     replace_errors: OneOrMany[Annotated[int, Integer(400, 599)]] | None = setting(
         None,
-        "Status codes for which a backend's response is also replaced with an error page. By default,"
-        " the listener's replace_errors applies.",
+        "Status codes for which Accord replaces a backend's own response with an error page. By default, the"
+        " listener's replace_errors applies.",
         [502, 503],
     )
     client_auth: Annotated[str, Choice(("none", "require"))] = setting(
@@ -330,8 +335,8 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     )
     allow: OneOrMany[Annotated[str, Network()]] = setting(
         list,
-        "Clients that may use a passthrough route or a route of a TCP listener: networks, IP addresses,"
-        ' or "unix". By default, all may.',
+        "Clients that may use a passthrough route or a route of a TCP listener: networks, IP addresses, or"
+        ' "unix". By default, all clients are allowed.',
         ["10.0.0.0/8"],
     )
     # `lb.config.sites` sets the remaining fields on the routes that it generates.

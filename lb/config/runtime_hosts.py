@@ -64,22 +64,23 @@ class RuntimeHosts(Section):
 
     allow: OneOrMany[Annotated[str, AllowedHosts()]] = setting(
         ...,
-        'Names that can be added. A name can start with the wildcard "*.". With "*", any name can be added'
-        " unless a site, route or certificate in the config covers it.",
+        'Host names that can be added at runtime. A name can start with the wildcard "*.". With "*", any'
+        " name can be added unless a site, route or certificate in the config covers it.",
         "*",
         "*.apps.example.com",
     )
     points_to: OneOrMany[Annotated[str, DnsTarget()]] = setting(
         list,
-        "Host names or IP addresses that a name must point to before its certificate is ordered. This"
-        " avoids failed orders, which count towards the CA's rate limits. By default, DNS is not checked.",
+        "Host names or IP addresses of this load balancer. Accord orders a certificate for an added name"
+        " only once the name's DNS records point to one of them. The check avoids failed orders, which count"
+        " towards the CA's rate limits. By default, DNS is not checked.",
         "edge.example.com",
     )
     own_backends: Bool = setting(
         False,
-        "Give each name its own backends. A backend belongs to the name in its `host` label. Adding such a"
-        " backend also adds the name. The backends are in the site's upstream, which by default is created"
-        " with the site's name.",
+        "Give each added host name its own backends. A backend serves the host name in its `host` label, and"
+        " adding the backend also adds that name to the site. All of these backends are in the site's"
+        " upstream, which by default is named after the site.",
     )
 
     @model_validator(mode="after")

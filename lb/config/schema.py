@@ -149,8 +149,8 @@ class Node(SectionWithInternalFields):
     drain_timeout: Seconds = setting(30.0, "On shutdown, how long to wait for in-flight requests to finish.")
     needs_backends: Bool = setting(
         False,
-        "Fail readiness checks whenever this instance has no usable backend. If false, they fail"
-        " in that case only if another cluster member still has a usable backend.",
+        "Fail readiness checks whenever this instance has no usable backend. If false, an instance without a"
+        " usable backend stays ready, unless another cluster member still has one.",
     )
     watch: Bool = setting(False, "Reload automatically when a config file changes.")
     # The error pages of routes, by file name. Many routes share each page.
@@ -178,8 +178,8 @@ class Log(Section):
     )
     output: Annotated[str, LogOutput(options=("stderr", "stdout"))] = restart_only_setting(
         "stderr",
-        'Destination of the log: "stderr", "stdout", a file, or syslog or journald as for'
-        " `access_log.output`. A relative path is relative to the config file.",
+        'Destination of the log: "stderr", "stdout", a file, syslog or journald. For syslog and journald,'
+        " use the same values as in `access_log.output`. A relative path is relative to the config file.",
     )
     format: Annotated[str, Choice(("text", "json"))] = restart_only_setting(
         "text", 'Log format: "text" for human-readable lines, or "json" for one JSON object per line.'
@@ -193,9 +193,9 @@ class AccessLog(Section):
 
     output: Annotated[str, LogOutput(options=("stdout", "off"))] = setting(
         "stdout",
-        'Destination of the access log: "stdout", a file, or "off" to disable it. A relative path'
-        ' is relative to the config file. "journald" and "syslog" send the log to this machine\'s'
-        ' service, and "syslog://HOST:PORT" (UDP) or "syslog+tcp://HOST:PORT" to a syslog server.',
+        'Destination of the access log: "stdout", a file, or "off" to disable it. A relative path is'
+        ' relative to the config file. "journald" and "syslog" send the log to the local journald or syslog'
+        ' daemon. "syslog://HOST:PORT" (UDP) and "syslog+tcp://HOST:PORT" send it to a remote syslog server.',
         "/var/log/lb/access.log",
         "syslog+tcp://logs.internal:514?facility=local7&tag=edge",
     )
@@ -208,13 +208,14 @@ class AccessLog(Section):
     )
     fields: OneOrMany[Annotated[str, LogField()]] = setting(
         [],
-        'Fields of the "json" format, in order. "default" stands for the fields that are logged without'
-        ' this key. "header:NAME" and "response_header:NAME" log a request or response header.',
+        'Fields of the "json" format, in order. The entry "default" stands for all fields of the standard'
+        ' JSON line. "header:NAME" and "response_header:NAME" log a request or response header.',
         ["default", "user_agent", "header:x-tenant", "response_header:content-type"],
     )
     reveal: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],
-        'Headers with credentials that are logged in full. Otherwise their value is logged as "***".',
+        "Credential headers, such as Authorization, whose values are logged in full. The values of all other"
+        ' credential headers are logged as "***".',
     )
     redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],
@@ -230,9 +231,10 @@ class Cache(Section):
 
     memory: Bytes = setting(
         64 * 1024 * 1024,
-        "Maximum memory for cached responses on this instance, which all workers share. When the"
-        " cache is full, older responses that have not been requested recently are evicted first."
-        " Changing it empties the cache. Responses in transit need additional memory.",
+        "Maximum memory for cached responses on this instance. All workers share this memory. When the cache"
+        " is full, older responses that have not been requested recently are evicted first. Changing the"
+        " size empties the cache. Responses that are still being transferred use memory in addition to this"
+        " limit.",
     )
 
 
@@ -243,8 +245,9 @@ class Config(Section):
 
     serial: Annotated[int, Integer(0, 2**53)] | None = setting(
         None,
-        "Version number of this config file. Increase it to let the config file of a new cluster"
-        " member change the backends that are already in the registry.",
+        "Version number of this config file. If a new cluster member starts with a file that lists different"
+        " backends, the cluster adopts those backends only if the file has a higher serial than the one"
+        " applied last.",
     )
     node: Node = setting(
         Node(), "Settings of this instance, which are never shared with other cluster members."
@@ -262,21 +265,23 @@ class Config(Section):
     )
     acme_dns: AcmeDns | None = setting(
         None,
-        "The DNS provider for the ACME DNS-01 challenge, which wildcard certificates require. This"
-        " section is not part of a rollout.",
+        "The DNS provider for the ACME DNS-01 challenge, which wildcard certificates require. `lb rollout`"
+        " does not distribute this section; each instance reads it from its own config file.",
     )
     kubernetes: Kubernetes = setting(
         Kubernetes(), "Access to the Kubernetes API, for discovering kubernetes:// backends."
     )
-    plugins: Plugins = setting(Plugins(), "Plugin sources, and the plugins that run for all requests.")
+    plugins: Plugins = setting(
+        Plugins(), "Where to load plugins from, and which plugins run for all requests."
+    )
     cache: Cache = setting(
         Cache(), "The HTTP response cache. Enable caching with the `cache` key of a route."
     )
     # This is empty in a loaded config, because `lb.config.sites` replaces sites with flat tables.
     site: dict[NameStr, Site] = setting(
         {},
-        "Sites. A site owns its host names, gets their certificates, and passes its plugins and limits"
-        " on to its routes.",
+        "A site serves a set of host names, like a virtual host. Accord obtains certificates for these"
+        " names, and the site's routes inherit its plugins and limits.",
         exclude=True,
     )
     listener: dict[NameStr, Listener] = setting({}, "Listeners, which accept client connections.")
@@ -288,8 +293,8 @@ class Config(Section):
     upstream: dict[NameStr, Upstream] = setting({}, "Upstreams, which are named pools of backend servers.")
     upstream_defaults: Upstream | None = setting(
         None,
-        "Default settings for all upstreams. It accepts every key of [upstream.NAME] except"
-        " backends, and an upstream can override each key.",
+        "Default settings for all upstreams. This section accepts every key of [upstream.NAME] except"
+        " `backends`, and an upstream can override each key.",
         {"balance": "least_requests", "health": {"path": "/healthz"}},
     )
 

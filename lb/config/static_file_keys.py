@@ -20,15 +20,16 @@ INTERNAL_KEYS: Final = (
 
 FILES: Final = setting(
     None,
-    "Directory to serve static files from. The part of the request path after the route's path is"
-    " looked up in it. If the file does not exist and the route has an `upstream`, the request is"
-    " forwarded there.",
+    "Directory to serve static files from. Accord removes the route's `path` from the start of the request"
+    " path, and looks up the remainder in this directory. If the file does not exist and the route has an"
+    " `upstream`, the request is forwarded there.",
     "/srv/shop/static",
 )
 FALLBACK: Final = setting(
     None,
-    "Page in `files` to serve, uncached, when a requested page does not exist, as single-page"
-    " applications need. A page named `404.html` is sent with status 404.",
+    "Page in the `files` directory to serve when a requested page does not exist, such as the index page of"
+    " a single-page application. The fallback page is sent with Cache-Control: no-cache. A page named"
+    " `404.html` is sent with status 404.",
     "/index.html",
 )
 CACHE_CONTROL: Final = setting(
@@ -40,22 +41,22 @@ TYPES: Final = setting(
 EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
 ALLOW_DOTFILES: Final = setting(
     [],
-    "Glob patterns for files and directories in `files` that are served although their names start"
-    " with a dot. A pattern without a slash matches a name at any depth, and a pattern with a slash"
-    " matches a path from the top of `files`. Wildcards never match names such as `.env` and `.git`.",
+    "Glob patterns for files and directories in `files` that are served although their names start with a"
+    " dot. A pattern without a slash matches a name at any depth, and a pattern with a slash matches a path"
+    " relative to the `files` directory. Wildcards never match sensitive names such as `.env` and `.git`.",
     [".pnpm-*", "/.vite/manifest.json"],
 )
 INTERNAL: Final = setting(
     False,
-    "Serve `files` only if a backend names one in an X-Accel-Redirect header. Clients that request"
-    " this route's path get a 404 response.",
+    "Serve a file from this route's `files` directory only when a backend asks for it with an"
+    " X-Accel-Redirect header. Clients that request this route's path get a 404 response.",
     True,
 )
 X_ACCEL_REDIRECT: Final = setting(
     [],
-    "Internal routes whose files the backends of this route may send with an X-Accel-Redirect header."
-    " Without this key, a response with that header becomes a 502 response, unless the client is a"
-    " trusted proxy.",
+    "Names of routes that have `internal = true`. A backend of this route can return an X-Accel-Redirect"
+    " header to make Accord send a file from one of those routes. If this key is not set, Accord replaces a"
+    " response that has the header with a 502 response, unless the client is a trusted proxy.",
     ["downloads"],
 )
 

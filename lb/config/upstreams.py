@@ -76,7 +76,7 @@ class Backend(Section):
         "Share of the traffic, relative to the weights of the other backends. A backend with"
         " weight 0 receives no new requests.",
     )
-    backup: Bool = setting(False, "Use this backend only if no regular backend is available.")
+    backup: Bool = setting(False, "Use this backend only if no regular (non-backup) backend is available.")
 
     @property
     def key(self) -> str:
@@ -110,9 +110,9 @@ class Health(Section):
 
     type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
         "http",
-        'Type of health check: "http" requests `path`, "tcp" checks that the port is open or that its'
-        ' reply contains `body`, "grpc" calls the gRPC health service, and "redis" passes only for the'
-        " Redis master. Plugins can add other types.",
+        'Type of health check. "http" sends a request for `path`. "tcp" checks that the port is open and, if'
+        ' `body` is set, that the backend\'s reply contains that text. "grpc" calls the gRPC health service.'
+        ' "redis" passes only if the backend is the Redis master. Plugins can add other types.',
     )
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
@@ -133,14 +133,15 @@ class Health(Section):
     )
     tls: Bool | None = setting(
         None,
-        "Use TLS for health checks, with the settings of the upstream's tls table. By default, a check"
-        " uses TLS if its backend does.",
+        "Use TLS for health checks, with the settings of the upstream's tls table. By default, a check uses"
+        " TLS if requests to the same backend use TLS.",
         True,
     )
     proxy_protocol: Bool | None = setting(
         None,
-        "Start health checks with a PROXY protocol header, of the upstream's version or else of version 1."
-        " By default, a check sends one if the upstream does and `port` is not set.",
+        "Send a PROXY protocol header at the start of each health check. The header has the version set in"
+        " the upstream's `proxy_protocol`, or version 1 if that is off. By default, checks send the header"
+        " if the upstream uses the PROXY protocol and `health.port` is not set.",
         True,
     )
     method: Annotated[str, Method()] = setting("GET", 'Request method of an "http" health check.')
@@ -154,8 +155,8 @@ class Health(Section):
     )
     host: Annotated[str, HostHeader()] | None = setting(
         None,
-        "Host header for health checks. Defaults to the name in the upstream's host_header, or"
-        " else to the backend's address.",
+        "Host header for health checks. Defaults to the upstream's host_header if that is a host name, and"
+        " otherwise to the backend's address.",
     )
     body: Annotated[str, Text(multiline=True, bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None, 'Text that the response body, or the reply to a "tcp" check, must contain.', "ok"
@@ -164,12 +165,17 @@ class Health(Section):
         None, 'Text that a "tcp" health check sends after it has connected.', "PING\r\n"
     )
     username: String | None = setting(
-        None, 'User as which a "redis" health check logs in, if it is not the default user.', "health"
+        None,
+        'User name with which a "redis" health check logs in. Omit it to log in as the default user of'
+        " Redis.",
+        "health",
     )
     password: Annotated[str, UnhashedSecret()] = setting(
         "", 'Password with which a "redis" health check logs in.', "${REDIS_PASSWORD}"
     )
-    password_file: File | None = setting(None, "File that contains the password.", "redis.password")
+    password_file: File | None = setting(
+        None, "File that contains the Redis password, as an alternative to `password`.", "redis.password"
+    )
 
     service: Annotated[str, Text(bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None,
@@ -180,8 +186,9 @@ class Health(Section):
 
     close: Bool = setting(
         False,
-        "Reset a backend's TCP connections when it becomes unhealthy, so that connection pools leave a"
-        ' demoted primary. This requires panic_threshold = "0%", and does not affect HTTP requests.',
+        "Reset the relayed TCP connections to a backend when it becomes unhealthy. Database clients, for"
+        " example, then reconnect instead of staying on a server that is no longer the primary. This key"
+        ' requires panic_threshold = "0%", and does not affect HTTP requests.',
     )
 
     @model_validator(mode="after")
@@ -239,9 +246,9 @@ class Outlier(Section):
     )
     ejected_max: Fraction = setting(
         0.5,
-        "Maximum percentage of backends that can be ejected at the same time. One backend can be"
-        ' ejected even if that exceeds the percentage, but the last usable backend never is. "0%"'
-        " disables ejection.",
+        "Maximum percentage of backends that can be ejected at the same time. Accord can eject one backend"
+        ' even if that exceeds the percentage. It never ejects the last usable backend. "0%" disables'
+        " ejection.",
     )
 
 
@@ -255,14 +262,14 @@ class Retries(Section):
     )
     budget: Fraction = setting(
         0.2,
-        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight"
-        " requests. Requests that are in flight when a backend dies can be retried beyond the"
+        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight requests. If a"
+        " backend crashes, the requests that were in flight to it can be retried even if that exceeds the"
         " budget.",
     )
     statuses: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
-        "Response status codes that cause an idempotent request to be retried on another backend."
-        " For example, 404 is useful for mirrors that may lag behind.",
+        "Response status codes that cause an idempotent request to be retried on another backend. For"
+        " example, list 404 if the backends are mirrors and a new file may not have reached all of them yet.",
         [502, 503, 504],
     )
     non_idempotent: Bool = setting(
@@ -298,8 +305,8 @@ class Keepalive(Section):
 
     idle_max: Annotated[int, Integer(0, 10_000)] = setting(
         128,
-        "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time "
-        "keeps further ones for up to a second.",
+        "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time"
+        " can exceed this limit, and keeps each extra connection for up to a second.",
     )
     idle: Seconds = setting(
         4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
@@ -313,9 +320,9 @@ class Drain(Section):
 
     soft: Seconds = setting(
         30.0,
-        "Time from the start of draining during which in-flight requests are not affected. After"
-        " it, each client connection is closed when its current response ends, and WebSocket and TCP"
-        " connections are closed one by one until `force`.",
+        "Grace period from the start of draining, during which in-flight requests are not affected. After"
+        " this period, a client that still has a request on the backend is disconnected when its response"
+        " ends. WebSocket and TCP connections are closed gradually between the `soft` and `force` times.",
     )
     force: Seconds = setting(
         300.0,
@@ -356,8 +363,8 @@ class UpstreamLimits(Section):
     )
     wait_for_backend: Bool = setting(
         False,
-        "Queue requests and TCP connections while no backend is usable or accepts connections, for"
-        " example during a restart. If false, they fail immediately.",
+        "Queue requests and TCP connections while all backends are unusable or refuse connections, for"
+        " example during a restart. If false, these requests and connections fail immediately.",
     )
 
     @model_validator(mode="before")
@@ -410,8 +417,8 @@ class UpstreamTls(Section):
 
     discovered: Bool = setting(
         True,
-        "Use TLS for the endpoints of kubernetes:// and srv:// backends. If the upstream has no tls"
-        " table, they use plain HTTP.",
+        "Use TLS for the endpoints of kubernetes:// and srv:// backends. If the upstream has no tls table,"
+        " Accord connects to these endpoints without TLS.",
     )
     verify: Bool = setting(True, "Verify the backend's certificate and host name.")
     ca: Annotated[str, FileName(allow_empty=True)] = setting(
@@ -421,10 +428,10 @@ class UpstreamTls(Section):
     )
     server_name: Annotated[str, Text(allow_empty=True)] = setting(
         "",
-        "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the"
-        " backend's address, to SERVICE.NAMESPACE.svc for Kubernetes, and to the domain of an SRV"
-        ' name. The value "host" uses the Host header of each request, for backends with virtual'
-        " hosts.",
+        "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the backend's"
+        " address. For a kubernetes:// backend, the default is SERVICE.NAMESPACE.svc, and for a srv://"
+        ' backend, it is the domain of the SRV name. The value "host" uses the Host header of each request,'
+        " for backends with virtual hosts.",
         "api.internal",
     )
     cert: Annotated[str, FileName(allow_empty=True)] = setting(
@@ -480,9 +487,8 @@ class Upstream(Section):
     )
     backends: OneOrMany[Backend] | None = setting(
         None,
-        "Backend servers, as addresses or tables. If omitted, the config file does not manage this"
-        " upstream's backends; add them with the CLI or the admin API. An empty list means no"
-        " backends.",
+        "Backend servers, as addresses or tables. Omit this key if you manage the upstream's backends only"
+        " with the CLI or the admin API. An empty list means no backends.",
         ["10.0.0.4:80", {"address": "10.0.0.5:80", "weight": 3}],
     )
     health: Health | None = setting(
@@ -490,16 +496,18 @@ class Upstream(Section):
     )
     primary: Annotated[str, PrimaryMode((FOLLOW, "elect"))] | None = setting(
         None,
-        'Send all TCP connections to one backend, on which all instances agree. With "follow", it is the'
-        ' only backend that passes the health check. With "elect", Accord picks a healthy one. This changes'
-        ' the defaults of health.interval to "1s" and of limits.wait_for_backend to true.',
+        "Send all TCP connections to a single backend, the primary, which is the same on all instances. With"
+        ' "follow", the primary is the one backend that passes the health check. With "elect", Accord picks'
+        ' one of the healthy backends. If this key is set, health.interval defaults to "1s" and'
+        " limits.wait_for_backend defaults to true.",
         FOLLOW,
     )
     without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
         "serve",
-        'Behaviour of an upstream with `primary` after 5 seconds without a quorum. With "serve", the'
-        ' instance chooses the primary alone, and may disagree with other instances. With "stop", it resets'
-        " its connections and queues new ones.",
+        "What an upstream with `primary` does once this instance has had no cluster quorum for 5 seconds."
+        ' With "serve", the instance chooses the primary from its own health checks, so other instances may'
+        ' choose a different one. With "stop", the instance resets the upstream\'s connections and queues'
+        " new connections.",
     )
     outlier: Outlier = setting(
         Outlier(),
@@ -533,8 +541,8 @@ class Upstream(Section):
     )
     tls: UpstreamTls = setting(
         UpstreamTls(discovered=False),
-        "TLS settings for https:// backends. This table also enables TLS for kubernetes:// and srv://"
-        " backends, even if it is empty.",
+        "TLS settings for https:// backends. The presence of this table, even an empty one, also enables TLS"
+        " for kubernetes:// and srv:// backends.",
     )
     host_header: Annotated[str, BackendHostHeader()] = setting(
         "preserve",
@@ -543,8 +551,8 @@ class Upstream(Section):
     )
     protocol: Annotated[str, Choice(("http/1.1", "h2"))] = setting(
         "http/1.1",
-        'HTTP version to use with backends. gRPC requires "h2" (HTTP/2), which is negotiated by'
-        " ALPN with TLS and uses prior knowledge (h2c) without TLS.",
+        'HTTP version to use with backends. gRPC requires "h2" (HTTP/2). With TLS, HTTP/2 is negotiated by'
+        " ALPN. Without TLS, Accord uses prior knowledge (h2c).",
     )
     proxy_protocol: Annotated[str, Choice(("off", "v1", "v2"))] = setting(
         "off",
@@ -553,14 +561,14 @@ class Upstream(Section):
     )
     via: Bool = setting(
         True,
-        "Add a Via header to forwarded requests. By default, nginx and IIS do not compress"
-        " responses to requests that have this header. A request to one of this instance's own listeners"
-        " always gets it, so that a loop is detected.",
+        "Add a Via header to forwarded requests. By default, nginx and IIS do not compress responses to"
+        " requests that have this header. If the backend is one of this instance's own listeners, Accord"
+        " always adds the header, so that it can detect a forwarding loop.",
     )
     underscores_in_headers: Bool = setting(
         False,
-        "Forward request headers with an underscore in their name, such as api_key. Headers that a"
-        " WSGI or CGI application would confuse with another header are still dropped.",
+        "Forward request headers with an underscore in their name, such as api_key. Accord still drops a"
+        " header that a WSGI or CGI application would confuse with another header, such as X_Forwarded_For.",
     )
 
     @model_validator(mode="before")

@@ -582,8 +582,8 @@ FIELD_DESCRIPTIONS: Final = {
     "duration_ms": "Total duration of the request, in milliseconds.",
     "connect_ms": "Time to connect to the backend, in milliseconds; `null` if no connection was opened.",
     "first_byte_ms": (
-        "Time from the start of the attempt to the backend's response headers, in milliseconds; "
-        "`null` if no backend responded."
+        "Time from the start of the last attempt until the backend's response headers arrived, in"
+        " milliseconds; `null` if no backend responded."
     ),
     "bytes_in": "Request body bytes received from the client.",
     "bytes_out": "Response bytes sent to the client, including headers.",
@@ -600,10 +600,16 @@ FIELD_DESCRIPTIONS: Final = {
     "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
     "site": "Name of the [site](../how-to/sites.md) that the route belongs to, if any.",
     "closed_by": "The side that closed a TCP connection first: `client`, `backend` or `proxy` (Accord).",
-    "endpoint": "Address of the last attempt. A backend with a DNS name can have several addresses.",
+    "endpoint": (
+        "Backend address that the last attempt was sent to. A backend with a DNS name can have several"
+        " addresses."
+    ),
     "time": "Time at which the request ended, in Common Log Format: `03/Feb/2026:23:30:05 +0000`.",
     "body_out": "Response body bytes sent to the client.",
-    "protocol": "Like `proto`, but with `HTTP/2.0` and `HTTP/3.0`, as in nginx and Apache.",
+    "protocol": (
+        "HTTP version, like `proto`. HTTP/2 and HTTP/3 are written as `HTTP/2.0` and `HTTP/3.0`, as in nginx"
+        " and Apache."
+    ),
     "target": "Path and query string as the client sent them.",
     "user_agent": "The `User-Agent` request header.",
     "referer": "The `Referer` request header.",

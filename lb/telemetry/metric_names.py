@@ -73,13 +73,13 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_failures_total": _counter(
         f"{BACKEND} method code outcome",
-        "Requests that got a 5xx or an aborted response, by the backend and outcome of the last "
-        "attempt. The outcome `ok` means that the backend itself returned the status.",
+        "Requests that got a 5xx or an aborted response. The `backend` and `outcome` labels describe the"
+        " last attempt. The outcome `ok` means that the backend itself returned the status.",
     ),
     "lb_request_duration_seconds": _histogram(
         "route upstream",
-        "Time from the first byte of a request to the last byte of its response. For a WebSocket or an "
-        "event stream, it ends at the response headers. TCP connections are not included.",
+        "Time from the first byte of a request to the last byte of its response. For a WebSocket or an event"
+        " stream, only the time until the response headers is measured. TCP connections are not included.",
     ),
     "lb_request_bytes_total": _counter(
         "listener route", "Request body bytes and TCP data received from clients."
@@ -88,22 +88,24 @@ FAMILIES: dict[str, MetricFamily] = {
     # Backends.
     "lb_backend_requests_total": _counter(
         f"{BACKEND} code",
-        "Responses received from a backend, by status class (such as 2xx). gRPC statuses are "
-        "mapped to these classes. Each attempt is counted. An established TCP connection counts as 2xx.",
+        "Responses received from a backend, by status class (such as 2xx). gRPC statuses are mapped to these"
+        " classes. If a request is retried, each attempt is counted. An established TCP connection counts as"
+        " 2xx.",
     ),
     "lb_backend_first_byte_seconds": _histogram(
         BACKEND,
-        "Time from sending a request to the first byte of the backend's response, without any wait "
-        "for the client's request body. For a TCP connection, this is the time to connect.",
+        "Time from sending a request to the first byte of the backend's response. Time spent waiting for the"
+        " client's request body is excluded. For a TCP connection, this is the time to connect.",
     ),
     "lb_backend_connect_seconds": _histogram("upstream", "Time to open a connection to a backend."),
     "lb_backend_up": _gauge(BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."),
     "lb_backend_state": _gauge(
-        f"{BACKEND} state", "1 for the backend's state in the registry: active, draining or disabled."
+        f"{BACKEND} state", "1 for the `state` that the backend currently has: active, draining or disabled."
     ),
     "lb_backend_health": _gauge(
         f"{BACKEND} health",
-        "1 for the backend's health status on this instance: healthy, unhealthy, checking or unchecked.",
+        "1 for the `health` that the backend currently has on this instance: healthy, unhealthy, checking or"
+        " unchecked.",
     ),
     "lb_backend_ejected": _gauge(
         BACKEND, "1 while the backend is ejected by passive health checks (outlier detection)."
@@ -126,7 +128,8 @@ FAMILIES: dict[str, MetricFamily] = {
         "response).",
     ),
     "lb_retries_total": _counter(
-        f"{BACKEND} reason", "Retries, by the backend whose attempt failed and the reason."
+        f"{BACKEND} reason",
+        "Retried attempts. The labels give the backend on which the attempt failed, and the reason.",
     ),
     "lb_ejections_total": _counter(
         f"{BACKEND} reason", "Ejections by passive health checks (outlier detection), by reason."
@@ -139,8 +142,9 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_upstream_primary": _gauge(
         "upstream address",
-        "1 while this instance connects to the primary at this address, and 0 while new connections wait."
-        " The address is empty if there is no primary.",
+        "1 while this instance sends connections to the upstream's primary, and 0 while it makes new"
+        " connections wait. The `address` label is the primary's address, and is empty if there is no"
+        " primary.",
     ),
     "lb_upstream_primary_switches_total": _counter(
         "upstream", "Times that the cluster has replaced the upstream's primary with another backend."
@@ -154,8 +158,9 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_cache_background_fetches_total": _counter(
         "route result",
-        "Cache fetches without a client, by result: started (to refresh a stale response, or after a "
-        "range or conditional request), or continued (after the client disconnected).",
+        "Background requests that the cache sends to backends. The result `started` means that Accord began"
+        " one to refresh a stale response, or to get the full response after a range or conditional request."
+        " The result `continued` means that Accord finished a fetch after its client disconnected.",
     ),
     "lb_cache_bytes": _gauge("", "Total size of cached responses."),
     "lb_cache_evicted_total": _counter("", "Cached responses evicted to free space."),
@@ -166,10 +171,13 @@ FAMILIES: dict[str, MetricFamily] = {
         "listener reason", "Client connections closed immediately after being accepted, by reason."
     ),
     "lb_connections_evicted_total": _counter(
-        "listener", "Client connections that a full listener closed to admit other clients."
+        "listener",
+        "Client connections that were closed to make room for other clients, because the listener was at its"
+        " connection limit.",
     ),
     "lb_limit_rejections_total": _counter(
-        "listener limit", "Requests and connections rejected by a limit, by the limit's config key."
+        "listener limit",
+        "Requests and connections rejected by a limit, with the limit's config key in the `limit` label.",
     ),
     "lb_http2_streams_total": _counter("listener", "Requests received over HTTP/2."),
     "lb_http3_streams_total": _counter("listener", "Requests received over HTTP/3."),
@@ -193,7 +201,9 @@ FAMILIES: dict[str, MetricFamily] = {
         "1 while a new certificate cannot be loaded or obtained. The previous one, if any, stays in use.",
     ),
     # Queue and plugins.
-    "lb_queue_length": _gauge("upstream", "Requests queued for a backend to become available."),
+    "lb_queue_length": _gauge(
+        "upstream", "Requests that are waiting in the upstream's queue until a backend becomes available."
+    ),
     "lb_queue_rejections_total": _counter(
         "upstream", "Requests that were not queued because the upstream's queue was full."
     ),
@@ -204,11 +214,15 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_plugin_events_total": _counter("plugin event", "Custom events counted by plugins."),
     "lb_plugin_disabled": _gauge(
-        "plugin", "A plugin's config entries that are disabled after repeated failures."
+        "plugin",
+        "Greater than 0 while the plugin is disabled after repeated failures. The value is the number of the"
+        " plugin's config entries that are disabled, summed over the workers.",
     ),
     # The cluster.
     "lb_cluster_role": _gauge(
-        "role", "1 for this member's role: leader, follower, candidate, learner, forming, removed or damaged."
+        "role",
+        "1 for the `role` that this member currently has: leader, follower, candidate, learner, forming,"
+        " removed or damaged.",
     ),
     "lb_cluster_term": _gauge("", "This member's current election term."),
     "lb_cluster_commit_index": _gauge("", "Index of the last cluster log entry known to be committed."),
@@ -229,11 +243,14 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_config_last_reload_timestamp_seconds": _gauge(
         "", "Time at which the active config was loaded, as a Unix timestamp."
     ),
-    "lb_config_generation": _gauge("", "Generation number of the active config."),
+    "lb_config_generation": _gauge(
+        "",
+        "Generation of the active config, a number that increases each time the instance applies a config.",
+    ),
     "lb_config_on_disk": _gauge(
         "state",
-        "1 for the state of the config file compared with the active config: same, changed, "
-        "invalid or unknown.",
+        "1 for the `state` that describes how the config file on disk compares with the active config: same,"
+        " changed, invalid or unknown.",
     ),
     # The daemon itself.
     "lb_worker_up": _gauge("worker", "1 while the worker process is serving traffic."),
@@ -243,8 +260,8 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_worker_max_fds": _gauge("worker", "The worker's limit on open file descriptors."),
     "lb_worker_shed_ratio": _gauge(
         "worker",
-        "Fraction of new requests that the worker rejects because it is overloaded (load shedding). If it "
-        "rejects a larger fraction of one socket's new connections, that fraction is reported instead.",
+        "Fraction of new requests or connections that the worker rejects because it is overloaded (load"
+        " shedding). If the worker rejects both, the larger fraction is reported.",
         MICRO,
     ),
     "lb_worker_shed_total": _counter(
@@ -253,7 +270,7 @@ FAMILIES: dict[str, MetricFamily] = {
         "`request` or `connection`.",
     ),
     "lb_worker_accept_paused": _gauge(
-        "worker", "Listening sockets on which the worker has paused accepting connections."
+        "worker", "Number of listening sockets on which the worker has paused accepting connections."
     ),
     "lb_worker_loop_lag_seconds": _gauge(
         "worker", "Most recently measured delay of the worker's event loop.", MICRO
@@ -267,14 +284,17 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_untrusted_forwarded_total": _counter(
         "listener proto",
-        "Plain HTTP requests from clients outside trusted_proxies, sampled once per second per "
-        "worker. The proto label is https if X-Forwarded-Proto claims HTTPS, otherwise `none`.",
+        "Sampled plain HTTP requests from clients that are not in `trusted_proxies`. Each worker samples one"
+        " request per second. The `proto` label is `https` if the request had `X-Forwarded-Proto: https`,"
+        " which suggests a proxy that is missing from `trusted_proxies`. Otherwise, the label is `none`.",
     ),
     "lb_route_info": _gauge(
         "route site", "Always 1, for each route of a site. Join on the route label to group a metric by site."
     ),
     "lb_site_maintenance": _gauge("site", "1 while the site is in maintenance mode."),
-    "lb_deploy_stage": _gauge("upstream stage", "1 for the current stage of the upstream's latest deploy."),
+    "lb_deploy_stage": _gauge(
+        "upstream stage", "1 for the `stage` that the upstream's latest deploy is currently in."
+    ),
     "lb_deploy_clients_ratio": _gauge(
         "upstream", "Share of the clients that the upstream's latest deploy sends to the new version."
     ),
@@ -285,6 +305,8 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_alarm": _gauge(
         "alarm", "1 while the alarm is active. `lb status` describes the problem and how to fix it."
     ),
-    "lb_metrics_dropped_total": _counter("", "Metric updates dropped because the metrics table is full."),
+    "lb_metrics_dropped_total": _counter(
+        "", "Metric updates dropped because the shared memory for metrics has no room for another series."
+    ),
     "lb_build_info": _gauge("version python", "Always 1. The labels give the Accord and Python versions."),
 }

@@ -27,8 +27,9 @@ OUTCOME_DESCRIPTIONS: Final = {
         "response had not started."
     ),
     "client_timeout": (
-        "The client stalled for longer than `timeouts.header` or `timeouts.stall` (408), or the "
-        "backend aborted the request at a deadline that the client had set."
+        "The client stalled for longer than `timeouts.header` or `timeouts.stall` (408). This outcome also"
+        " appears if the client set a deadline, as gRPC clients do, and the backend aborted the request when"
+        " the deadline passed."
     ),
     "client_slow": "The request body arrived more slowly than `limits.body_rate` (408).",
     "client_limited": "The client exceeded `connections_per_client` (429).",
@@ -37,20 +38,21 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "too_large": "The request body, request line or headers exceeded a size limit (413, 414 or 431).",
     "no_route": (
-        "No route matches the request (404), the method is not allowed (405), or the host has a "
-        "passthrough route (421)."
+        "No route matches the request (404), the method is not allowed (405), or the request is for a host"
+        " that has a TLS passthrough route (421)."
     ),
     "denied": (
-        "The client is blocked, is not in `allow` or lacks a required certificate, a site's `deny` or a "
-        "plugin rejected the request, or a static file is not readable (usually 401 or 403). With status "
-        "444, no response was sent."
+        "Access was denied (usually 401 or 403). The cause is one of these: a blocked client, a client that"
+        " is not in an `allow` list, a missing client certificate, a site's `deny` list, a plugin, or an"
+        " unreadable static file. Status 444 means that Accord closed the connection without a response."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend, or its queue is full (503).",
     "maintenance": "The site is in maintenance mode (503).",
     "queue_timeout": (
-        "The request timed out in the queue, because all backends were at `limits.requests_per_backend`"
-        " or, with `limits.wait_for_backend`, none was available (503)."
+        "The request timed out in the upstream's queue (503). Either all backends were at"
+        " `limits.requests_per_backend`, or `limits.wait_for_backend` is set and no backend became"
+        " available."
     ),
     "resource_limited": (
         "The instance ran out of a resource, such as connections, file descriptors, local ports "
@@ -83,11 +85,11 @@ OUTCOME_DESCRIPTIONS: Final = {
         "backend was being drained or removed (503)."
     ),
     "primary_changed": (
-        "Accord reset a TCP connection, because its backend stopped being the upstream's `primary`, or"
-        ' because the instance lost its quorum with `without_quorum = "stop"`.'
+        "Accord reset a TCP connection because its backend is no longer the upstream's `primary`. With"
+        ' `without_quorum = "stop"`, this outcome also appears when the instance loses its quorum.'
     ),
     "backend_unhealthy": (
-        "`health.close` reset a TCP connection, because its backend failed the health check."
+        "Accord reset a TCP connection because its backend became unhealthy and `health.close` is set."
     ),
     "plugin_error": "A plugin failed while handling the request (500).",
     "internal_error": (

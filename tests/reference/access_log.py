@@ -70,14 +70,14 @@ The default is `"{default}"`.
 ### JSON
 
 Each line is one JSON object.
-The `plugin`, `cache` and `closed_by` fields are present only if they have a value.
+The `plugin`, `cache`, `site` and `closed_by` fields are present only if they have a value.
 
 ```json
 {json_line}
 ```
 
-`access_log.fields` selects other [fields](#fields).
-`"default"` stands for those above, which then come first.
+To log other [fields](#fields), list them in `access_log.fields`.
+If the list contains `"default"`, each line starts with the default fields shown above.
 
 ```toml
 [access_log]
@@ -124,7 +124,7 @@ Values can contain spaces, so put quotes around fields such as `user_agent`.
 ### JSON templates
 
 To rename or nest fields, write a template that is a JSON object.
-A field outside quotes is written as a JSON value of its own type.
+A field outside quotes keeps its JSON type, so `status` is written as a number and `ts` as a string.
 A field inside quotes becomes part of that string.
 The lines are always valid JSON.
 
@@ -146,13 +146,14 @@ In the text formats, control characters, double quotes and backslashes are escap
 Redacting `"query"` also hides the query string and fragment of headers that hold a URL, like `Referer`.
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
-Their names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
-Names that end in `-key` count too, except for idempotency, surrogate, cache and WebSocket keys.
-A request whose target has a user name or password is rejected, and logged with `***` in their place.
-A token in a query string is hidden only by redacting `"query"`.
+Accord recognises these headers by their names.
+The names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
+Headers with names ending in `-key` are also hidden, except idempotency, surrogate, cache and WebSocket keys.
+If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
+Accord does not recognise tokens in query strings; to hide them, add `"query"` to `access_log.redact`.
 
-A line for a pipe, syslog or journald is limited to 4,096 bytes.
-Accord shortens the values in a longer line, so its JSON stays valid.
+If the log goes to a pipe, syslog or journald, each line is limited to 4,096 bytes.
+Accord fits a longer line by shortening its values, so that the line is still valid JSON.
 
 ## Fields
 
@@ -168,22 +169,22 @@ These fields are available only in `access_log.fields` and in templates.
 
 A request that is retried has several attempts, which `tries` lists in order.
 In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
-It also has `endpoint` if the address that was used differs from `backend`.
+If Accord used an address that differs from `backend`, as for a DNS name, the object has it in `endpoint`.
 In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
 
 ## TCP connections
 
 Accord writes one line for each [TCP connection](../how-to/tcp.md), when the connection ends.
 `host` is the TLS server name (SNI) if Accord read one, and `path` and `query` are empty.
-`bytes_in` and `bytes_out` count the data that was received from the client and from the backend.
-`status` is 200 if a backend was connected, whatever happened afterwards.
-Otherwise it is the status that an HTTP request would get for the same reason, such as 403 or 503.
+`bytes_in` counts the bytes received from the client, and `bytes_out` counts those received from the backend.
+`status` is 200 if Accord connected to a backend, whatever happened afterwards.
+Otherwise, `status` is the code that an HTTP request would get for the same reason, such as 403 or 503.
 
 ## Outcomes
 
 The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
-The status codes in parentheses apply if the response has not started.
-After it has started, Accord aborts the response and logs the status that was already sent.
+In the table, the code in parentheses is the status that the client receives.
+If the response has already started, Accord aborts it instead, and logs the status that was sent.
 For causes and fixes, see [Troubleshooting](../how-to/troubleshooting.md).
 
 {outcomes}

@@ -43,9 +43,9 @@ class SiteHandling(RouteHandling):
 
     backends: OneOrMany[Backend] | None = setting(
         None,
-        "Backends that receive the requests. This creates an upstream with the name of the route, such as"
-        ' "shop" or "shop.api". For upstream settings other than `health`, define [upstream.NAME]'
-        " and set `upstream` instead.",
+        "Backends that receive the requests. Accord creates an upstream for them that is named after the"
+        ' site or route, such as "shop" for a site or "shop.api" for its route api. For upstream settings'
+        " other than `health`, define [upstream.NAME] and set `upstream` instead.",
         "127.0.0.1:8000",
         ["10.0.0.11:8000", "10.0.0.12:8000"],
     )
@@ -85,9 +85,10 @@ class SiteRoute(SiteHandling, RouteMatch):
     )
     skip: OneOrMany[NameStr] = setting(
         [],
-        "Plugins of the site that do not run on this route, by name or by id. If this route takes"
-        " requests from a protected route of the site, list that route's plugin to allow this. With"
-        ' "maintenance", the route stays available during `lb maintenance on`.',
+        "Plugins of the site that do not run on this route, by name or by id. If this route is more specific"
+        " than a route with an access control plugin, as /admin/upload is more specific than /admin/, it"
+        ' must repeat that plugin or list it here. The entry "maintenance" keeps the route available in'
+        " maintenance mode.",
         "basic_auth",
     )
 
@@ -106,31 +107,35 @@ class _SiteScope(Section):
 
     host: OneOrMany[Annotated[str, SiteHost()]] = setting(
         [],
-        'Host names that this site owns. A name can start with the wildcard "*.". The name "*" takes all'
-        " remaining names on the site's listeners.",
+        'Host names that this site owns. A name can start with the wildcard "*.". The name "*" matches all'
+        " host names that no other site on the same listener has.",
         "example.com",
         ["example.com", "*.example.com"],
     )
     redirect_from: OneOrMany[Annotated[str, HostPattern()]] = setting(
-        [], "Further host names, which get a 308 redirect to the first host.", "www.example.com"
+        [],
+        "Further host names, whose requests get a 308 redirect to the first name in `host`.",
+        "www.example.com",
     )
     runtime_hosts: RuntimeHosts | None = setting(
         None,
-        "Accept further host names at runtime, from `lb host add` or the admin API. They get all routes"
-        " and plugins of this site. With the default tls, each gets its own certificate. If tls lists"
-        " certificates, only the names that they cover can be added.",
+        "Accept further host names at runtime, from `lb host add` or the admin API. All routes and plugins"
+        " of this site apply to the added names. If `tls` is not set, each added name gets its own"
+        " certificate. If `tls` lists certificates, you can add only names that those certificates cover.",
         {"allow": "*"},
     )
     listener: OneOrMany[NameStr] = setting(
         [],
-        "Listeners that serve this site. By default, all HTTP listeners do. The others return 404 for its"
-        " names. If the config has no HTTP listener, Accord listens on ports 80 and 443.",
+        "Listeners that serve this site. By default, all HTTP listeners serve it. A listener that is left"
+        " out of the list returns 404 for the site's host names. If the config has no HTTP listener, Accord"
+        " listens on ports 80 and 443.",
         ["internal"],
     )
     tls: OneOrMany[Certificate] | None = setting(
         [],
-        "Certificates of this site. By default, each name gets one from the ACME CA, or a self-signed one"
-        " if it is not a public name. With false, the site has no certificate and no redirect to HTTPS.",
+        "Certificates of this site. By default, each public host name gets a certificate from the ACME CA,"
+        " and every other name gets a self-signed certificate. With false, the site has no certificate and"
+        " no redirect to HTTPS.",
         {"cert": "example.pem", "key": "example.key"},
         False,
     )
@@ -139,13 +144,13 @@ class _SiteScope(Section):
     )
     http3: Bool = setting(
         False,
-        "Enable HTTP/3 on the TLS listeners of this site, including the implicit one on port 443. It then"
-        " applies to all sites on those listeners.",
+        "Enable HTTP/3 on the TLS listeners of this site, including the listener that Accord creates"
+        " automatically on port 443. HTTP/3 is then enabled for all sites on those listeners.",
     )
     deny: OneOrMany[Annotated[str, PathPattern()]] = setting(
         [],
-        "Paths that get a 403 response, whatever route would match them. The patterns are those of a"
-        " route's path.",
+        "Paths that get a 403 response, even if a route matches them. The patterns have the same syntax as a"
+        " route's `path`.",
         ["/internal/", "~/[.]git"],
     )
 
@@ -171,8 +176,8 @@ class Site(SiteHandling, _SiteScope):
     )
     route: dict[NameStr, SiteRoute] = setting(
         {},
-        "Routes of this site, each in a table [site.NAME.route.NAME]. The site itself handles the requests"
-        " that none of them matches.",
+        "Routes of this site, each in a table [site.NAME.route.NAME]. Requests that match none of these"
+        " routes are handled with the site's own settings.",
     )
 
     @model_validator(mode="after")
