@@ -19,8 +19,9 @@ from lb.config.rollout import AppliedRollout, StoredRollout, shared_sections_dig
 from lb.config.rollout_policy import (
     files_named_by_rollout,
     find_protected_files,
-    find_variable_leaks,
+    find_served_variables,
     protected_paths,
+    refuse_secret_variables,
 )
 from lb.config.schema import Certificate, Config, Node
 from lb.config.secret_files import SecretsResult, read_secrets
@@ -122,7 +123,7 @@ def read_and_validate(
     run_plugins: bool = True,
 ) -> ValidatedFiles:
     """
-    Do the first half of `load`, which reads only the config files and the rollout.
+    Do the first half of `load`, which reads the config files and the rollout.
 
     Plugin code runs only to add its errors to those of an invalid config, and only with `run_plugins`.
     """
@@ -135,6 +136,8 @@ def read_and_validate(
     stored = rolled_out(data_dir)
     replaced = tuple(find_referenced_files(files.tree, directory)) if stored else ()
     rollout = _apply_rollout(files, stored)
+    if files.rollout_variables:
+        refuse_secret_variables(files, directory)
     # The plugins of a rollout run only once its policy has been checked, which needs a valid config.
     find_more = list if rollout or not run_plugins else partial(_find_plugin_errors, files, directory)
     tables, sites = (cache.tables, cache.sites) if cache else (None, None)
@@ -239,18 +242,16 @@ def _apply_rollout(files: ConfigFiles, stored: StoredRollout | None) -> AppliedR
 
 def _check_rollout_and_read_secrets(config: Config, files: ConfigFiles) -> SecretsResult:
     """
-    Raise ConfigErrors if a rollout uses a protected file or variable, and otherwise read the secrets.
+    Raise ConfigErrors if a rollout uses a protected file or serves a variable, or else read the secrets.
 
     The resulting config lists the protected paths, for every process that opens one of its files later.
     """
     paths = protected_paths(config, files.names)
-    if findings := list(find_protected_files(files_named_by_rollout(config), ProtectedFiles(paths))):
+    named = files_named_by_rollout(config)
+    if findings := [*find_protected_files(named, ProtectedFiles(paths)), *find_served_variables(files)]:
         raise build_config_errors(files, findings)
     node = config.node.model_copy(update={"protected": paths})
-    secrets = read_secrets(config.model_copy(update={"node": node}), files.tree)
-    if findings := list(find_variable_leaks(files, secrets.config, secrets.texts)):
-        raise build_config_errors(files, findings)
-    return secrets
+    return read_secrets(config.model_copy(update={"node": node}), files.tree)
 
 
 def _find_plugin_errors(files: ConfigFiles, directory: str) -> list[ConfigErrorAtKey]:

@@ -13,15 +13,22 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 from lb.config.cross_checks import SERVED_VARIABLE_ERROR, ConfigErrorAtKey
 from lb.config.rollout import LOCAL_SECTIONS, SHARED_SECTIONS
 from lb.config.schema import Config
+from lb.config.secret_files import read_secrets
 from lb.config.secrets import token_digest
 from lb.config.sources import ConfigFiles
 from lb.config.toml_positions import Path
-from lb.config.validate import find_secrets, is_sent_to_clients, iter_file_settings
+from lb.config.validate import (
+    build_config_errors,
+    find_secrets,
+    is_sent_to_clients,
+    iter_file_settings,
+    validate_sections,
+)
 from lb.support.safe_open import OUTPUTS, ProtectedFileError, ProtectedFiles
 
 # The file settings of local sections that hold no secret. Every other one is protected.
@@ -69,37 +76,44 @@ def files_named_by_rollout(config: Config) -> Iterator[tuple[Path, str]]:
                 yield ("listener", name, "address", index), address.removeprefix("unix:")
 
 
-def find_variable_leaks(
-    files: ConfigFiles, config: Config, secret_texts: Mapping[str, str]
-) -> Iterator[ConfigErrorAtKey]:
-    """
-    Find the variables through which a rollout would leak values.
+def find_served_variables(files: ConfigFiles) -> Iterator[ConfigErrorAtKey]:
+    """Find the variables that a rollout uses in values that clients can see, except for plugins."""
+    for path in filter(is_sent_to_clients, files.rollout_variables):
+        yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
 
-    `secret_texts` holds the contents of the secret files, by the dotted name of their setting.
+
+def refuse_secret_variables(files: ConfigFiles, directory: str) -> None:
     """
-    secrets = set(_local_secrets(files, secret_texts))
-    digests = {each.token for each in config.admin.tokens}
+    Raise ConfigErrors if a rollout's variable contains a local secret, or if those cannot be read.
+
+    This must precede the rollout's validation. Its errors can quote parts of a value, and whether an
+    error occurs at all can confirm a guess at the value.
+    """
+    tree = {key: value for key, value in files.tree.items() if key in LOCAL_SECTIONS}
+    local = read_secrets(validate_sections(files, tree, directory), tree)
+    if local.findings or files.problems:  # A file that could not be read may define a secret.
+        raise build_config_errors(files, local.findings)
+    secrets = set(_local_secrets(tree, local.texts.values()))
+    digests = {each.token for each in local.config.admin.tokens}
 
     def is_secret(value: str) -> bool:
         return token_digest(value) in digests or any(_overlap(value, each) for each in secrets)
 
-    for path, values in files.rollout_variables.items():
-        if is_sent_to_clients(path):
-            yield ConfigErrorAtKey(path, *SERVED_VARIABLE_ERROR)
-        elif any(is_secret(each.strip()) for each in values):
-            yield ConfigErrorAtKey(
-                path,
-                "this environment variable contains one of the instance's own secrets, which a"
-                " rollout must not use",
-                "use a different variable",
-            )
+    message = (
+        "this environment variable contains one of the instance's own secrets, which a rollout must not use"
+    )
+    findings = [
+        ConfigErrorAtKey(path, message, "use a different variable")
+        for path, values in files.rollout_variables.items()
+        if any(is_secret(each.strip()) for each in values)
+    ]
+    if findings:
+        raise build_config_errors(files, findings)
 
 
-def _local_secrets(files: ConfigFiles, secret_texts: Mapping[str, str]) -> Iterator[str]:
-    local = {key: value for key, value in files.tree.items() if key in LOCAL_SECTIONS}
-    from_files = (text for label, text in secret_texts.items() if label.partition(".")[0] in LOCAL_SECTIONS)
-    in_url = _URL_PASSWORD.findall(str(local.get("cluster", {}).get("store", "")))
-    for text in chain(find_secrets(local), from_files, in_url):
+def _local_secrets(tree: Mapping[str, Any], from_files: Iterable[str]) -> Iterator[str]:
+    in_url = _URL_PASSWORD.findall(str(tree.get("cluster", {}).get("store", "")))
+    for text in chain(find_secrets(tree), from_files, in_url):
         yield from filter(None, map(str.strip, text.splitlines()))
 
 

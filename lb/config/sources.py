@@ -243,7 +243,8 @@ class ConfigFiles:
         """Redact environment values from an error, which the rollout's remote author can read."""
         message, hint = problem.message, problem.hint
         for value in chain.from_iterable(self.rollout_variables.values()):
-            message, hint = redact_text(message, value), redact_text(hint, value)
+            for text in (value, value.lower()):  # Host and header names are quoted in lower case.
+                message, hint = redact_text(message, text), redact_text(hint, text)
         return replace(problem, message=message, hint=hint)
 
     def sort_key(self, path: Path, *, at_key: bool = False) -> SortKey:

@@ -78,6 +78,15 @@ def validate_config(
     return config
 
 
+def validate_sections(files: ConfigFiles, sections: dict[str, Any], directory: str) -> Config:
+    """Validate some sections of `files.tree`, without cross-table checks. Raises ConfigErrors."""
+    try:
+        return Config.model_validate(sections, context={"folder": directory})
+    except ValidationError as error:
+        details = error.errors(include_url=False, include_input=False)
+    raise build_config_errors(files, list(_convert_errors(sections, details[:FINDINGS_MAX])))
+
+
 def _expand_sites(files: ConfigFiles, directory: str, cache: TableCache | None) -> Expansion:
     """Replace the sites in `files.tree` with flat tables. Raises ConfigErrors if a site is malformed."""
     if "site" not in files.tree:

@@ -159,6 +159,41 @@ def test_a_variable_that_overlaps_a_local_secret_is_refused(
     assert roll_out(rollout.replace("X", "Y"), {"X": value, "Y": "unrelated-value"}).rollout
 
 
+@pytest.mark.parametrize(
+    "invalid",
+    [
+        'upstream.b.backends = ["${X}:80", "${X}:80"]',  # The error would quote the name in lower case.
+        'route.a = { path = "~[~-${X}]", upstream = "app" }',  # The error would quote one character.
+        'site.a = { host = "a.example", backends = "a:80", path = "~[~-${X}]" }',
+    ],
+)
+def test_a_local_secret_is_refused_before_another_error_can_describe_it(
+    workdir: ConfigDir, invalid: str
+) -> None:
+    workdir.write(f"{SECRET.upper()}\n", "a.token")
+    workdir.write(f'admin.tokens = {{ name = "a", token_file = "a.token", role = "admin" }}\n{SMALLEST}')
+    with pytest.raises(ConfigErrors) as raised:
+        roll_out(invalid, {"X": SECRET.upper()})
+    assert all("the instance's own secrets" in each.message for each in raised.value.problems)
+
+
+@pytest.mark.parametrize(
+    "local", ['admin.tokens = { name = "a", token_file = "missing", role = "admin" }', "admin.tokens = 1"]
+)
+def test_variables_are_not_validated_while_the_local_secrets_are_unknown(
+    workdir: ConfigDir, local: str
+) -> None:
+    workdir.write(f"{local}\n{SMALLEST}")
+    with pytest.raises(ConfigErrors) as raised:
+        roll_out('route.a = { path = "~[~-${X}]", upstream = "app" }', {"X": SECRET})
+    assert [each.file for each in raised.value.problems] == ["lb.toml"]
+
+
+def test_an_error_omits_a_variable_that_was_converted_to_lower_case(instance: ConfigDir) -> None:
+    errors = errors_of('upstream.b.backends = ["${X}:80", "${X}:80"]', {"X": "Other-Value"})
+    assert '"***:80" is listed twice' in errors
+
+
 def test_a_plugin_cannot_reread_a_file_that_became_a_link_to_a_secret(instance: ConfigDir) -> None:
     instance.write("", "users")
     config = roll_out('plugins.use = { use = "basic_auth", file = "users" }').config
