@@ -10,7 +10,6 @@ instances get SIGTERM through PR_SET_PDEATHSIG, and backends exit when their std
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import json
 import os
 import secrets
@@ -22,6 +21,7 @@ import sys
 import tempfile
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,6 +30,7 @@ from lb.admin import api_types as api
 from lb.cli.demo_backend import BROKEN_BACKEND
 from lb.errors import StartError
 from lb.supervisor.children import child_environment
+from lb.support.linux import set_parent_death_signal
 
 BACKEND_NAMES = "abc"  # The backends in the config file.
 SPARE_BACKEND = "d"  # An extra backend that the user can add or deploy.
@@ -42,7 +43,6 @@ REQUEST_INTERVAL_S = 0.25
 LEADER_POLL_S = 0.5
 RESPONSE_TIMEOUT_S = 5.0
 PORTS_TRIED_MAX = 100
-PR_SET_PDEATHSIG = 1
 # The demo has one client, and must send enough requests in a step for a comparison.
 DEPLOY_OPTIONS = "--by request --steps 50 --step-time 20s"
 
@@ -454,7 +454,8 @@ async def http_get(port: int, path: str = "/") -> bytes | None:
 def run_instance(path: str) -> int:
     """Run one instance, which stops when its parent process exits."""
     parent_pid = os.getppid()
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    with suppress(OSError):  # A seccomp filter may deny this.
+        set_parent_death_signal(signal.SIGTERM)
     if os.getppid() != parent_pid:
         return 0  # The parent exited before prctl, so no signal will arrive.
     # The demo watches this process, so it stays through upgrades.

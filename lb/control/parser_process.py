@@ -13,7 +13,6 @@ the controller early in its startup (see `fork_parser`). Later parsers run as
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import hashlib
 import io
@@ -51,17 +50,16 @@ from lb.ipc.build_id import build_id_on_disk
 from lb.ipc.forked_process import ForkedProcess
 from lb.ipc.message import Message, encode_message
 from lb.support.gc_control import gc_paused
-from lb.support.linux import close_fds_except, create_memfd
+from lb.support.linux import close_fds_except, create_memfd, set_parent_death_signal
 from lb.support.typed_json import from_json
 
 PARSE_TIMEOUT_S = 120.0  # The largest config needs about 10 s of CPU time, at a low priority.
 START_TIMEOUT_S = 900.0  # At startup there is no running config to keep, so a slow parse must finish.
-FORK_LIFETIME_MAX_S = int(START_TIMEOUT_S) + 60  # Ends a fork whose controller has died.
+FORK_LIFETIME_MAX_S = int(START_TIMEOUT_S) + 60  # Ends a fork that its controller has failed to stop.
 CERT_GRACE_S = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
 OUTPUT_BYTES_MAX = 128 * 1024 * 1024  # 4 MiB of plain addresses expand to about 80 MiB.
 STDERR_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
-PR_SET_PDEATHSIG = 1  # <sys/prctl.h>
 
 
 class ParseRequest(Message):
@@ -183,6 +181,7 @@ def _set_process_name() -> None:
 
 def serve(requests: IO[bytes], responses: IO[bytes]) -> None:
     """Serve parse requests until end of file."""
+    _die_with_parent(os.getppid())
     import_module("cryptography.x509")  # Otherwise every fork that checks a certificate would import it.
     gc.freeze()  # Forks share these pages only until a collection writes to them.
     cache = LoadCache()
@@ -330,11 +329,12 @@ def loaded_config_from_dict(
     )
 
 
-def _die_with_parent(parser: int) -> None:
-    """Have the kernel kill this fork when the parser exits, whatever a plugin is doing."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parser:
-        os._exit(1)  # The parser exited before prctl, so no signal will arrive.
+def _die_with_parent(parent: int) -> None:
+    """Have the kernel kill this process when `parent` exits, even if a plugin or a regex never returns."""
+    with suppress(OSError):  # A seccomp filter may deny this.
+        set_parent_death_signal(signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)  # The parent exited before prctl, so no signal will arrive.
 
 
 def _parse_and_exit(

@@ -7,6 +7,7 @@ import os
 import select
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -177,6 +178,29 @@ def test_blocking_plugin_code_ends_with_its_parser(workdir: ConfigDir) -> None:
         first.stdin.close()
         first.stdout.close()
     until(lambda: not is_alive(pid), "its end")
+
+
+def test_busy_parser_ends_with_its_controller(workdir: ConfigDir) -> None:
+    # This stands for a validation that never ends, such as one of a backtracking regular expression.
+    code = (
+        "import os, signal\n"
+        "from lb.control import parser_process as module\n"
+        "module.read_and_validate = lambda *_, **__: (os.write(2, b'%d\\n' % os.getpid()), signal.pause())\n"
+        "parser = module.fork_parser()\n"
+        "module.send_parse_request(parser.stdin, module.ParseRequest('lb.toml'))\n"
+        "signal.pause()\n"
+    )
+    with subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE) as controller:
+        try:
+            assert controller.stderr is not None
+            pid = int(controller.stderr.readline())
+        finally:
+            controller.kill()
+    try:
+        until(lambda: not is_alive(pid), "the parser's end")
+    finally:
+        if is_alive(pid):
+            kill(pid)
 
 
 def test_parser_spawn_failure_is_reported(workdir: ConfigDir, monkeypatch: pytest.MonkeyPatch) -> None:
