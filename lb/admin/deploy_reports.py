@@ -28,6 +28,7 @@ from lb.registry.validate import EDITS_MAX
 
 PROBLEMS_MAX: Final = 5  # Unhealthy backends that a report explains.
 PROBLEM_LENGTH_MAX: Final = 200
+OLD_WORKERS: Final = "workers from before an upgrade are still running"
 PERCENTILE_SAMPLES_MIN: Final = 10
 COLUMNS: Final = len(fields(StepCounts))
 COUNTERS: Final = COLUMNS * GROUPS + 2 * LATENCY_BUCKETS
@@ -41,6 +42,8 @@ class DeployReport:
 
     `is_configured` means that the config has the upstream, without `primary` or `own_backends`.
     `is_complete` means that all workers have applied that revision and have responded.
+    `problems` explains the unhealthy new backends while the deploy is undecided. During the drain that
+    follows, it is empty unless the member has old workers, whose requests `in_flight` cannot count.
     """
 
     revision: int
@@ -114,6 +117,13 @@ class DeployView:
                     found.append(f"too few backends have registered with the label {'='.join(label)}")
         return list(dict.fromkeys(found))
 
+    @property
+    def members_with_old_workers(self) -> list[str]:
+        """The members on which the drain waits for the workers from before an upgrade to exit."""
+        if self.deploy.is_undecided:
+            return []
+        return sorted(name for name, report in self.reports.items() if report.problems)
+
 
 async def view_deploys(instance: ControllerApi, deploys: Mapping[str, Deploy]) -> dict[str, DeployView]:
     """Ask all members about deploys. Both mappings are by upstream."""
@@ -182,6 +192,9 @@ def _report(
     new = new_backends(entry, deploy)
     problems = [_reason_not_deployable(each) or problem(each) for each in new]
     healthy = {each.address for each, found in zip(new, problems, strict=True) if not found}
+    if not deploy.is_undecided:
+        # The workers from before an upgrade cannot be asked, and may still use the draining backends.
+        problems = [OLD_WORKERS] if instance.status().has_old_workers else []
     configured = instance.config.upstream.get(upstream)
     is_divided = upstream in instance.snapshot.host_rules.divided
     return DeployReport(
@@ -191,8 +204,7 @@ def _report(
         has_healthy_old=not all(map(problem, old_backends(entry, deploy))),
         healthy_new=len(healthy),  # Backends with different names can be the same server.
         problems=tuple(filter(None, problems))[:PROBLEMS_MAX],
-        # The workers from before an upgrade cannot be asked, so assume that they have such a request.
-        in_flight=sum(row["in_flight"] for row in rows) + instance.status().has_old_workers,
+        in_flight=sum(row["in_flight"] for row in rows),
         counters=_sum_counters([row["counters"] for row in rows if row["step"] == [deploy.id, deploy.step]]),
     )
 

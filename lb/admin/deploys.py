@@ -72,6 +72,7 @@ class DeployHandlers:
                 "current": to_full_dict(view.step_result()) if view and deploy.is_undecided else None,
                 "problems": view.problems if view else [],
                 "in_flight": sum(each.in_flight for each in view.reports.values()) if view else 0,
+                "old_workers_on": view.members_with_old_workers if view else [],
                 "cached_routes": [
                     key
                     for key, route in instance.config.route.items()

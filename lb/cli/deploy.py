@@ -168,7 +168,8 @@ def _follow(path: str, deploy_id: int) -> api.Deploy:
             shown_at, details_due_at = now, now + DETAILS_AFTER_S
         if data["id"] == deploy_id and data["stage"] in EXIT_CODES:
             ended = data
-            if not data["in_flight"] and (not data["problems"] or now - shown_at > REPORTS_WAIT_S):
+            is_drained = not data["in_flight"] and not data["old_workers_on"]
+            if is_drained and (not data["problems"] or now - shown_at > REPORTS_WAIT_S):
                 break
         if is_terminal:  # A line that wraps could not be replaced.
             show_progress(f"  {_details(data)}"[: shutil.get_terminal_size().columns - 1])
@@ -202,9 +203,14 @@ def _headline(data: api.Deploy) -> str:
 
 def _details(data: api.Deploy) -> str:
     """Return what the deploy is waiting for, or else the figures of its step."""
-    if data["in_flight"]:
+    waits = []
+    if count := data["in_flight"]:
         version = "old" if data["stage"] == "draining" else "new"
-        return f"requests still open on the {version} backends: {data['in_flight']} (drain.force ends them)"
+        waits.append(f"requests still open on the {version} backends: {count} (drain.force ends them)")
+    if members := ", ".join(data["old_workers_on"]):
+        waits.append(f"workers from before an upgrade still run on {members} (node.drain_timeout ends them)")
+    if waits:
+        return "; ".join(waits)
     if data["problems"] or not (step := data["current"]):
         return "; ".join(data["problems"])
     return f"old: {_counts(step['old'])}; new: {_counts(step['new'])}"

@@ -46,7 +46,8 @@ def decide_stage_change(view: DeployView, elapsed_s: float) -> StageChange | Non
     if len(view.reports) <= len(view.missing):
         return None
     if view.deploy.stage is DeployStage.DRAINING:
-        is_drained = not view.missing and not any(each.in_flight for each in view.reports.values())
+        has_requests = any(each.in_flight for each in view.reports.values())
+        is_drained = not (has_requests or view.missing or view.members_with_old_workers)
         return StageChange(DeployStage.SUCCEEDED) if is_drained else None
     if not any(each.is_configured for each in view.reports.values()):
         reason = "the config no longer has the upstream, or gives it primary or own_backends"

@@ -256,3 +256,26 @@ def test_a_deploy_continues_through_an_upgrade_and_waits_for_the_old_workers(
 
     assert (serving(instance), load.failures) == ({"b"}, [])
     assert "Traceback" not in instance.log()
+
+
+@pytest.mark.parametrize(("action", "status"), [("promote", ExitCode.OK), ("abort", ExitCode.ABORTED)])
+def test_a_deploy_says_that_it_waits_for_the_old_workers(
+    daemon: Make, backends: list[Backend], tmp_path: Path, action: str, status: ExitCode
+) -> None:
+    old, new = backends
+    instance = daemon(config_of([old], HEALTH), workers=1, node='drain_timeout = "10m"').start()
+    log = tmp_path / "job.log"
+
+    with contextlib.closing(connection_to(instance.port, WAIT_TIMEOUT_S)) as held, log.open("w") as file:
+        held.request("GET", "/hold", headers={"Connection": "close"})
+        assert old.holding.wait(WAIT_TIMEOUT_S)
+        assert run_lb(instance, "upgrade").exit_code == ExitCode.OK
+        instance.wait_upgraded()
+        start_long_step(instance, addresses=[new.address])
+        assert instance.admin(f"{PATH}/{action}", "POST", body={}).status == 200
+        with deploy_command(instance, stderr=file.fileno()) as command:
+            until(lambda: "workers from before an upgrade still run on" in log.read_text(), log.read_text)
+            assert "drain.force" not in log.read_text()
+            assert (instance.admin(PATH).json()["in_flight"], command.poll()) == (0, None)
+            old.hold.set()
+            assert command.wait(WAIT_TIMEOUT_S) == status

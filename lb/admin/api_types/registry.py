@@ -495,4 +495,7 @@ class Deploy(DeploySummary):
     current: DeployStep | None
     problems: Annotated[list[str], "Unhealthy new backends, and members that did not report."]
     in_flight: Annotated[int, "Open requests to the draining backends: the new ones if the deploy failed."]
+    old_workers_on: Annotated[
+        list[str], "The members whose workers from before an upgrade must exit before the drain ends."
+    ]
     cached_routes: Annotated[list[str], "The routes to purge after a deploy that failed."]
