@@ -242,6 +242,7 @@ def _explain_routing(
     config, host, path = decoded.config, result["host"], result["path"]
     values = request.values().get
     router = Router(config.routes, config.listeners, [each.name for each in config.upstreams], decoded.hosts)
+    router.maintenance = SitesInMaintenance(config.maintenance)
     try:
         path = result["path"] = router.disambiguate_path(listener.name, host, path, request.method, values)
         route_args = (listener.name, host, path, request.method, values)
@@ -253,7 +254,7 @@ def _explain_routing(
     if match.kind is MatchKind.FORWARD:
         result["reason"] += _stripped_upgrade_note(match.route, values("upgrade"))
     route, uses = match.route, (*config.plugins, *listener.plugins)
-    if route is not None and SitesInMaintenance(config.maintenance).refuses(route, request.client):
+    if route is not None and router.maintenance.refuses(route, request.client):
         reason = f"site {route.site} is in maintenance mode; see `lb status`"
         return result | {"action": "refuse", "status": 503, "reason": reason, "plugins": _list_plugins(uses)}
     if route is not None and route.requires_client_cert:

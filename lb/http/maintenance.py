@@ -20,6 +20,7 @@ class SitesInMaintenance:
 
     def __init__(self, sites: Iterable[tuple[str, Iterable[str]]]) -> None:
         self._allowed = dict(sites)
+        self.is_empty = not self._allowed
         # Parsed on first use, because a restored backup can list 640,000 networks for unknown sites.
         self._networks: dict[str, Networks] = {}
 

@@ -32,6 +32,7 @@ from zlib import crc32
 
 from lb.errors import ClientError
 from lb.http.host_readings import HOST_LENGTH_MAX, other_host_readings
+from lb.http.maintenance import SitesInMaintenance
 from lb.http.paths import (
     decode_path,
     decode_punctuation,
@@ -167,9 +168,14 @@ _UNPROTECTED: Final = Match(MatchKind.FORWARD)
 
 
 class Router:
-    """Finds the route for a request. A router is built once per config, and only `runtime` changes."""
+    """
+    Finds the route for a request. It is built once per config, and only `runtime` and `maintenance` change.
 
-    __slots__ = ("_has_protected_routes", "_routes", "_runtime", "_sole_upstream", "_tables")
+    Attributes:
+        maintenance: The sites whose routes count as protected because they are in maintenance mode.
+    """
+
+    __slots__ = ("_has_protected_routes", "_routes", "_runtime", "_sole_upstream", "_tables", "maintenance")
 
     def __init__(
         self,
@@ -178,6 +184,7 @@ class Router:
         upstreams: Collection[str],
         runtime: RuntimeHosts | None = None,
     ) -> None:
+        self.maintenance = SitesInMaintenance(())
         self._runtime = runtime or RuntimeHosts()
         self._routes: list[Route] = []
         self._has_protected_routes = False
@@ -236,15 +243,28 @@ class Router:
         other_hosts = other_host_readings(host)
         for other_host in other_hosts:
             other = self.route(listener, other_host, path, method, values.get)
-            if other.site not in ("", match.site) or other.is_bypassed_by(match):
+            if other.site not in ("", match.site) or self._bypasses(match, other):
                 raise ClientError(400, AMBIGUOUS_HOST)
-        if values.was_queried and self._has_protected_routes:
+        if values.was_queried and (self._has_protected_routes or not self.maintenance.is_empty):
             for reading in values.alternative_interpretations():
                 if other_hosts:  # Trying every combination would cost hundreds of lookups.
                     raise ClientError(400, AMBIGUOUS_HOST)
-                if reading is None or self.route(listener, host, path, method, reading).is_bypassed_by(match):
+                if reading is None or self._bypasses(
+                    match, self.route(listener, host, path, method, reading)
+                ):
                     raise ClientError(400, AMBIGUOUS_VALUE)
         return match
+
+    def _bypasses(self, match: Match, other: Match) -> bool:
+        """Whether `match` would forward a request that `other` rejects or checks access for."""
+        return other.is_bypassed_by(match) or self._bypasses_maintenance(match, other)
+
+    def _bypasses_maintenance(self, match: Match, other: Match) -> bool:
+        """Whether `match` would forward a request that gets the maintenance response from `other`."""
+        closed, own = self.maintenance.applies_to, match.route
+        if match.kind is not MatchKind.FORWARD or other.route is None:
+            return False
+        return closed(other.route) and (own is None or not closed(own))
 
     def route(self, listener: str, host: str, path: str, method: str, values: ValueLookup) -> Match:
         """
@@ -289,7 +309,7 @@ class Router:
 
         Raises:
             ClientError: A server could read the path as that of another route, or removing the
-                parameters would bypass a plugin.
+                parameters would bypass a plugin or maintenance mode.
         """
         match = self.find(listener, host, path, method, values)
         stripped = strip_path_params(path)
@@ -302,7 +322,7 @@ class Router:
         if stripped != path:
             found = self.find(listener, host, stripped, method, values)
             if not match.is_equivalent(found):
-                if match.has_plugin_missing_from(found):
+                if match.has_plugin_missing_from(found) or self._bypasses_maintenance(found, match):
                     raise ClientError(400, AMBIGUOUS_PATH)
                 match, path = found, stripped
         plain = normalise_aggressively(path)

@@ -356,6 +356,7 @@ class LiveConfig:
         self.plugins.apply_config(config, sources, self._listeners.values())
         self._static_roots.apply_config(config, tables.guards)
         self.router, self.runtime_hosts.rules = tables.router, tables.host_rules
+        self.router.maintenance = self.maintenance
         self._worker.host_certificates.directory = config.runtime_hosts.acme_directory
         self.tcp_routes.install(config, self._listeners.values(), names)
         for removed in [each for each in self.upstreams.values() if each.name not in names]:

@@ -187,3 +187,15 @@ def test_a_rollout_cannot_use_self_signed_keys_behind_a_symlink(workdir: ConfigD
 
     with pytest.raises(ConfigErrors, match="a rollout must not use"):
         load("lb.toml", {}, rolled_out=lambda _: rollout)
+
+
+@pytest.mark.parametrize("path", ["/?do=ping&do=order", "/hooks;x"])
+def test_maintenance_mode_protects_a_route_as_a_plugin_does(workdir: ConfigDir, path: str) -> None:
+    routes = 'route.a = { query.do = "ping", skip = "NAME" }\nroute.b = { path = "/hooks/", skip = "NAME" }\n'
+    filtered = router_of(workdir, f"{SHOP}plugins = {OFFICE}\n" + routes.replace("NAME", "ip_filter"))
+    assert outcome(filtered, "shop.test", path) == 400
+
+    router = router_of(workdir, SHOP + routes.replace("NAME", "maintenance"))
+    for closed, expected in (("shop", 400), ("blog", "shop")):
+        router.maintenance = SitesInMaintenance([(closed, ())])
+        assert outcome(router, "shop.test", path) == expected

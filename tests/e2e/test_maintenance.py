@@ -31,6 +31,7 @@ deny = "/private/"
 plugins = { use = "ip_filter", deny = "192.0.2.0/24" }
 route.files = { path = "/files/", files = "DIRECTORY" }
 route.hooks = { path = "/hooks/", skip = "maintenance" }
+route.ping = { query.do = "ping", skip = "maintenance" }
 
 [site.blog]
 host = "blog.example"
@@ -67,6 +68,8 @@ def test_maintenance_mode_closes_only_what_it_should(
 
     paths = ("/", "/cached", "/files/503.html")
     assert [ask(path).status for path in paths * 2] == [200] * 6  # The routes and responses are now cached.
+    ambiguous = ("/?do=ping&do=order", "/?do=order&do=ping", "/?do=ping&DO=order", "/hooks;x")
+    assert [ask(path).status for path in ambiguous] == [200] * 4
 
     run(instance, "maintenance", "on", "shop", "--allow", "10.0.0.0/8")
 
@@ -85,6 +88,14 @@ def test_maintenance_mode_closes_only_what_it_should(
         "/hooksa",
     ):
         assert ask(path).status in (400, 503), path
+    assert [ask(path).status for path in ambiguous] == [400] * 4
+    assert [ask(path).status for path in ("/?do=ping&do=ping", "/hooks/a;x", "/?do=a&do=b")] == [
+        200,
+        200,
+        503,
+    ]
+    question = {"method": "GET", "url": f"http://shop.example:{instance.port}{ambiguous[0]}"}
+    assert instance.admin("/v1/explain", "POST", body=question).json()["status"] == 400
     assert ask("/", host="SHOP.example.:80").status == 503
     assert ask("http://shop.example/cached", host="blog.example").status == 503
     assert [ask(path).status for path in ("/hooks/a", "/ready", "/private/a")] == [200, 200, 403]
@@ -97,7 +108,7 @@ def test_maintenance_mode_closes_only_what_it_should(
 
     run(instance, "maintenance", "off", "shop")
 
-    assert [ask(path).status for path in paths] == [200] * 3
+    assert [ask(path).status for path in (*paths, *ambiguous)] == [200] * 7
 
 
 def test_maintenance_mode_reaches_every_instance_and_survives_a_restart(
