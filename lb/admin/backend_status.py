@@ -7,7 +7,7 @@ so that they never contradict each other.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from time import monotonic
 from typing import NamedTuple
 
@@ -210,6 +210,31 @@ def add_candidate_roles(instance: ControllerApi, upstream: str, candidates: Iter
         backend = None if entry is None else entry.backends.get(candidate["backend"])
         if backend is not None and (role := reader.endpoint_roles(backend).get(candidate["address"])):
             candidate["role"] = role
+
+
+def add_past_candidate_roles(
+    instance: ControllerApi, upstream: str, candidates: Sequence[api.Candidate]
+) -> None:
+    """
+    Set the `role` that each candidate had for a past request, before any failover since then.
+
+    A snapshot does not record why a check failed. An endpoint that failed its check then counts as a
+    replica if it responds to its check now.
+    """
+    configured = instance.config.upstream.get(upstream)
+    if configured is None or not configured.primary:
+        return
+    add_candidate_roles(instance, upstream, candidates)
+    had_primary = any(each["eligible"] for each in candidates)
+    for each in candidates:
+        responds_now = each.pop("role", None) is not None
+        if each["eligible"]:
+            each["role"] = "primary"
+        elif each["health"] == Health.UNHEALTHY:
+            if responds_now and configured.primary == FOLLOW:
+                each["role"] = "replica"
+        elif each["health"] == Health.HEALTHY and each["state"] == State.ACTIVE and had_primary:
+            each["role"] = "standby"
 
 
 def backend_status(

@@ -16,6 +16,7 @@ from aiohttp import web
 from pydantic import Field
 
 from lb.admin import api_types as api
+from lb.admin.backend_status import add_past_candidate_roles
 from lb.admin.controller_api import ControllerApi
 from lb.admin.explain import ExplainRequest, decode_snapshot, explain_request, explain_upstream
 from lb.admin.middleware import JsonResponse, respond
@@ -85,6 +86,7 @@ class RecentRequestHandlers:
         start = datetime.fromisoformat(record["ts"]).timestamp() - record["duration_ms"] / 1000
         # Decoding a snapshot is slow with thousands of upstreams.
         explained = await asyncio.to_thread(_add_explanation, record, self._instance.snapshot_at(start))
+        add_past_candidate_roles(self._instance, record["upstream"] or "", explained["candidates"])
         return RequestRecord(cast("api.Request", explained))
 
 

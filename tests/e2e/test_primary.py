@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -83,6 +84,25 @@ def test_connections_wait_during_a_promotion(shared: Shared, db: Databases) -> N
     for command in (("backend", "list", "--view", "cluster"), ("explain", f"tcp://x:{one.port}")):
         table = lb(one, *command).out
         assert (table.count(" replica"), "unhealthy" in table) == (2, False), table
+
+
+def test_explain_shows_the_roles_at_the_time_of_a_connection(shared: Shared, db: Databases) -> None:
+    db.only_pass(db.a)
+    one = shared(db.config(FOLLOW))
+    until(lambda: "2 replicas" in lb(one, "status").out, "the checks")
+    logged = len(one.out.read_text())
+    assert write_once(one) == "a"
+    request_id = until(lambda: re.search(r'"id":"([^"]+)"', one.out.read_text()[logged:]), "the log line")[1]
+
+    table = lb(one, "explain", request_id).out
+    assert (table.count(" replica"), "unhealthy" in table) == (2, False), table
+
+    db.only_pass(db.c)
+    until(lambda: f"app: primary {db.c.address} for " in lb(one, "status").out, "the failover")
+    roles = {
+        each["address"]: each["role"] for each in one.admin(f"/v1/requests/{request_id}").json()["candidates"]
+    }
+    assert roles == {db.a.address: "primary", db.b.address: "replica", db.c.address: "replica"}
 
 
 def test_operator_settles_two_claimants(shared: Shared, db: Databases) -> None:
