@@ -67,6 +67,7 @@ class Reply:
 
 
 NO_BACKEND: Final = Reply(503, "no_backend", "no backend is available")
+QUEUE_FULL: Final = Reply(503, "resource_limited", "the queue of requests waiting for a backend is full")
 
 
 def would_stop_event_source(reply: Reply, head: RequestHead) -> bool:

@@ -48,7 +48,7 @@ from lb.errors import InternalError
 from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
-from lb.http.local_reply import NO_BACKEND, Reply, has_body, reply_body, would_stop_event_source
+from lb.http.local_reply import NO_BACKEND, QUEUE_FULL, Reply, has_body, reply_body, would_stop_event_source
 from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
 from lb.http1.client_timeout import client_timeout
@@ -481,7 +481,7 @@ class Exchange(FilterExchange):
         self._wait_ends_at = upstream.wait_deadline(self._wait_ends_at, now)
         self._queue_entry = upstream.enqueue(self, self._key, self._wait_ends_at)
         if self._queue_entry is None:
-            self.respond(NO_BACKEND)
+            self.respond(QUEUE_FULL if upstream.is_worth_waiting() else NO_BACKEND)
         else:
             delays_of(self).queued_at = monotonic()
 

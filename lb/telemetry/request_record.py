@@ -47,7 +47,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         " unreadable static file. Status 444 means that Accord closed the connection without a response."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
-    "no_backend": "The upstream has no usable backend, or its queue is full (503).",
+    "no_backend": "The upstream has no usable backend (503).",
     "maintenance": "The site is in maintenance mode (503).",
     "queue_timeout": (
         "The request timed out in the upstream's queue (503). Either all backends were at"
@@ -56,7 +56,7 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "resource_limited": (
         "The instance ran out of a resource, such as connections, file descriptors, local ports "
-        "or memory (503)."
+        "or memory, or the upstream's queue was full (503)."
     ),
     "overloaded": "The worker was overloaded and rejected the request (load shedding, 503).",
     "backend_refused": "The connection to the backend failed (502).",

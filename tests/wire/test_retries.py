@@ -208,6 +208,8 @@ def test_queue_timeout_and_full_queue_cause_503() -> None:
         second.close()
 
     assert full.startswith(b"HTTP/1.1 503 ")
+    assert b"error=connection_limit_reached" in full
+    assert b"the queue of requests waiting for a backend is full" in full
     assert timed_out.startswith(b"HTTP/1.1 503 ")
     assert b"error=connection_limit_reached" in timed_out
     assert b"timed out in the queue while waiting for an available backend" in timed_out

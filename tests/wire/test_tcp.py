@@ -399,11 +399,12 @@ def test_connection_attempt_follows_a_change_of_the_primary() -> None:
             assert [each["outcome"] for each in logged(proxy)[0]["tries"]] == ["ok"]
 
 
-def test_queued_connection_times_out() -> None:
-    limits = UpstreamLimits(requests_per_backend=1, queue_timeout=0.05)
+@pytest.mark.parametrize(("queue", "outcome"), [(1, "queue_timeout"), (0, "resource_limited")])
+def test_connection_times_out_in_the_queue_or_finds_it_full(queue: int, outcome: str) -> None:
+    limits = UpstreamLimits(requests_per_backend=1, queue=queue, queue_timeout=0.05)
     with relayed(upstream=replace(APP, limits=limits)) as (proxy, _, _):
         assert proxy.talk(b"") == b""
-        assert ending(logged(proxy)[0]) == (503, "queue_timeout", "proxy")
+        assert ending(logged(proxy)[0]) == (503, outcome, "proxy")
 
 
 def test_proxy_protocol_is_read_and_sent() -> None:

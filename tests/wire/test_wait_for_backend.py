@@ -137,7 +137,7 @@ def test_full_queue_fails_immediately() -> None:
     with Proxy([], upstream=small) as proxy, proxy.connect() as first:
         first.sendall(GET_CLOSE)
         until(lambda: queued(proxy) == 1, "the request waits")
-        assert b"no backend is available" in proxy.talk(GET_CLOSE)
+        assert b"waiting for a backend is full" in proxy.talk(GET_CLOSE)
 
 
 @both_protocols

@@ -478,6 +478,11 @@ class LiveUpstream:
         limits = self.policy.limits
         return previous if previous and limits.wait_for_backend else now + limits.queue_timeout
 
+    def is_worth_waiting(self, unreachable: Collection[LiveEndpoint] = ()) -> bool:
+        """Whether a request that got no endpoint has something to wait for in the queue."""
+        is_waiting = self.policy.limits.wait_for_backend and (bool(unreachable) or not self._usable)
+        return is_waiting or bool(self._saturated)
+
     def enqueue(
         self,
         exchange: EndpointWaiter,
@@ -493,11 +498,9 @@ class LiveUpstream:
             deadline: The result of `wait_deadline`.
             unreachable: The endpoints that the request has just tried in vain.
         """
-        limits = self.policy.limits
-        is_waiting = limits.wait_for_backend and (bool(unreachable) or not self._usable)
-        if not (self._saturated or is_waiting):
+        if not self.is_worth_waiting(unreachable):
             return None
-        if not self._requests.queued.claim(len(self._queue) + 1, min(limits.queue, QUEUE_MAX)):
+        if not self._requests.queued.claim(len(self._queue) + 1, min(self.policy.limits.queue, QUEUE_MAX)):
             self._meters.view[self._queue_rejections] += 1
             return None
         self.unreachable.update(each for each in unreachable if each not in exchange.excluded)

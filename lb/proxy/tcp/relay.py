@@ -207,7 +207,7 @@ class Relay(SocketOwner):
             upstream.count_attempt_start(endpoint)
             self._connect(endpoint, now)
         elif not self._enqueue(now):
-            self._give_up(503, "no_backend")
+            self._give_up(503, "resource_limited" if upstream.is_worth_waiting() else "no_backend")
 
     def _enqueue(self, now: float, unreachable: Sequence[LiveEndpoint] = ()) -> bool:
         """Enter the upstream's queue. Return False if the connection cannot wait."""
