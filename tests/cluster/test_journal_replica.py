@@ -17,6 +17,7 @@ from lb.cluster.journal_replica import JournalReplica
 from lb.cluster.raft_replica import ReplicaCallbacks
 from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome, WriteNotStored
 from lb.cluster.state_machine import AppliedEntry, UnreadableSnapshotError
+from lb.cluster.stores.journal import StoreUnavailable
 from lb.raft.codec import encode
 from lb.raft.membership import MemberChange
 from lb.raft.messages import Entry as LogEntry
@@ -280,6 +281,26 @@ async def test_unacknowledged_write_has_an_unknown_outcome(monkeypatch: pytest.M
         store.deaf = store.silent = False
         store.tell()
         await until(lambda: "one" in b.upstreams)
+
+
+@pytest.mark.parametrize(("is_attempt_pending", "error"), [(False, NoQuorum), (True, UnknownOutcome)])
+async def test_outcome_is_unknown_only_if_an_attempt_is_pending_at_the_deadline(
+    monkeypatch: pytest.MonkeyPatch, is_attempt_pending: bool, error: type[Exception]
+) -> None:
+    answered = asyncio.Event()
+
+    async def refuse(*_: object) -> None:
+        if is_attempt_pending:
+            await answered.wait()
+        raise StoreUnavailable("the connection was refused", maybe_applied=False)
+
+    async with boxes(Store(), 1) as (a,):
+        await a.write("one")  # Afterwards, no batch of the startup is waiting to be written.
+        monkeypatch.setattr(journal_replica, "REQUEST_TIMEOUT_S", 0.5)
+        monkeypatch.setattr(MemoryJournal, "append", refuse)
+        with pytest.raises(error):
+            await a.write("two")
+        answered.set()
 
 
 async def test_silent_watch_is_read_again() -> None:

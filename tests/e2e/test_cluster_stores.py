@@ -40,15 +40,19 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
         server.kill()
         assert b.routes() == {"one", "two"}
         until(lambda: b.status()["state"] == "no-quorum", "the loss of quorum is reported")
-        assert b.put(backends[1].address, weight=3).status == 503
+        # The write is retried until its deadline. If an attempt is in progress at that moment, the
+        # instance does not know yet that it will fail. `test_journal_replica` covers both orders.
+        failed = b.put(backends[1].address, weight=2)
+        assert (failed.status, failed.json()["code"]) in ((503, "no-quorum"), (504, "unknown-outcome"))
         b.stop()
         b.launch()
         b.ready()
         assert b.routes() == {"one", "two"}  # Served from the last good registry.
 
         server.start()
-        until(lambda: b.put(backends[1].address, weight=3).status == 200, "it is written to")
-        until(lambda: a.backends()[backends[1].address]["weight"] == 3, "the other instance sees the change")
+        until(lambda: b.put(backends[0].address, weight=3).status == 200, "it is written to")
+        assert b.backends()[backends[1].address]["weight"] == 1, "the failed write was not applied"
+        until(lambda: a.backends()[backends[0].address]["weight"] == 3, "the other instance sees the change")
     finally:
         for each in pair:
             each.end()
