@@ -101,7 +101,9 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--check",
     is_flag=True,
-    help="Print what would be registered, and exit. The exit status is 1 if a container is skipped.",
+    help="Print what would be registered, and exit. The exit status is 1 if a container is skipped."
+    " This checks labels, ports and upstream names. Accord can still refuse a registration, for"
+    " example because of its address or host name.",
 )
 def docker(
     admins: tuple[str, ...],
