@@ -146,8 +146,8 @@ def precompile_share(asked: list[str]) -> None:
 def open_resources() -> set[str]:
     """List all file descriptors, threads and children of this process."""
     found = {f"thread {each.name}" for each in threading.enumerate()}
-    # These pipes are pooled permanently.
-    pipes = getattr(sys.modules.get("lb.proxy.bodies.splice_upload"), "_idle", ())
+    uploads = sys.modules.get("lb.proxy.bodies.splice_upload")
+    pipes = uploads._spare_pipes if uploads else ()  # These pipes are pooled permanently.
     for name in set(os.listdir("/proc/self/fd")) - {str(fd) for pipe in pipes for fd in pipe}:
         with suppress(OSError):  # The descriptor used for the listing is already closed.
             found.add(f"descriptor {name} of {os.readlink(f'/proc/self/fd/{name}')}")
