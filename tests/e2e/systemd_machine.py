@@ -34,6 +34,8 @@ exec unshare --cgroup --mount --pid --fork --net --uts --ipc --kill-child=KILL \
   ln -s pts/ptmx "$r/dev/ptmx"; ln -s /proc/self/fd "$r/dev/fd"
   ip link set lo up
   rm -rf "$r"/etc/systemd/system/*; printf "[Unit]\n" > "$r/etc/systemd/system/bare.target"
+  # At boot, systemd would empty /tmp, which may contain this checkout.
+  mkdir -p "$r/etc/tmpfiles.d"; ln -sf /dev/null "$r/etc/tmpfiles.d/tmp.conf"
   cd "$r"; mkdir -p .old; pivot_root . .old
   mount --make-rprivate /.old; umount -l /.old; rmdir /.old
   mount --make-rshared /  # systemd shows credentials by a mount that has to spread.
