@@ -356,16 +356,15 @@ def test_rapid_cancellations_close_the_connection(how: str, monkeypatch: pytest.
     monkeypatch.setattr(settings, "RESET_RATE_LIMIT", (5, 0))
     monkeypatch.setattr("lb.proxy.clients.http2.RAPID_RESET_S", 1000.0)
     with serving(silent) as server:
-        client, count = server.connect(), 0
+        client = server.connect()
         cancel: Callable[[int, int], None] = getattr(client.quic, how)
-        while client.close_code is None and count < 50:
+        for _ in range(5 + 1):
             stream = client.open(head(POST), end=how == "stop_stream")
             client.run_until(lambda: server.proxy.running)
             cancel(stream, CANCELLED)
             client.run_until(lambda: not server.proxy.running)
-            client.read()
-            count += 1
-        assert (client.close_code, count) == (EXCESSIVE_LOAD, 6)
+        client.run_until(lambda: client.close_code is not None)
+        assert client.close_code == EXCESSIVE_LOAD
 
 
 # Loss.
