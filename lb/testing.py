@@ -59,11 +59,11 @@ class FakeContext:
         self.spawned: list[Coroutine[Any, Any, None]] = []
 
     def now(self) -> float:
-        """Return `time`."""
+        """Return the value of the `time` attribute."""
         return self.time
 
     def count(self, event: str) -> Count:
-        """Return a counter whose total is stored in `counts`."""
+        """Return a function that increments this event's total in the `counts` attribute."""
 
         def add(by: int = 1) -> None:
             self.counts[event] += by
@@ -71,15 +71,15 @@ class FakeContext:
         return add
 
     def table(self, name: str) -> Table:
-        """Return a table that is stored in `tables`."""
+        """Return the table with this name. Tests can inspect it in the `tables` attribute."""
         return _Table(self.tables.setdefault(name, {}))
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Record the periodic call in `periodic`."""
+        """Record the call in the `periodic` attribute, without running it."""
         self.periodic.append((seconds, call))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Queue a task, which runs at the end of the current call."""
+        """Queue a task, which runs just before `call` or `call_async` returns."""
         self.spawned.append(work)
 
     async def settle(self) -> None:
@@ -203,9 +203,10 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     `request` is a request line with optional headers, such as "GET /x" or "POST
     /x\\nContent-Length: 3". The Host header and the HTTP version are added automatically.
     `response` has the same form, such as "404 Not Found\\nX-A: b". A body can be a list of chunks.
-    The request goes to the preferred backend, or else to the first one that is not forbidden. An
-    entry of `backends` such as "app.example:80 10.0.0.1:80" is one endpoint of a DNS name.
-    The `client_cert` arguments become the request's attributes of the same names.
+    The request goes to the backend that the plugin prefers, or else to the first entry of `backends`
+    that the plugin has not forbidden. To simulate an endpoint of a DNS name, give its key and its
+    address, as in "app.example:80 10.0.0.1:80". The arguments `client_cert`, `client_cert_subject`
+    and `client_cert_sans` set the request's attributes of the same names.
 
     Use `call` if no event loop is running, and `call_async` for plugins that keep connections open
     between calls.

@@ -16,8 +16,8 @@ class Candidate(Protocol):
     """
     An endpoint that can currently receive requests.
 
-    The same object is reused when the balancer is rebuilt. `key` and `address` identify it
-    permanently.
+    When the backends change, the new balancer receives the same object for each remaining endpoint.
+    Its `key` and `address` never change, and together identify the endpoint.
     """
 
     key: str
@@ -36,7 +36,7 @@ class Balancer(Generic[C]):
     """
     The base class of load balancing algorithms. It selects candidates according to their weights.
 
-    Backup backends have a separate balancer, which is used if no primary backend is available.
+    Backup backends have a separate balancer, which is used if no regular backend is available.
     Candidates with weight 0 are never selected.
     """
 
@@ -63,7 +63,7 @@ class Balancer(Generic[C]):
         raise NotImplementedError
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return the candidate for the next request, skipping `tried`, or None if none is left."""
+        """Return a candidate that is not in `tried` for the next request, or None if there is none."""
         raise NotImplementedError
 
     def on_request_start(self, candidate: C) -> None:
@@ -73,7 +73,7 @@ class Balancer(Generic[C]):
         """Called when a request ends, after the candidate's `in_flight` has been decremented."""
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:
-        """Called with the duration of a request, in seconds."""
+        """Called with the latency of a request to `candidate`, in seconds."""
 
 
 def candidate_id(candidate: C) -> tuple[str, str]:

@@ -55,9 +55,9 @@ class Headers:
     """
     The headers of a message. Names are case-insensitive, and values are Latin-1 strings.
 
-    Headers that frame or route the message, such as Content-Length and Host, are read-only. A
-    request's X-Forwarded-* and similar headers cannot be read or written, because clients can forge
-    them.
+    Headers that determine where the message ends or where it is sent, such as Content-Length and
+    Host, are read-only. A request's X-Forwarded-* and similar headers cannot be read or written,
+    because clients can forge them.
     """
 
     __slots__ = (

@@ -56,7 +56,7 @@ class Reply:
     """
     A response that Accord generates itself. Plugins create one with `reply`.
 
-    `outcome` is the value for the access log. It is "ok" for a configured response (`respond`).
+    `outcome` is written to the access log. It is "ok" for a route's fixed response (`respond`).
     """
 
     status: int

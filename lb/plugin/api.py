@@ -132,7 +132,7 @@ class Request(RequestState):
     @property
     def path(self) -> str:
         """
-        The most aggressively normalised form of the path. Use it for access decisions.
+        The fully normalised path. Use it for access decisions.
 
         It has no query, no path parameters (`;x=y`) and no encoded slashes. A plugin that allows
         access by path must also check `path_with_params`, because some backends use that form.
@@ -201,7 +201,7 @@ class Request(RequestState):
 
     @property
     def upstream(self) -> str:
-        """The name of the selected upstream, or "" if the route does not forward."""
+        """The name of the selected upstream, or "" if the route does not forward to an upstream."""
         return self._origin.route_labels[2]
 
     @property
@@ -256,7 +256,7 @@ class Request(RequestState):
     @property
     def request_id(self) -> str:
         """
-        The ID in logs and in X-Request-ID. You can set it to 1 to 128 visible ASCII characters.
+        The request's ID in logs and in X-Request-ID. You can set it to 1 to 128 visible ASCII characters.
         """
         return self._id or self._origin.request_id.decode()
 
@@ -285,7 +285,9 @@ class Request(RequestState):
 
     def set_host(self, host: str) -> None:
         """
-        Change the Host header, if the upstream preserves it. Raises ValueError if it is invalid.
+        Change the Host header that the backend receives. Raises ValueError if `host` is invalid.
+
+        The change has an effect only if the upstream's `host_header` is "preserve".
         """
         if not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]{1,255}", host):
             raise ValueError(f"{host!r} is not a valid host")
@@ -293,7 +295,7 @@ class Request(RequestState):
         self.touched = True
 
     def prefer(self, key: str) -> None:
-        """Use this backend or endpoint if it is available; otherwise balance as usual."""
+        """Send the request to this backend or endpoint, or to any other if it is unavailable."""
         if key and not isinstance(key, str):
             raise TypeError(f"a backend key must be a string, not {type(key).__name__}")
         self.preferred = key or ""
@@ -466,9 +468,9 @@ class Table(Protocol):
     """
     A fixed-size table of numbers that all workers of this instance share.
 
-    If the table is full, a new key evicts a nearby entry with the smallest value, so timestamps
-    work well as values. Concurrent writes from two workers can overwrite each other. That is
-    acceptable for rate limits, but not for exact accounting.
+    If the table is full, a new key evicts the entry with the smallest value among a few candidates.
+    If you store timestamps, old entries are therefore evicted first. Concurrent writes from two
+    workers can overwrite each other, which is acceptable for rate limits but not for exact counts.
     """
 
     def get(self, key: bytes) -> float:
@@ -496,7 +498,7 @@ class Context(Protocol):
     @property
     def config_path(self) -> str:
         """
-        The unique location of this use in the config, such as "route.api" or "listener.web#2".
+        The unique location of this `use` entry in the config, such as "route.api" or "listener.web#2".
         """
         ...
 
@@ -512,7 +514,7 @@ class Context(Protocol):
         ...
 
     def count(self, event: str) -> Count:
-        """Return a function that increments `lb_plugin_events_total`. The limit is 100 events."""
+        """Return a function that increments `lb_plugin_events_total`. A plugin can use 100 event names."""
         ...
 
     def table(self, name: str) -> Table:
@@ -541,9 +543,9 @@ class Plugin(Generic[C]):
         def on_response(self, req: Request, res: Response) -> Reply | None
         def on_finish(self, req: Request, result: Result) -> None
 
-    The first two can be `async def`. `on_response` is also called for responses that Accord or a
-    later plugin generates. If `on_request` was called for a request, `on_finish` is always called
-    too.
+    `on_request` and `on_response` can be `async def`. `on_response` is also called for responses that
+    Accord or a later plugin generates. If `on_request` was called for a request, `on_finish` is
+    always called too.
     """
 
     name: ClassVar[str]
@@ -558,7 +560,7 @@ class Plugin(Generic[C]):
     private_cookies: tuple[str, ...] = ()
     """
     Cookies that carry the plugin's credentials. Set this in `start`. Accord removes them from
-    requests that do not pass through this plugin; the plugin must remove them from the others.
+    requests on routes without this plugin. On its own routes, the plugin must remove them itself.
     """
     routing_cookies: tuple[str, ...] = ()
     """
@@ -584,8 +586,8 @@ class Plugin(Generic[C]):
         """
         Prepare the plugin. It is called once, before the first request.
 
-        An exception rejects the reload. If the config is already active and `start` fails in a
-        worker that starts later, that worker tries again with a new object.
+        If `start` raises an exception during a reload, the reload fails. If it raises one later, for
+        example in the replacement for a crashed worker, that worker tries again with a new object.
         """
 
     def stop(self) -> None:

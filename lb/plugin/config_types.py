@@ -29,7 +29,7 @@ Rate = Annotated[float, ParserTag("rate")]
 Secret = Annotated[str, ParserTag("secret")]
 """A string that is masked in `lb config show` and in logs."""
 PublicText = Annotated[str, ParserTag("served")]
-"""A string that is sent to clients. A rollout cannot use `${VARIABLE}` in it."""
+"""A string that is sent to clients. In a config rollout, it must not contain `${VARIABLE}`."""
 File = Annotated[str, ParserTag("file")]
 """The absolute path of a file. In the config, it may be relative to the config file."""
 PublicFile = Annotated[str, ParserTag("served_file")]
