@@ -40,10 +40,11 @@ START_DOWNLOAD = """async () => { window.download = (await fetch("/held")).array
 DOWNLOADED_BYTES = "async () => (await window.download).byteLength"
 START_LOAD = """() => {
   window.running = true;
+  const post = () => fetch("/", { method: "POST", body: "a" });
   const client = async () => {
     const versions = new Set();
     while (window.running) {
-      const response = await fetch("/", { method: "POST", body: "a" });
+      const response = await post().catch(post);
       await response.arrayBuffer();
       versions.add(response.headers.get("X-Seen").split(" ")[1]);
       await new Promise((resolve) => setTimeout(resolve, 20));
@@ -53,6 +54,7 @@ START_LOAD = """() => {
   window.clients = Promise.all([client().catch(String), client().catch(String)]);
 }"""
 STOP_LOAD = "() => { window.running = false; return window.clients; }"
+NOT_SENT = "net::ERR_CONNECTION_CLOSED"  # A request that was sent fails with ERR_QUIC_PROTOCOL_ERROR instead.
 
 
 @contextmanager
@@ -108,6 +110,12 @@ def test_chromium_transfers(daemon: Make, config: str, tmp_path: Path, is_lossy:
 
 @pytest.mark.long
 def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_path: Path) -> None:
+    """
+    Every request that Chromium sends succeeds.
+
+    It may fail to send one that it starts just as a GOAWAY arrives, so the page tries once more:
+    see findings/chromium-fails-request-on-http3-goaway.sh.
+    """
     instance = daemon(config, node='drain_timeout = "5m"').start()
     with chromium(tmp_path / "tls.pem", instance.port) as tab:
         assert protocol_of_page(tab, instance.port) == "h3"
@@ -121,7 +129,8 @@ def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_pat
         Origin.resume.set()
         assert tab.evaluate(DOWNLOADED_BYTES) == 9 + MIB
         upgrade(instance, 1)
-        assert (tab.evaluate(STOP_LOAD), failures) == ([["3.0"], ["3.0"]], [])
+        assert (tab.evaluate(STOP_LOAD), set(failures) - {NOT_SENT}) == ([["3.0"], ["3.0"]], set())
+        assert len(failures) <= 2 * 2  # Each of the two clients meets one GOAWAY in each upgrade.
     assert_no_errors(instance)
 
 
