@@ -220,12 +220,13 @@ def test_network_changes_and_a_pause_do_not_lose_a_reachable_container(host: Con
 def test_a_stopping_container_is_removed_before_it_exits(host: ContainerHost) -> None:
     host.run(f"{host.engine} run --detach --name slow --label lb.upstream=shop --label lb.port=80 {IDLE}")
     host.wait_for_backends("slow")
+    earlier_log = host.log()  # Earlier tests have removed containers by force.
 
     host.run(f"systemd-run {host.engine} stop --time 20 slow")
 
     host.wait_for_backends()
     assert host.run("pgrep --count --full '^/bin/busybox sleep 600'").strip() == "1"
-    assert "cannot inspect" not in host.log()
+    assert host.log().count("cannot inspect") == earlier_log.count("cannot inspect")
 
 
 def test_compose_recipe_replaces_a_container_without_a_failed_request(host: ContainerHost) -> None:
