@@ -30,6 +30,9 @@ STABLE_UPTIME_S = 10.0  # seconds a child must live for its exit not to count as
 BACKOFF_MIN_S = 0.1
 BACKOFF_MAX_S = 30.0
 HEARTBEAT_TIMEOUT_S = 10.0  # seconds without a heartbeat before a child counts as hung
+# A starting controller replays the cluster log without a pause, which takes seconds of CPU time. On a busy
+# machine, the normal timeout would kill it at the same point after every restart.
+CONTROLLER_START_HEARTBEAT_TIMEOUT_S = 120.0
 PAUSE_THRESHOLD_S = 4.0  # a heartbeat gap this long suggests that the whole machine was paused
 KILL_DELAY_S = 1.0  # seconds before killing a child whose channel closed; most exit first
 SPAWN_RETRY_S = 1.0  # seconds before retrying if no process could be started
@@ -89,6 +92,7 @@ class Child:
         self.started = self.loop.time()
         self.stage = ChildStage.STARTED
         self.heartbeat_at = self.started
+        self.heartbeat_timeout_s = HEARTBEAT_TIMEOUT_S
         self._on_message = on_message
         self._on_exit = on_exit
         self._killed = False  # whether we killed it
@@ -175,7 +179,9 @@ def find_hung_children(children: Sequence[Child], sender: Child, now: float) -> 
         for each in children:
             each.heartbeat_at = now
     return [
-        each for each in children if each.is_initialized and now - each.heartbeat_at > HEARTBEAT_TIMEOUT_S
+        each
+        for each in children
+        if each.is_initialized and now - each.heartbeat_at > each.heartbeat_timeout_s
     ]
 
 

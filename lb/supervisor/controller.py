@@ -15,6 +15,8 @@ from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
 from lb.ipc.invalidations import Invalidations
 from lb.supervisor.children import (
+    CONTROLLER_START_HEARTBEAT_TIMEOUT_S,
+    HEARTBEAT_TIMEOUT_S,
     Backoff,
     Child,
     ChildStage,
@@ -266,6 +268,7 @@ class ControllerManager:
     def _on_message(self, child: Child, message: msg.FromController, fds: list[int]) -> None:  # noqa: C901
         match message:
             case msg.Hello():
+                child.heartbeat_timeout_s = CONTROLLER_START_HEARTBEAT_TIMEOUT_S
                 self._on_hello(child, message)
             case msg.Heartbeat():
                 self._supervisor.on_heartbeat(child, message)
@@ -287,6 +290,8 @@ class ControllerManager:
                 self._supervisor.on_upgrade_request(request_id)
             case msg.ControllerReady(log_halted):
                 self._disk_failed &= log_halted  # Otherwise the failed log has been removed.
+                child.heartbeat_at = self._instance.loop.time()
+                child.heartbeat_timeout_s = HEARTBEAT_TIMEOUT_S
                 self._supervisor.on_controller_ready()
             case msg.ReloadStarted():
                 self._reload_running = True

@@ -29,7 +29,9 @@ from lb.supervisor.children import (
 
 
 def fake_child(beat_at: float, *, welcomed: bool = True) -> Child:
-    return cast(Child, SimpleNamespace(heartbeat_at=beat_at, is_initialized=welcomed))
+    child = SimpleNamespace(heartbeat_at=beat_at, is_initialized=welcomed)
+    child.heartbeat_timeout_s = HEARTBEAT_TIMEOUT_S
+    return cast(Child, child)
 
 
 @pytest.mark.parametrize(
@@ -72,7 +74,7 @@ def test_heartbeat_timeout_starts_at_the_first_message() -> None:
     """On an overloaded machine, startup can take longer than the heartbeat timeout."""
     child = Child.__new__(Child)  # No process is started.
     child.loop = cast(asyncio.AbstractEventLoop, SimpleNamespace(time=lambda: 100.0))
-    child.stage, child.heartbeat_at = ChildStage.STARTED, 0.0
+    child.stage, child.heartbeat_at, child.heartbeat_timeout_s = ChildStage.STARTED, 0.0, HEARTBEAT_TIMEOUT_S
 
     def initialise(each: Child, *_: object) -> None:
         each.stage = ChildStage.INITIALIZED

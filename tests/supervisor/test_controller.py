@@ -9,6 +9,7 @@ import pytest
 
 from lb.ipc import supervisor_messages as msg
 from lb.ipc.child_runtime import EXIT_DISK_FAILED
+from lb.supervisor.children import HEARTBEAT_TIMEOUT_S, find_hung_children
 from lb.supervisor.controller import ControllerManager
 from lb.supervisor.state import Phase
 
@@ -58,3 +59,23 @@ async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
     assert control.disk_failed
     control._on_message(child, msg.ControllerReady(log_halted=False), [])
     assert not control.disk_failed
+
+
+async def test_controller_may_be_silent_for_longer_while_it_starts() -> None:
+    """Otherwise a controller with a long cluster log could never finish starting on a busy machine."""
+    supervisor = SimpleNamespace(on_controller_ready=lambda: None, kill_if_build_differs=lambda *_: True)
+    instance = SimpleNamespace(loop=SimpleNamespace(time=lambda: 60.0))
+    control = ControllerManager(*cast(Any, (instance, None, supervisor)))
+    child: Any = SimpleNamespace(
+        is_initialized=True, heartbeat_at=0.0, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S
+    )
+
+    def is_hung_at(now: float) -> bool:
+        worker: Any = SimpleNamespace(heartbeat_at=now)
+        return bool(find_hung_children([child], worker, now))
+
+    control._on_message(child, msg.Hello("build"), [])
+    assert [is_hung_at(59.0), is_hung_at(121.0)] == [False, True]
+
+    control._on_message(child, msg.ControllerReady(), [])
+    assert [is_hung_at(69.0), is_hung_at(71.0)] == [False, True]

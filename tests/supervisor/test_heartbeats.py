@@ -21,7 +21,14 @@ def test_hung_worker_does_not_delay_a_stop(phase: Phase, is_killed: bool) -> Non
 
     def child(name: str, heartbeat_at: float) -> Any:
         kill = lambda: killed.append(name)  # noqa: E731
-        return SimpleNamespace(name=name, pid=1, is_initialized=True, heartbeat_at=heartbeat_at, kill=kill)
+        return SimpleNamespace(
+            name=name,
+            pid=1,
+            is_initialized=True,
+            heartbeat_at=heartbeat_at,
+            heartbeat_timeout_s=10.0,
+            kill=kill,
+        )
 
     hung, responsive = child("hung", 100.0), child("responsive", 199.0)
     loop = SimpleNamespace(time=lambda: 200.0)
