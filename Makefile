@@ -127,6 +127,7 @@ soak-deep: $(VENV)/.installed-dev compiler-packages ## Run the simulator and the
 	PYTHONPATH=tests $(BIN)/python -m quic.fuzzer --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
+	@$(call have_programs,strip) || $(call apt_install,binutils)
 	@packaging/debian/build.sh $(VENV) $(or $(DEB),out)
 
 release: $(VENV)/.installed-dev $(BIN)/uv compiler-packages release-packages ## Build and test all release files in out/release/

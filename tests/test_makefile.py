@@ -101,6 +101,17 @@ def test_user_without_root_is_told_how_to_install_a_missing_package(tmp_path: Pa
     assert "  sudo apt-get update && sudo apt-get install python3-venv\n" in output
 
 
+def test_deb_asks_for_binutils_before_it_builds(tmp_path: Path) -> None:
+    """A minimal system has no `strip`, which the build needs only at its end."""
+    (tmp_path / "id").write_text("#!/bin/sh\necho 1000\n")
+    (tmp_path / "id").chmod(0o755)
+    make = MAKE.replace("make", str(shutil.which("make")), 1)
+
+    output = shell(f"! PATH={tmp_path} {make} -o {sys.prefix}/bin/uv deb DEB={tmp_path}")
+
+    assert "sudo apt-get install binutils\n" in output
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("error", "succeeds"), [("Could not get lock", True), ("Failed to fetch", False)])
 def test_installation_waits_only_for_a_lock(tmp_path: Path, error: str, succeeds: bool) -> None:

@@ -90,7 +90,7 @@ Architecture: $arch
 Maintainer: The Accord authors
 Installed-Size: $(du -sk "$root" | cut -f1)
 Depends: $depends
-Recommends: logrotate
+Recommends: ca-certificates, logrotate
 Conflicts: live-build
 Section: net
 Priority: optional
