@@ -42,7 +42,11 @@ FIELDS_MAX = 1000
 
 
 class FakeContext:
-    """A `Context` for tests. Its clock advances only when you set `time`, and it records calls."""
+    """
+    A `Context` for tests, which records the plugin's counters, tables and timers.
+
+    Its clock advances only when you set the `time` attribute.
+    """
 
     def __init__(
         self, *, node: str = "test", config_path: str = "route.r", instances: int = 1, seed: int = 0
@@ -75,15 +79,15 @@ class FakeContext:
         return _Table(self.tables.setdefault(name, {}))
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Record the call in the `periodic` attribute, without running it."""
+        """Append `(seconds, call)` to the `periodic` attribute, without running the function `call`."""
         self.periodic.append((seconds, call))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Queue a task, which runs just before `call` or `call_async` returns."""
+        """Queue the coroutine `work`, which runs just before `lb.testing.call` or `call_async` returns."""
         self.spawned.append(work)
 
     async def settle(self) -> None:
-        """Run the tasks that were spawned."""
+        """Run the coroutines that the plugin has queued with `ctx.spawn()`, and wait for them to finish."""
         while self.spawned:
             await self.spawned.pop(0)
 
@@ -126,9 +130,10 @@ class Received:
 @dataclass
 class Outcome:
     """
-    The result of `call`.
+    The result of a test request, as returned by `call()` and `call_async()`.
 
-    `reply` is the plugin's own response, or None. `sent` is None if no request reached a backend.
+    `reply` is the response that the plugin generated, or None. `sent` is the request that the backend
+    would receive, or None if the plugin answered the request in `on_request`.
     """
 
     reply: Reply | None
@@ -165,7 +170,7 @@ def make(
     context: FakeContext | None = None,
 ) -> Plugin[Any]:
     """
-    Create and start a plugin as a worker would. `config` contains its settings.
+    Create and start a plugin as a worker would. `config` contains the plugin's settings.
 
     Raises OperatorError if the plugin rejects the settings.
     """
@@ -200,16 +205,18 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     """
     Send a request through a plugin, and send a response back through it.
 
-    `request` is a request line with optional headers, such as "GET /x" or "POST
-    /x\\nContent-Length: 3". The Host header and the HTTP version are added automatically.
-    `response` has the same form, such as "404 Not Found\\nX-A: b". A body can be a list of chunks.
-    The request goes to the backend that the plugin prefers, or else to the first entry of `backends`
-    that the plugin has not forbidden. To simulate an endpoint of a DNS name, give its key and its
-    address, as in "app.example:80 10.0.0.1:80". The arguments `client_cert`, `client_cert_subject`
-    and `client_cert_sans` set the request's attributes of the same names.
+    `request` is a request line with optional headers, such as "GET /x" or "POST /x\\nContent-Length: 3".
+    The Host header and the HTTP version are added automatically. `response` is the backend's status line
+    with optional headers, such as "404 Not Found\\nX-A: b". `body` and `response_body` can be bytes or a
+    list of chunks.
 
-    Use `call` if no event loop is running, and `call_async` for plugins that keep connections open
-    between calls.
+    `backends` lists the simulated backends. If the plugin selects one with `req.prefer()`, the request
+    goes to that backend. Otherwise, it goes to the first backend that the plugin has not excluded with
+    `req.forbid()`. To simulate one address of a DNS name, list both the name and the address, as in
+    "app.example:80 10.0.0.1:80".
+
+    `call` starts a new event loop each time. If a loop is already running, or if the plugin keeps
+    connections open between requests, use `call_async`.
     """
     ctx = context or FakeContext()
     instance = plugin if isinstance(plugin, Plugin) else make(plugin, config, ctx)

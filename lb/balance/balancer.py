@@ -14,10 +14,11 @@ if TYPE_CHECKING:
 
 class Candidate(Protocol):
     """
-    An endpoint that can currently receive requests.
+    An endpoint (one address of a backend) that a `Balancer` can select.
 
-    When the backends change, the new balancer receives the same object for each remaining endpoint.
-    Its `key` and `address` never change, and together identify the endpoint.
+    When an upstream's backends change, Accord creates a new balancer, but reuses the `Candidate` objects
+    of the endpoints that remain. A candidate's `key` and `address` never change, and together identify
+    the endpoint.
     """
 
     key: str
@@ -34,7 +35,8 @@ C = TypeVar("C", bound=Candidate)
 @mypyc_attr(allow_interpreted_subclasses=True)  # Plugins subclass it.
 class Balancer(Generic[C]):
     """
-    The base class of load balancing algorithms. It selects candidates according to their weights.
+    The base class of load balancing algorithms. A balancer selects one `Candidate` for each request,
+    according to the candidates' weights.
 
     Backup backends have a separate balancer, which is used if no regular backend is available.
     Candidates with weight 0 are never selected.
@@ -43,10 +45,10 @@ class Balancer(Generic[C]):
     __slots__ = ("_backups",)
 
     counts: ClassVar[bool] = False
-    """Set to True to have `on_request_start` and `on_request_end` called for each request."""
+    """If True, Accord calls `on_request_start` and `on_request_end` for each request."""
 
     observes: ClassVar[bool] = False
-    """Set to True to have `observe` called with the measured latency of each request."""
+    """If True, Accord calls `observe` with the measured latency of each request."""
 
     def __init__(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None = None
@@ -59,11 +61,17 @@ class Balancer(Generic[C]):
         self.set_candidates(primaries or backups, rng, before)
 
     def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
-        """Prepare to select from `candidates`. `before` is the previous balancer, if any."""
+        """
+        Receive the candidates from which `pick` must select.
+
+        `before` is the balancer that this object replaces, or None.
+        """
         raise NotImplementedError
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return a candidate that is not in `tried` for the next request, or None if there is none."""
+        """
+        Select a candidate for a request, skipping those in `tried`. Return None if no candidate is left.
+        """
         raise NotImplementedError
 
     def on_request_start(self, candidate: C) -> None:

@@ -55,9 +55,9 @@ class Headers:
     """
     The headers of a message. Names are case-insensitive, and values are Latin-1 strings.
 
-    Headers that determine where the message ends or where it is sent, such as Content-Length and
-    Host, are read-only. A request's X-Forwarded-* and similar headers cannot be read or written,
-    because clients can forge them.
+    Headers that determine where the message ends or where it is sent, such as Content-Length and Host,
+    are read-only. A request's X-Forwarded-* and similar headers cannot be read or written, because
+    clients can forge them. To get the client's address, use `Request.client`.
     """
 
     __slots__ = (

@@ -56,7 +56,7 @@ class Reply:
     """
     A response that Accord generates itself. Plugins create one with `reply`.
 
-    `outcome` is written to the access log. It is "ok" for a route's fixed response (`respond`).
+    `outcome` is written to the access log field of the same name.
     """
 
     status: int

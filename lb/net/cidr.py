@@ -16,9 +16,10 @@ NETWORKS_CACHED_MAX: Final = 16_384
 
 class Networks:
     """
-    A set of IP networks. Test a client with `req.client in networks`.
+    A set of IP networks. To test whether a client is in one of them, write `req.client in networks`.
 
-    The entry `unix` matches Unix socket clients. IPv4-mapped IPv6 addresses are treated as IPv4.
+    The set can also contain "unix", which matches clients that connect through a Unix socket. IPv4-mapped
+    IPv6 addresses are treated as IPv4.
     """
 
     def __init__(self, networks: Iterable[str]) -> None:

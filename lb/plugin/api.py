@@ -53,26 +53,32 @@ API: Final = 1  # A plugin whose `Plugin.api` differs from this is rejected.
 
 
 class Transform(Protocol):
-    """Changes a body while it is streamed. The transform must limit the data that it buffers."""
+    """
+    Changes a body while it is streamed. Accord does not limit how much data a transform buffers, so the
+    transform must set its own limit.
+    """
 
     def chunk(self, data: bytes) -> bytes:
-        """Process one chunk, and return the bytes to forward now, which can be empty."""
+        """Process one chunk of the body, and return the bytes to forward now. The result can be empty."""
         ...
 
     def end(self) -> bytes:
-        """Return any remaining bytes after the last chunk."""
+        """Called after the last chunk. Return any buffered bytes that must still be forwarded."""
         ...
 
 
 class Watcher(Protocol):
-    """Observes a body without changing it. The watcher must limit the data that it retains."""
+    """
+    Observes a body without changing it. Accord does not limit how much data a watcher keeps, so the
+    watcher must set its own limit.
+    """
 
     def chunk(self, data: bytes) -> None:
-        """Receive one chunk."""
+        """Called with each chunk of the body."""
         ...
 
     def end(self) -> None:
-        """Called after the last chunk. It is not called if the body is aborted."""
+        """Called after the last chunk. It is not called if the transfer of the body is aborted."""
         ...
 
 
@@ -113,8 +119,8 @@ class Request(RequestState):
     """
     A request that is about to be forwarded to a backend.
 
-    `on_request` can read it, change it, or respond to it by returning `reply(...)`. Changes made
-    after `on_request` do not affect what the backend receives.
+    A plugin's `on_request` hook can read or change the request, or answer it by returning `reply(...)`.
+    Changes made after `on_request` do not affect what the backend receives.
     """
 
     # Reading the request.
@@ -132,10 +138,11 @@ class Request(RequestState):
     @property
     def path(self) -> str:
         """
-        The fully normalised path. Use it for access decisions.
+        The fully normalised path, which you should use to allow or deny access.
 
-        It has no query, no path parameters (`;x=y`) and no encoded slashes. A plugin that allows
-        access by path must also check `path_with_params`, because some backends use that form.
+        It has no query, no path parameters (`;x=y`) and no encoded slashes. Some backends treat
+        parameters and encoded slashes as part of the path, so a plugin that allows access by path must
+        also check `path_with_params`.
         """
         if self._path is None:
             self._path = normalise_aggressively(self.path_with_params)
@@ -162,7 +169,7 @@ class Request(RequestState):
 
     @property
     def client_cert_subject(self) -> str:
-        """The subject of the client's TLS certificate, or "" if it is empty or there is no certificate."""
+        """The subject of the client's TLS certificate, or "" if there is no certificate or no subject."""
         certificate = self._origin.client_info.certificate
         return "" if certificate is None else certificate.subject.decode("latin-1")
 
@@ -178,13 +185,13 @@ class Request(RequestState):
 
     @property
     def client_cert(self) -> bytes | None:
-        """The client's verified TLS certificate in DER format, or None if it presented none."""
+        """The client's verified TLS certificate in DER format, or None if the client sent no certificate."""
         certificate = self._origin.client_info.certificate
         return None if certificate is None else certificate.der
 
     @property
     def client_cert_headers(self) -> list[tuple[str, str]]:
-        """The names and values of the headers that describe the client's certificate to backends."""
+        """The headers that tell backends about the client's certificate, as (name, value) pairs."""
         certificate = self._origin.client_info.certificate
         lines = [] if certificate is None else certificate.header_lines.decode().split("\r\n")[1:]
         return [(name, value) for name, _, value in (line.partition(": ") for line in lines)]
@@ -206,16 +213,20 @@ class Request(RequestState):
 
     @property
     def backends(self) -> tuple[str, ...]:
-        """The keys of the backends that `prefer` can select, including those of weight 0."""
+        """
+        The keys (identifiers) of the backends that you can pass to `prefer`. Backends with weight 0 are
+        included.
+        """
         return self._origin.backend_keys()
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """
-        The names of the endpoints that `prefer` can select. They are the same on every instance.
+        The names of the endpoints (backend addresses) that you can pass to `prefer`.
 
-        If a backend is a DNS name or a service, each of its endpoints is named by the backend's
-        key, a space and its address. Any other backend has one endpoint, named by the key alone.
+        If a backend is a DNS name or a service, an endpoint's name is the backend's key followed by the
+        address, as in "app.example:80 10.0.0.1:80". For any other backend, the endpoint's name is just
+        the backend's key. An endpoint has the same name on every instance.
         """
         return self._origin.endpoint_names()
 
@@ -256,7 +267,8 @@ class Request(RequestState):
     @property
     def request_id(self) -> str:
         """
-        The request's ID in logs and in X-Request-ID. You can set it to 1 to 128 visible ASCII characters.
+        The request's ID in logs and in X-Request-ID. You can assign a new ID, which must have 1 to 128
+        visible ASCII characters.
         """
         return self._id or self._origin.request_id.decode()
 
@@ -295,14 +307,18 @@ class Request(RequestState):
         self.touched = True
 
     def prefer(self, key: str) -> None:
-        """Send the request to this backend or endpoint, or to any other if it is unavailable."""
+        """
+        Send the request to the backend or endpoint named by `key`.
+
+        If that backend or endpoint is unavailable, Accord selects another one.
+        """
         if key and not isinstance(key, str):
             raise TypeError(f"a backend key must be a string, not {type(key).__name__}")
         self.preferred = key or ""
         self.touched = True
 
     def forbid(self, *keys: str) -> None:
-        """Exclude these backends or endpoints for this request."""
+        """Prevent this request from being sent to the backends or endpoints named by `keys`."""
         self.forbidden |= set(keys)
         self.touched = True
 
@@ -312,12 +328,12 @@ class Request(RequestState):
         self.resized = self.touched = True
 
     def watch_body(self, watcher: Watcher) -> None:
-        """Show the body to `watcher` while it is forwarded unchanged."""
+        """Forward the body unchanged, and also pass each chunk of it to `watcher`."""
         self.transforms = (*self.transforms, _WatcherAdapter(watcher))
         self.touched = True
 
     def replace_body(self, body: bytes) -> None:
-        """Send `body` to the backend. The client's body is read and discarded."""
+        """Send `body` to the backend instead of the client's body, which Accord reads and discards."""
         self.new_body = _validate_body_bytes(body)
         self.touched = True
 
@@ -335,7 +351,7 @@ class Response(ResponseState):
     """
     A response from a backend, or from Accord itself, that is about to be sent to the client.
 
-    `on_response` can change it, or replace it by returning `reply(...)`.
+    A plugin's `on_response` hook can change the response, or replace it by returning `reply(...)`.
     """
 
     @property
@@ -362,7 +378,7 @@ class Response(ResponseState):
         self.resized = True
 
     def watch_body(self, watcher: Watcher) -> None:
-        """Show the body to `watcher` while it is forwarded unchanged."""
+        """Forward the body unchanged, and also pass each chunk of it to `watcher`."""
         self.transforms = (_WatcherAdapter(watcher), *self.transforms)
 
 
@@ -370,8 +386,9 @@ class Attempt(NamedTuple):
     """
     One attempt to send the request to a backend.
 
-    `started_after` is the time since the start of the request and `seconds` is the duration, both in
-    seconds. `outcome` has the same values as in `Result`.
+    `started_after` is the number of seconds between the start of the request and the start of this
+    attempt. `seconds` is how long the attempt took. `outcome` has the same possible values as
+    `Result.outcome`.
     """
 
     backend: str
@@ -385,7 +402,8 @@ class Result:
     """
     The result of a finished request.
 
-    `outcome` has the same values as the access log field, such as "ok" or "client_closed".
+    `outcome` says how the request ended, such as "ok" or "client_closed", like the `outcome` field of the
+    access log.
     """
 
     status: int
@@ -420,10 +438,10 @@ def reply(
     """
     Create a response to return from `on_request` or `on_response`.
 
-    If `body` is None, an error response gets a short text that describes its status. `outcome` is
-    written to the access log, and can be "ok", "denied", "rate_limited" or "resource_limited". It
-    defaults to "denied" for a status of 400 or more, and to "ok" otherwise. Status 444 closes the
-    connection, or resets the HTTP/2 stream, without sending a response.
+    If `status` is 400 or more and `body` is None, the body is a short description of the status.
+    `outcome` is written to the access log, and can be "ok", "denied", "rate_limited" or
+    "resource_limited". The default outcome is "denied" for a status of 400 or more, and "ok" otherwise.
+    Status 444 closes the connection, or resets the HTTP/2 stream, without sending a response.
 
     Raises ValueError if the status, a header or the outcome is invalid.
     """
@@ -468,9 +486,10 @@ class Table(Protocol):
     """
     A fixed-size table of numbers that all workers of this instance share.
 
-    If the table is full, a new key evicts the entry with the smallest value among a few candidates.
-    If you store timestamps, old entries are therefore evicted first. Concurrent writes from two
-    workers can overwrite each other, which is acceptable for rate limits but not for exact counts.
+    To add a key to a full table, Accord compares a few entries and evicts the one with the smallest
+    value. If your values are timestamps, older entries are therefore evicted first. Concurrent writes
+    from two workers can overwrite each other, which is acceptable for rate limits but not for exact
+    counts.
     """
 
     def get(self, key: bytes) -> float:
@@ -486,7 +505,7 @@ class Context(Protocol):
     """The services that a worker provides to a plugin, as `self.ctx`."""
 
     log: Logger
-    """A logger that writes to the daemon log and names the plugin."""
+    """A logger that writes to Accord's own log. If that log is in JSON, each line names the plugin."""
     rng: random.Random
     """A random number generator. It is not suitable for secrets."""
 
@@ -498,7 +517,8 @@ class Context(Protocol):
     @property
     def config_path(self) -> str:
         """
-        The unique location of this `use` entry in the config, such as "route.api" or "listener.web#2".
+        The place in the config that uses this plugin, such as "route.api" or "listener.web#2". Each use
+        of a plugin has a different value.
         """
         ...
 
@@ -508,25 +528,31 @@ class Context(Protocol):
         ...
 
     def now(self) -> float:
-        """
-        Return a monotonic time in seconds, which is the same for all workers of this instance.
-        """
+        """Return the time in seconds, from a monotonic clock that all workers of this instance share."""
         ...
 
     def count(self, event: str) -> Count:
-        """Return a function that increments `lb_plugin_events_total`. A plugin can use 100 event names."""
+        """
+        Return a function that counts an occurrence of `event` in the metric `lb_plugin_events_total`.
+
+        A plugin can use at most 100 different event names.
+        """
         ...
 
     def table(self, name: str) -> Table:
-        """Return the table with this name, which all workers of this instance share."""
+        """Return the plugin's `Table` with this name. All workers of this instance share the table."""
         ...
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Call `call` at an interval of `seconds` until the plugin stops."""
+        """Run the function `call` repeatedly, `seconds` apart, until the plugin stops."""
         ...
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a background task until the plugin stops. At most 1,000 can run concurrently."""
+        """
+        Run the coroutine `work` as a background task, which is cancelled when the plugin stops.
+
+        A plugin can run at most 1,000 tasks at a time.
+        """
         ...
 
 
@@ -535,7 +561,8 @@ C = TypeVar("C")
 
 class Plugin(Generic[C]):
     """
-    The base class of plugins. Each worker creates one object for each `use` in the config.
+    The base class of plugins. Each worker creates a separate plugin object for each place in the config
+    that uses the plugin.
 
     In addition to `start` and `stop`, a plugin can define these hooks:
 
@@ -543,29 +570,30 @@ class Plugin(Generic[C]):
         def on_response(self, req: Request, res: Response) -> Reply | None
         def on_finish(self, req: Request, result: Result) -> None
 
-    `on_request` and `on_response` can be `async def`. `on_response` is also called for responses that
-    Accord or a later plugin generates. If `on_request` was called for a request, `on_finish` is
-    always called too.
+    `on_request` and `on_response` can be `async def`. `on_response` is called not only for backend
+    responses, but also for responses generated by Accord or by a plugin that comes later in the config.
+    If `on_request` was called for a request, `on_finish` is always called too.
     """
 
     name: ClassVar[str]
-    """The name that the config uses. It can contain letters, digits, `_` and `-`."""
+    """The name by which the config refers to the plugin. It can contain letters, digits, `_` and `-`."""
     api: ClassVar[int] = API
     """The version of the plugin API that this plugin requires."""
     identity_headers: tuple[str, ...] = ()
     """
-    Headers in which the plugin passes the user's identity to backends. Set this in `start`. Accord
-    removes client-supplied values of these headers on every route to the same upstream.
+    Headers in which the plugin passes the user's identity to backends. Set this in `start`. So that
+    clients cannot forge these headers, Accord removes them from incoming requests on every route that
+    shares an upstream with the plugin's route.
     """
     private_cookies: tuple[str, ...] = ()
     """
-    Cookies that carry the plugin's credentials. Set this in `start`. Accord removes them from
-    requests on routes without this plugin. On its own routes, the plugin must remove them itself.
+    Cookies that carry the plugin's credentials. Set this in `start`. Accord removes them from requests on
+    routes without this plugin. On routes with this plugin, the plugin must remove the cookies itself.
     """
     routing_cookies: tuple[str, ...] = ()
     """
-    Cookies that select a backend and do not identify a user. Set this in `start`. Routes with a
-    cache treat them as if they were listed in `cache.ignore_cookies`.
+    Cookies that select a backend and do not identify a user. Set this in `start`. The response cache
+    treats these cookies as if they were listed in `cache.ignore_cookies`.
     """
     session_headers: tuple[str, ...] = ()
     """
@@ -573,7 +601,10 @@ class Plugin(Generic[C]):
     headers are never cached.
     """
     Config: ClassVar[type | None] = None
-    """A dataclass of settings. To reject a config, raise ValueError in `__post_init__`."""
+    """
+    A dataclass that declares the plugin's settings. To reject invalid settings, raise ValueError in its
+    `__post_init__` method.
+    """
 
     config: C
     ctx: Context
@@ -584,14 +615,17 @@ class Plugin(Generic[C]):
 
     def start(self) -> None:
         """
-        Prepare the plugin. It is called once, before the first request.
+        Prepare the plugin. This method is called once, before the first request.
 
-        If `start` raises an exception during a reload, the reload fails. If it raises one later, for
-        example in the replacement for a crashed worker, that worker tries again with a new object.
+        If `start` raises an exception during a reload, the reload fails. If `start` fails in a worker
+        that starts later, for example after a crash, that worker creates a new plugin object and tries
+        again.
         """
 
     def stop(self) -> None:
-        """Release resources. It is called once, after the last request or a failed `start`."""
+        """
+        Release resources. This method is called once, after the last request or after `start` has failed.
+        """
 
 
 RequestHook = Callable[[Request], "Reply | Awaitable[Reply | None] | None"]

@@ -19,21 +19,33 @@ class ParserTag:
 
 
 Duration = Annotated[float, ParserTag("duration")]
-"""A duration in seconds. The config has a value such as "1.5s" or "10m"."""
+"""The operator writes a duration such as "1.5s" or "10m", and the plugin receives it in seconds."""
 Size = Annotated[int, ParserTag("size")]
-"""A size in bytes. The config has a value such as "64KiB"."""
+"""The operator writes a size such as "64KiB", and the plugin receives it in bytes."""
 Share = Annotated[float, ParserTag("share")]
-"""A fraction from 0 to 1. The config has a value such as "20%"."""
+"""The operator writes a percentage such as "20%", and the plugin receives a fraction such as 0.2."""
 Rate = Annotated[float, ParserTag("rate")]
-"""A rate per second. The config has a value such as "100/s", "30/m" or "5000/h"."""
+"""
+The operator writes a rate such as "100/s", "30/m" or "5000/h", and the plugin receives the rate per
+second.
+"""
 Secret = Annotated[str, ParserTag("secret")]
 """A string that is masked in `lb config show` and in logs."""
 PublicText = Annotated[str, ParserTag("served")]
-"""A string that is sent to clients. In a config rollout, it must not contain `${VARIABLE}`."""
+"""
+A string that is sent to clients. If the config is distributed to the cluster by a rollout, the string
+must not refer to an environment variable (`${VARIABLE}`).
+"""
 File = Annotated[str, ParserTag("file")]
-"""The absolute path of a file. In the config, it may be relative to the config file."""
+"""
+The path of a file. The operator may write a path relative to the config file, but the plugin always
+receives an absolute path.
+"""
 PublicFile = Annotated[str, ParserTag("served_file")]
-"""A `File` that is sent to clients. In a rollout, the file must be world-readable."""
+"""
+A `File` whose contents are sent to clients. If the config is distributed to the cluster by a rollout, the
+file must be world-readable.
+"""
 HeaderName = Annotated[str, ParserTag("header_name")]
 """A header name, converted to lower case."""
 Network = Annotated[str, ParserTag("network")]
@@ -46,11 +58,12 @@ def option(description: str, default: Any = ..., *, schema: dict[str, Any] | Non
     """
     Declare a setting in a plugin's `Config`, with its description and its default.
 
-    Without a default, the setting is required. A list or dict default is copied for each `Config`.
-    If the default is callable, it is called to create the value.
+    Without a default, the setting is required. If the default is a list or a dict, each `Config` object
+    gets its own copy. If the default is callable, it is called to create the value.
 
-    `schema` holds JSON Schema keywords, such as `enum` or `maximum`, that tell editors which values
-    `__post_init__` accepts. Accord does not enforce them.
+    `schema` holds JSON Schema keywords, such as `enum` or `maximum`, which text editors use to check the
+    config file. Accord does not enforce these keywords, so the plugin must also check the value in
+    `Config.__post_init__`.
     """
     kwargs: dict[str, Any] = {} if default is ... else {"default": default}
     if callable(default):

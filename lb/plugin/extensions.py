@@ -13,7 +13,7 @@ EXTENSION_ATTR: Final = "__accord__"  # The attribute that holds an object's (ki
 
 
 def balancer(name: str) -> Callable[[B], B]:
-    """Register a `Balancer` subclass, so that an upstream's `balance` can use this name."""
+    """Register a `Balancer` subclass, so that an upstream can select it with `balance = "NAME"`."""
 
     def register(cls: B) -> B:
         setattr(cls, EXTENSION_ATTR, ("balancer", name))
@@ -24,10 +24,10 @@ def balancer(name: str) -> Callable[[B], B]:
 
 def health_check(name: str) -> Callable[[Check], Check]:
     """
-    Register a health check, so that an upstream's `health.type` can use this name.
+    Register a health check, so that an upstream can select it with `health.type = "NAME"`.
 
-    The check is an `async def` that takes an endpoint's address and a timeout in seconds. If it
-    raises an exception, the check fails, and the exception is reported as the reason.
+    The check is an `async def` that takes an endpoint's address and a timeout in seconds. To fail the
+    check, raise an exception, which Accord reports as the reason for the failure.
     """
 
     def register(check: Check) -> Check:

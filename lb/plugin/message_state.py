@@ -57,12 +57,18 @@ class RequestState:
 
     @property
     def client(self) -> str:
-        """The client IP address, taking trusted proxies into account, or "unix:"."""
+        """
+        The client's IP address, or "unix:" for a client on a Unix socket. If the request came through a
+        trusted proxy, this is the address that the proxy reported.
+        """
         return self._origin.client_info.address
 
     @property
     def state(self) -> dict[str, Any]:
-        """Per-request storage until `on_finish`. Prefix keys with the name of your plugin."""
+        """
+        A dict in which plugins can keep data about this request from one hook to the next. All plugins
+        share the dict, so prefix your keys with the name of your plugin.
+        """
         if self._state is None:
             self._state = {}
         return self._state
