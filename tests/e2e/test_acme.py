@@ -243,7 +243,7 @@ class Runs:
 def runs(tmp_path: Path, web: Web, backends: list[Backend], monkeypatch: pytest.MonkeyPatch) -> Runs:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "kept"))
     monkeypatch.delenv("STATE_DIRECTORY", raising=False)
-    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(web.authority.ca))
+    monkeypatch.setenv("SSL_CERT_FILE", str(web.authority.ca))
     return Runs(tmp_path, web, backends[0])
 
 

@@ -9,6 +9,7 @@ module.
 from __future__ import annotations
 
 import socket
+import ssl
 import subprocess
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple
@@ -116,6 +117,15 @@ def _update_cloudflare(settings: DnsSettings, action: Action, record: TxtRecord)
             _call_cloudflare(token, "DELETE", f"{path}/{each['id']}")
 
 
+def system_ca_file() -> str | Literal[True]:
+    """
+    Return the `verify` argument that makes `requests` trust the system's CAs, like the rest of Accord.
+
+    If the system has no CA file, the result is True, which selects the list that `requests` includes.
+    """
+    return ssl.get_default_verify_paths().cafile or True
+
+
 def _call_cloudflare(token: str, method: str, path: str, **arguments: Any) -> Any:
     """Send an API request and return its `result`. A record that already exists is not an error."""
     try:
@@ -125,6 +135,7 @@ def _call_cloudflare(token: str, method: str, path: str, **arguments: Any) -> An
             headers={"Authorization": f"Bearer {token}"},
             timeout=REQUEST_TIMEOUT_S,
             allow_redirects=False,
+            verify=system_ca_file(),
             **arguments,
         )
     except (requests.RequestException, ValueError) as error:

@@ -41,7 +41,7 @@ from requests.adapters import HTTPAdapter
 from lb import __version__
 from lb.control.acme import order_messages as msg
 from lb.control.acme.dns_challenge import DnsChallenge
-from lb.control.acme.dns_providers import DnsChallengeError, root_cause
+from lb.control.acme.dns_providers import DnsChallengeError, root_cause, system_ca_file
 from lb.control.acme.holds import ACCOUNT, ACCOUNT_HOLD_MAX_S
 from lb.control.acme.rate_limits import limit_scope, retry_after_s
 from lb.control.acme.schedule import ARI_ERROR_INTERVAL_S
@@ -271,7 +271,7 @@ def _connect(request: msg.Request, signer: JWKEC | None = None) -> tuple[AcmeCli
     net = RetryingAcmeHttpClient(
         signer,
         alg=ES256,
-        verify_ssl=request.ca or True,  # type: ignore[arg-type]  # requests also accepts a path.
+        verify_ssl=request.ca or system_ca_file(),  # type: ignore[arg-type]  # It may be a path.
         user_agent=f"accord-lb/{__version__}",
         timeout=REQUEST_TIMEOUT_S,
     )
