@@ -18,7 +18,7 @@ from lb.http.local_reply import Reply
 from lb.net.shedding import BACKLOG_MAX
 from lb.proxy.clients.admission import NewClient
 from lb.proxy.clients.drain import ConnectionDrainer
-from lb.proxy.clients.eviction import accept_queue_length
+from lb.proxy.clients.eviction import accept_queue_length, estimate_accept_queue_length
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.server import SERVERS_PER_QUEUE, ProxyServer
 from lb.proxy.shedder import QueueShedder
@@ -188,14 +188,14 @@ class Listeners:
         server = self._server
         for queue, (_, sock) in self._servers.items():
             shedder = self._shedders[sock]
-            # The length of a Unix socket's queue is unknown. At a limit, `_relieve_backlogs` decides.
+            # At a connection limit, `_relieve_backlogs` decides instead.
             is_at_limit = queue in self._throttled_since and (
                 server.free_connection_slots(queue[0]) <= ACCEPT_BATCH
             )
-            if is_at_limit or not shedder.accepted or sock.family == socket.AF_UNIX:
+            if is_at_limit or not shedder.accepted or (length := accept_queue_length(sock)) is None:
                 shedder.reset()
             else:
-                shedder.update(elapsed, accept_queue_length(sock), server.listener_of(queue[0]))
+                shedder.update(elapsed, length, server.listener_of(queue[0]))
 
     # Throttling at connection and descriptor limits.
 
@@ -270,7 +270,7 @@ class Listeners:
         server = self._server
         for queue, accepted_at in tuple(self._throttled_since.items()):
             address, sock = queue[0], self._servers[queue][1]
-            wanted = accept_queue_length(sock)
+            wanted = estimate_accept_queue_length(sock)
             if not wanted:
                 continue
             since = self._backlog_since[queue] = before.get(queue, now)

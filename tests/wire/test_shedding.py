@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -18,7 +19,7 @@ from lb.model import Listener, Upstream
 from lb.net.shedding import BACKLOG_MAX, BACKLOG_MIN, BUDGET_MIN, LoopState
 from lb.proxy import listener as listening
 from lb.proxy.clients import http2_rejections
-from lb.proxy.clients.eviction import accept_queue_length
+from lb.proxy.clients.eviction import QUEUE_LENGTH_ESTIMATE, accept_queue_length, estimate_accept_queue_length
 from lb.proxy.clients.http2_rejections import DELAYED_REJECTIONS_MAX, UnwrittenRejections
 from lb.proxy.shedder import PROBES_PER_ADDRESS_MAX, QueueShedder
 from wire.harness import (
@@ -287,3 +288,18 @@ def test_address_is_removed_even_if_the_kernel_forbids_socket_filters() -> None:
     with Unprivileged() as sock:
         listening._drop_new_syns(sock)
     assert sock.attempts == 1
+
+
+def test_queue_length_is_estimated_if_tcp_info_is_truncated() -> None:
+    """QEMU's user-mode emulation returns only the first four bytes of `TCP_INFO`."""
+
+    class EmulatedSocket(socket.socket):
+        def getsockopt(self, *arguments: Any) -> Any:
+            return super().getsockopt(*arguments)[:4]
+
+    with EmulatedSocket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        sock.listen()
+        assert (accept_queue_length(sock), estimate_accept_queue_length(sock)) == (None, 0)
+        with socket.create_connection(sock.getsockname()):
+            until(lambda: estimate_accept_queue_length(sock) == QUEUE_LENGTH_ESTIMATE, "the client to wait")

@@ -16,21 +16,34 @@ from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.tcp.client import TcpConnection
 
 EVICTIONS_PER_TICK: Final = 256
-UNIX_QUEUE_ESTIMATE: Final = 8  # A Unix socket reveals only whether its accept queue is empty.
+QUEUE_LENGTH_ESTIMATE: Final = 8  # For a socket that reveals only whether its accept queue is empty.
 _TCP_INFO_BYTES: Final = 28
 _QUEUE_LENGTH_OFFSET: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length
 
 AnyClient: TypeAlias = ClientConnection | Http2Connection | TcpConnection
 
 
-def accept_queue_length(sock: socket.socket) -> int:
-    """Return the length of a listening socket's accept queue."""
+def accept_queue_length(sock: socket.socket) -> int | None:
+    """
+    Return the length of a listening socket's accept queue, or None if it is unknown.
+
+    It is unknown for a Unix socket, and under QEMU's user-mode emulation, which truncates `TCP_INFO`.
+    """
     if sock.family == socket.AF_UNIX:
-        poll = select.poll()
-        poll.register(sock, select.POLLIN)
-        return UNIX_QUEUE_ESTIMATE if poll.poll(0) else 0
+        return None
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+    if len(info) < _TCP_INFO_BYTES:
+        return None
     return int(struct.unpack_from("I", info, _QUEUE_LENGTH_OFFSET)[0])
+
+
+def estimate_accept_queue_length(sock: socket.socket) -> int:
+    """Return the length of a listening socket's accept queue, or an estimate if it is unknown."""
+    if (length := accept_queue_length(sock)) is not None:
+        return length
+    poll = select.poll()
+    poll.register(sock, select.POLLIN)
+    return QUEUE_LENGTH_ESTIMATE if poll.poll(0) else 0
 
 
 class Evictor:
