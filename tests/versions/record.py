@@ -29,6 +29,8 @@ from lb import __version__
 
 HERE: Final = Path(__file__).parent
 SECOND_BUILD: Final = f"{__version__}+second"
+# The archive must work on any machine, so it omits bytecode and a locally built HTTP/3 binding.
+BUILD_OUTPUT_SUFFIXES: Final = ("__pycache__", ".so", ".libs")
 CONFIG: Final = """
 [listener.web]
 address = "127.0.0.1:{port}"
@@ -172,7 +174,7 @@ def main() -> None:
 
 
 def _alike(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    if "__pycache__" in info.name:
+    if info.name.endswith(BUILD_OUTPUT_SUFFIXES):
         return None
     info.uid = info.gid = info.mtime = 0
     info.uname = info.gname = ""
