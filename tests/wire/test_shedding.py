@@ -295,7 +295,8 @@ def test_queue_length_is_estimated_if_tcp_info_is_truncated() -> None:
 
     class EmulatedSocket(socket.socket):
         def getsockopt(self, *arguments: Any) -> Any:
-            return super().getsockopt(*arguments)[:4]
+            level, option, _ = arguments
+            return super().getsockopt(level, option, 4)
 
     with EmulatedSocket() as sock:
         sock.bind(("127.0.0.1", 0))
