@@ -210,9 +210,9 @@ async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     with optional headers, such as "404 Not Found\\nX-A: b". `body` and `response_body` can be bytes or a
     list of chunks.
 
-    `backends` lists the simulated backends. If the plugin selects one with `req.prefer()`, the request
-    goes to that backend. Otherwise, it goes to the first backend that the plugin has not excluded with
-    `req.forbid()`. To simulate one address of a DNS name, list both the name and the address, as in
+    `backends` lists the simulated backends. If the plugin selects one with `req.prefer()`, the request goes
+    to that backend. Otherwise, it goes to the first backend that the plugin has not excluded with
+    `req.forbid()`. To simulate one address of a DNS name, write an entry such as
     "app.example:80 10.0.0.1:80".
 
     `call` starts a new event loop each time. If a loop is already running, or if the plugin keeps

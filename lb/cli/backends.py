@@ -124,10 +124,7 @@ read_options = combine_options(
 wait_option = query_param_option(
     "--wait",
     type=click.Choice(["all"]),
-    help=(
-        "Wait until all live cluster members have applied the change, and report any members that have not."
-        " The only value is 'all'."
-    ),
+    help="With 'all', wait until all live members have applied the change, and report any that have not.",
 )
 for_option = query_param_option(
     "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
@@ -145,15 +142,15 @@ write_options = combine_options(
         "--idempotency-key",
         metavar="KEY",
         help=(
-            "Unique key that makes retries safe: repeating the command with the same key applies"
-            " the change only once."
+            "Unique key that makes retries safe: if you repeat the command with the same key, the change"
+            " applies once."
         ),
     ),
     query_param_option(
         "--if-match",
         metavar="REVISION",
-        help="Apply the change only if its target, such as the backend, has not been modified since this"
-        " revision. A revision is the change number that write commands print.",
+        help="Fail if the backend or upstream has changed since REVISION, the change number that an earlier"
+        " command printed.",
     ),
     note_option,
 )
@@ -349,7 +346,7 @@ ttl_option = click.option(
     "--backup",
     is_flag=True,
     default=None,
-    help="Use the backend only if no regular (non-backup) backend is available.",
+    help="Use the backend only if no regular backend is available.",
 )
 @click.option(
     "--name",
@@ -399,7 +396,7 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
 @click.option(
     "--backup/--no-backup",
     default=None,
-    help="Use the backend only if no regular (non-backup) backend is available.",
+    help="Use the backend only if no regular backend is available.",
 )
 @click.option("--address", "moved", metavar="ADDRESS", help="New address for a backend that has a name.")
 @click.option(
@@ -489,8 +486,8 @@ def enable(upstream: str, address: str) -> None:
 def disable(upstream: str, address: str) -> None:
     """Stop sending any requests to a backend, without removing it.
 
-    The proxy treats disabled and drained backends alike: neither gets new requests, and in-flight
-    requests have the same time to finish. The two states differ only in what they tell other operators.
+    Disabling has the same effect as draining: the backend gets no new requests, and in-flight requests have
+    time to finish. Only the state that operators see differs.
 
     ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
 

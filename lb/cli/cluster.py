@@ -148,8 +148,8 @@ def transfer(name: str | None) -> None:
 def ok_to_stop() -> None:
     """Check whether the cluster keeps its quorum if this instance stops.
 
-    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling restart,
-    run the command line in the example on one instance at a time.
+    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling restart, run
+    the example below on one instance at a time.
 
     \b
     Examples:
@@ -171,8 +171,7 @@ def bootstrap(yes: bool) -> None:
     This instance becomes the first member, and the others join when they start.
 
     Use this command only when the cluster starts for the very first time. If another configured member
-    already belongs to a cluster, the command creates a second, independent cluster that serves the same
-    traffic.
+    already belongs to a cluster, you end up with two independent clusters.
 
     \b
     Examples:
@@ -241,10 +240,10 @@ def recover(lost: str, yes: bool) -> None:
 def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
 
-    The revision is the cluster's change counter, from which ETags and the fencing tokens of locks are
-    derived. If all members are restored to the same point in time, they cannot detect the restore, and
-    would issue the same revisions again. This command raises the revision far above any value used
-    before. All earlier ETag and If-Match values become invalid.
+    The revision is the cluster's change counter. ETags and the fencing tokens of locks are based on it.
+    After all members are restored to the same point in time, the cluster would reuse old revisions. This
+    command raises the revision far above any value used before. All earlier ETag and If-Match values become
+    invalid.
 
     \b
     Examples:

@@ -243,9 +243,9 @@ def doc(key: str) -> None:
 def sync(dry_run: bool) -> None:
     """Apply the backends in this instance's config to the cluster.
 
-    Use this command if a reload reports that the config file's backends differ from those that the
-    cluster has stored (the registry). The command takes the backends from the running config, so run
-    `lb reload` first if you have edited the file.
+    Use this command if a reload reports that the config file and the cluster have different backends. The
+    command takes the backends from the running config, so run `lb reload` first if you have edited the
+    file.
 
     \b
     Examples:

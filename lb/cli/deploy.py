@@ -64,8 +64,8 @@ EXIT_CODES: Final = {
 @click.option(
     "--by",
     metavar="KEY",
-    help="How to assign traffic to the old or new version: by client_ip (default), cookie:NAME, header:NAME,"
-    " or separately for each request (request).",
+    help="How to assign clients to a version: by client_ip (default), cookie:NAME or header:NAME. With"
+    " 'request', each request is assigned separately.",
 )
 @click.option(
     "--now",

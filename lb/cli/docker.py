@@ -72,17 +72,16 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--advertise",
     metavar="IP",
-    help="Address at which Accord reaches this host. With this option, each container is registered with"
-    " this address and its published port, instead of the container's own address.",
+    help="Register containers with this host address and their published ports, instead of their own"
+    " addresses.",
 )
 @click.option(
     "--network",
     "networks",
     metavar="NAME",
     multiple=True,
-    help="Docker network to use for a container that is on several networks and has no lb.network label. If"
-    " you repeat the option, the first listed network that the container is on is used. Defaults to each"
-    " container's first network.",
+    help="Docker network to use for containers without an lb.network label. Repeat the option to list"
+    " networks in order of preference. Defaults to each container's first network.",
 )
 @click.option(
     "--host",
@@ -101,9 +100,9 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--check",
     is_flag=True,
-    help="Print what would be registered, and exit. The exit status is 1 if a container is skipped."
-    " This checks labels, ports and upstream names. Accord can still refuse a registration, for"
-    " example because of its address or host name.",
+    help="Print what would be registered, and exit. The exit status is 1 if a container is skipped. The"
+    " check covers labels, ports and upstream names, so Accord can still refuse a container's address or"
+    " host name later.",
 )
 def docker(
     admins: tuple[str, ...],
@@ -115,11 +114,11 @@ def docker(
 ) -> None:
     """Register this host's Docker or Podman containers as backends.
 
-    Runs until it is stopped. A container with the label lb.upstream is added to that upstream when it
-    is running and healthy, and is removed as soon as Docker begins to stop it. The optional labels are
+    Runs until it is stopped. A container's lb.upstream label names its upstream. The container is added
+    once it is running and healthy, and removed as soon as Docker begins to stop it. The optional labels are
     lb.port, lb.network, lb.weight, lb.backup and lb.release. To register a second port of the same
-    container, put a name into the labels, as in lb.ssh.upstream and lb.ssh.port. If the upstream's site
-    has runtime_hosts.own_backends, the label lb.host publishes the container under a host name.
+    container, put a name into the labels, as in lb.ssh.upstream and lb.ssh.port. If the upstream's site has
+    runtime_hosts.own_backends, the label lb.host publishes the container under a host name.
 
     Run this command once on each container host, with a token that has the role "register". Stopping
     the command does not remove any backends, so you can restart it without affecting traffic.

@@ -34,7 +34,7 @@ CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events 
     "first",
     type=click.IntRange(0),
     metavar="N",
-    help="Revision (sequence number of a cluster change) at which to start listing events.",
+    help="List events starting at this revision (change number).",
 )
 @click.option(
     "--since",

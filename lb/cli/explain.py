@@ -46,11 +46,11 @@ def explain(
 ) -> None:
     """Explain how a request would be routed, or how a recent request was handled.
 
-    Given a URL, shows the listener, route, plugins and backends that would handle the request. If the
-    URL belongs to a site, only that site's routes are listed. The output also shows which of the site's
-    settings the matching route inherits, and which plugins it skips. METHOD defaults to GET. No request
-    is sent to a backend. For a TCP listener or a passthrough route, use tcp://HOST:PORT, where HOST is
-    the TLS server name.
+    Given a URL, shows the listener, route, plugins and backends that would handle the request. If the URL
+    belongs to a site, only that site's routes are listed. The output also shows the settings that the route
+    inherits from its site, and the plugins that it skips. METHOD defaults to GET. No request is sent to a
+    backend. For a TCP listener or a passthrough route, use tcp://HOST:PORT, where HOST is the TLS server
+    name.
 
     Given a request ID, shows what happened to that request, whichever instance handled it. The
     request's duration is broken down into phases: waiting for the client, running plugins, waiting in

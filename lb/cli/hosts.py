@@ -181,8 +181,8 @@ def show(names: tuple[str, ...]) -> None:
 def retry(site: str, name: str) -> None:
     """Retry the certificate order of a host name now.
 
-    Use this command after you have corrected the name's DNS records, or fixed the cause of a failed
-    order. The command has an effect only while Accord is waiting to retry the name's order.
+    Use this command after you have corrected the name's DNS records, or fixed the cause of a failed order.
+    The command does nothing unless Accord is waiting to retry the order.
 
     \b
     Examples:

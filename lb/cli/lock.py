@@ -104,8 +104,8 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
     If the lock cannot be renewed, COMMAND is sent SIGTERM and then SIGKILL before another owner can
     acquire the lock.
 
-    A short scheduled job can finish before a machine with a slow clock starts the same job. To prevent
-    that second run, use --hold to keep the lock for longer.
+    Use --hold for short scheduled jobs. Otherwise, a machine whose clock is behind could find the lock free
+    and run the job again.
 
     \b
     Examples:

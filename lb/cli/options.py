@@ -66,12 +66,12 @@ config_and_ca_options = combine_options(
         "-c",
         "--config",
         metavar="FILE",
-        help="Config file from which to read the admin API address (admin.address).",
+        help="Config file that contains the admin API address.",
     ),
     option_stored_in_context(
         "--ca",
         metavar="FILE",
-        help=("CA certificates (PEM) for verifying the admin API. Defaults to $LB_CA or the system's CAs."),
+        help="CA certificates (PEM) for verifying the admin API.",
     ),
 )
 admin_options = combine_options(
@@ -92,9 +92,9 @@ instance_option = click.option(
     "--instance",
     "member",
     metavar="NAME",
-    help="Show only the traffic of this cluster member. By default, traffic is summed over all members.",
+    help="Show the traffic of this cluster member instead of the cluster's total.",
 )
 note_option = query_param_option(
-    "--note", default="", metavar="TEXT", help="Reason for the change, recorded in the change history."
+    "--note", default="", metavar="TEXT", help="Reason to record in the change history."
 )
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -56,8 +56,8 @@ def rollout() -> None:
 def apply(file: str, confirm_within: float | None) -> None:
     """Apply a config file to all instances, or to none if any instance rejects it.
 
-    FILE replaces the whole config, so name the main config file. Included config files are sent to the
-    instances together with FILE. Certificates, password files and static files are not sent.
+    FILE must be the main config file, because it replaces the whole config. The files that it includes are
+    sent with it. Certificates, password files and static files are not sent.
 
     Each instance validates FILE with its own environment variables and certificates, and then accepts
     or rejects it. A single rejection cancels the rollout.
@@ -185,9 +185,9 @@ def rollback() -> None:
 def detach() -> None:
     """Return control of the config to each instance's own config file.
 
-    The running config does not change until an instance is reloaded or restarted. Before you detach,
-    bring each instance's config file up to date. You can copy from rollout.toml in the instance's
-    data_dir, which holds the rolled-out config.
+    The running config does not change until an instance is reloaded or restarted. Before you detach, bring
+    each instance's config file up to date. The rolled-out config is in rollout.toml in the instance's
+    data_dir.
 
     \b
     Examples:

@@ -226,8 +226,9 @@ def lb() -> None:
     $LB_ADMIN, or admin.address in the config file, in that order. The default is 127.0.0.1:9900. To
     find the config file, they try -c, $LB_CONFIG, ./lb.toml and /etc/lb/lb.toml, in that order.
 
-    If the admin API requires a token, set $LB_TOKEN or $LB_TOKEN_FILE. For HTTPS, set $LB_CA to a
-    file of CA certificates. If a client certificate is required, set $LB_CERT and $LB_KEY.
+    If the admin API requires a token, set $LB_TOKEN or $LB_TOKEN_FILE. For HTTPS, the CA certificates come
+    from --ca, $LB_CA or the system, in that order. If a client certificate is required, set $LB_CERT and
+    $LB_KEY.
 
     \b
     Examples:

@@ -83,8 +83,8 @@ def run(
 ) -> None:
     """Start an instance in the foreground.
 
-    The instance reads a config file. For a simple setup, you can use --listen, --to, --files and
-    --tls instead of a config file. These options cannot be combined with -c.
+    For a simple setup, you can use --listen, --to, --files and --tls instead of a config file. These
+    options cannot be combined with -c.
 
     \b
     Examples:
@@ -115,7 +115,7 @@ def run(
     type=PORT,
     default=9001,
     show_default=True,
-    help="First port to try when looking for free ports for the backends.",
+    help="First port to try for the backends.",
 )
 @click.option(
     "--cluster",

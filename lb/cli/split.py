@@ -43,9 +43,8 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
     most clients keep their upstream. For example, raising a canary from 1% to 5% moves only about 4% of
     the clients.
 
-    If you list several routes, they are switched atomically: either all of them change at the same
-    moment, or none does. If several route names precede one list of percentages, those percentages
-    apply to each of the routes.
+    If you list several routes, they are switched atomically. To give routes the same split, name them all
+    before the percentages.
 
     \b
     Examples:

@@ -48,9 +48,8 @@ class ColonAwareBashComplete(BashComplete):
 def version() -> None:
     """Print the version and build information.
 
-    Shows whether this build is compiled or pure Python, the Python and OpenSSL versions, and whether
-    HTTP/3 is available. If HTTP/3 is available, a second line shows the versions of the HTTP/3
-    libraries.
+    Shows whether this build is compiled or pure Python, and whether HTTP/3 is available. Also shows the
+    versions of Python, OpenSSL and any HTTP/3 libraries.
 
     \b
     Examples:

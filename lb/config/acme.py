@@ -174,8 +174,7 @@ class Certificate(SectionWithInternalFields):
     self_signed: OneOrMany[Annotated[str, SelfSignedName()]] = setting(
         [],
         "Host names or IP addresses to create self-signed certificates for, instead of using cert and key."
-        " Each instance creates its own certificates, and stores them in the subdirectory `self-signed` of"
-        " node.data_dir.",
+        " Each instance keeps its own certificates in the subdirectory `self-signed` of node.data_dir.",
         ["localhost"],
     )
     directory: str = internal_field("", "*directory")  # the directory for ACME or self-signed certificates
@@ -322,38 +321,36 @@ class DnsProvider(Section):
     names: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
         'Host names to validate through this provider. "*.example.com" selects all names below that domain.'
-        " Wildcard certificates and their base domains are always validated through DNS. If no provider"
-        " lists them, the provider in [acme_dns] itself is used.",
+        " Wildcards and their base domains are always validated through DNS, by default with the provider in"
+        " [acme_dns].",
         ["*.internal.example.com"],
     )
     delegation: dict[Annotated[str, DelegatedHost()], Annotated[str, RecordName()]] = setting(
         {},
-        "Maps a host name to the DNS name at which Accord publishes the challenge TXT records for that host"
-        " and its wildcard. By default, Accord follows the CNAME records from `_acme-challenge.HOST`.",
+        "For each host name, the DNS name at which Accord publishes the challenge TXT records. An entry also"
+        " covers the host's wildcard. By default, Accord follows the CNAME records from"
+        " `_acme-challenge.HOST`.",
         {"example.com": "example.com.challenges.example.net"},
     )
     resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
-        "DNS servers that Accord queries to find a host name's DNS zone and that zone's name servers."
-        " Defaults to node.resolver.",
+        "DNS servers for looking up a host name's zone and its name servers. Defaults to node.resolver.",
         ["1.1.1.1"],
     )
     propagation_servers: OneOrMany[Annotated[str, DnsServer()]] = setting(
         [],
-        "DNS servers that must return the challenge TXT record before Accord asks the CA to validate the"
-        " record. Defaults to all authoritative servers of the zone.",
+        "DNS servers that must return the challenge TXT record before Accord asks the CA to validate it."
+        " Defaults to all authoritative servers of the zone.",
         ["10.0.0.2", "10.0.0.3"],
     )
     propagation_timeout: PositiveSeconds = setting(
         120.0,
-        "Maximum time to wait until the `propagation_servers` return the TXT record. The value can be at"
-        " most 30 minutes.",
+        "How long to wait for the `propagation_servers` to return the TXT record, up to 30 minutes.",
         "10m",
     )
     propagation_delay: Seconds = setting(
         0.0,
-        "Time to wait after publishing the TXT record and before checking it. The value can be at most 30"
-        " minutes.",
+        "Time to wait after publishing the TXT record and before checking it. The limit is 30 minutes.",
         "90s",
     )
     propagation_check: Bool = setting(

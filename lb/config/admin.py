@@ -55,9 +55,9 @@ class Token(Section):
     )
     networks: OneOrMany[Annotated[str, Network()]] = setting(
         [],
-        'Networks in which a "register" or "deploy" token can add backends. If a backend has a host name,'
-        " the addresses that the name resolves to are checked. If the list is empty, any address is allowed"
-        " except loopback and link-local addresses.",
+        'Networks in which a "register" or "deploy" token can add backends. For a host name, Accord checks'
+        " the resolved addresses. If the list is empty, any address is allowed except loopback and"
+        " link-local addresses.",
         ["10.0.0.0/8"],
     )
     weight_max: Annotated[int, Integer(1, WEIGHT_MAX)] = setting(
@@ -112,8 +112,8 @@ class Admin(Section):
 
     address: Annotated[str, ListenAddress()] = restart_only_setting(
         "127.0.0.1:9900",
-        "Address of the admin API. Unless it is a loopback address or a Unix socket, you must also set `tls`"
-        " and `tokens`. A Unix socket is created with mode 0660.",
+        "Address of the admin API. Any address other than loopback or a Unix socket requires `tls` and"
+        " `tokens`. A Unix socket is created with mode 0660.",
         "unix:/run/lb/admin.sock",
     )
     tokens: OneOrMany[Token] = setting(
@@ -130,8 +130,8 @@ class Admin(Section):
     )
     client_ca: File | None = restart_only_setting(
         None,
-        "CA certificates (PEM file) for verifying the client certificates of admin API clients"
-        " (mTLS). If unset, no client certificate is requested.",
+        "CA certificates (PEM file) for verifying admin API clients (mTLS). If unset, no client certificate"
+        " is requested.",
         "ops-ca.pem",
     )
     hosts: OneOrMany[Annotated[str, HostPattern()]] = setting(

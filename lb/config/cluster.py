@@ -113,8 +113,8 @@ class Cluster(Section):
     )
     join: OneOrMany[Annotated[str, MemberAddress()]] = restart_only_setting(
         [],
-        "Addresses of members of an existing cluster to join. You can set this key instead of `members`, or"
-        " together with `members`.",
+        "Addresses of members of an existing cluster to join. You can set this key with or without"
+        " `members`.",
         ["10.0.0.2:9901"],
     )
     voter: Annotated[Literal["auto"] | bool, BoolOrAuto()] = restart_only_setting(

@@ -43,8 +43,7 @@ class Kubernetes(Section):
 
     server: Annotated[str, ApiServerUrl()] | None = setting(
         None,
-        "URL of the Kubernetes API server. When Accord runs in a pod, it defaults to the API"
-        " server of that cluster.",
+        "URL of the Kubernetes API server. In a pod, the default is the API server of the pod's cluster.",
         "https://10.0.0.1:6443",
     )
     ca: File = setting(

@@ -78,13 +78,11 @@ class PluginEntry(SectionWithInternalFields):
     )
     on_error: Annotated[str, Choice(("closed", "open"))] = setting(
         "closed",
-        'Behaviour if the plugin fails: "closed" returns a 500 response, and "open" continues the'
-        " request without the plugin.",
+        'If the plugin fails, "closed" returns a 500 response, and "open" continues without the plugin.',
     )
     id: NameStr | None = setting(
         None,
-        "Name for this entry in a site's plugin list. A route of the site can put the name in `skip` to run"
-        " without this plugin.",
+        "Name that a site's route can list in `skip` to run without this plugin.",
         "staff",
     )
     # Set if a route inherits this entry, as in "site.shop#2". Equal entries share one plugin instance.

@@ -68,7 +68,7 @@ class RouteCache(Section):
     default_ttl: Seconds = setting(
         0.0,
         "How long to cache a 200 or 301 response that has no caching headers. This applies only to requests"
-        ' without cookies or credentials. With "0s", responses without caching headers are not cached.',
+        ' without cookies or credentials. With "0s", these responses are not cached.',
         "1s",
     )
     stale: Seconds = setting(
@@ -79,8 +79,7 @@ class RouteCache(Section):
     )
     stale_if_error: Seconds = setting(
         0.0,
-        "How long an expired response may still be served if the backends are failing. Unlike `stale`, this"
-        " key has no effect while the backends are working.",
+        "Like `stale`, but applies only while the backends are failing.",
         "1h",
     )
     ignore_cookies: OneOrMany[Annotated[str, CookieOrQueryNamePattern("cookie")]] = setting(
@@ -91,8 +90,8 @@ class RouteCache(Section):
     )
     ignore_query: OneOrMany[Annotated[str, CookieOrQueryNamePattern("query parameter")]] = setting(
         list,
-        "Query parameters to remove from GET and HEAD requests, so that URLs that differ only in these"
-        " parameters share one cached response. A name that ends in `*` matches by prefix.",
+        "Query parameters to remove from GET and HEAD requests, so that they do not create separate cache"
+        " entries. A name that ends in `*` matches by prefix.",
         ["utm_*", "gclid", "fbclid"],
     )
     body_max: Bytes = setting(
@@ -192,23 +191,20 @@ class RouteMatch(Section):
     header: dict[Annotated[str, MatchedHeaderName()], Annotated[str, ValueMatchPattern()]] = setting(
         dict,
         "Match only requests that have all of these headers. Each value is either an exact string or a"
-        ' pattern: "a*" matches a prefix, "*a" a suffix, "*a*" a substring, and "*" any value. A value that'
-        ' starts with a tilde, such as "~^a+$", is a regular expression in RE2 syntax. If an exact value'
-        ' looks like a pattern, put "=" in front of it.',
+        ' pattern: "a*" matches a prefix, "*a" a suffix, "*a*" a substring, and "*" any value. A leading'
+        ' tilde, as in "~^a+$", marks an RE2 regular expression. A leading "=" forces an exact match.',
         {"x-canary": "1"},
         {"content-type": "application/grpc*"},
     )
     cookie: dict[Annotated[str, CookieName()], Annotated[str, ValueMatchPattern(source="cookie")]] = setting(
         dict,
-        "Match only requests that have all of these cookies. Each value is either an exact string or a"
-        " pattern, with the same syntax as in `header`.",
+        "Match only requests that have all of these cookies. Values have the same syntax as in `header`.",
         {"canary": "always"},
     )
     query: dict[Annotated[str, ParameterName()], Annotated[str, ValueMatchPattern(source="query")]] = setting(
         dict,
-        "Match only requests that have all of these query parameters. Each value is either an exact string"
-        " or a pattern, with the same syntax as in `header`. Names and values are percent-decoded before"
-        " matching.",
+        "Match only requests that have all of these query parameters. Values have the same syntax as in"
+        " `header`. Names and values are percent-decoded before matching.",
         {"version": "2"},
     )
 
@@ -241,13 +237,13 @@ class RouteHandling(Section):
     )
     split_by: Annotated[str, RequestHashKey(("client_ip", "request"))] = setting(
         "client_ip",
-        'Request attribute that keeps a client on the same upstream of a traffic split: "client_ip",'
-        ' "cookie:NAME" or "header:NAME". If the cookie or header is missing, the client IP address is used.'
-        ' With "request", each request goes to a random upstream according to the percentages.',
+        'How a traffic split recognises a client, to keep it on one upstream: "client_ip", "cookie:NAME" or'
+        ' "header:NAME". If the cookie or header is missing, the client IP address is used. With "request",'
+        " each request is assigned at random.",
     )
     respond: Respond | None = setting(
         None,
-        "Return a fixed response or redirect instead of forwarding the request to an upstream.",
+        "Return a fixed response or redirect instead of forwarding the request.",
         {"status": 308, "location": "https://example.com/"},
     )
     files: File | None = static_file_keys.FILES
@@ -271,8 +267,8 @@ class RouteHandling(Section):
     )
     response_timeout: PositiveSeconds | None = setting(
         None,
-        "How long to wait for a backend's response headers, and for each further part of its response."
-        " For this route, it replaces the upstream's timeouts.response_header and timeouts.stall.",
+        "How long to wait for a backend's response headers, and for each further part of its response. It"
+        " overrides the upstream's timeouts.response_header and timeouts.stall.",
         "5m",
     )
     upgrade: OneOrMany[Annotated[str, UpgradeProtocolName()]] = setting(
@@ -282,8 +278,7 @@ class RouteHandling(Section):
     )
     access_log: Bool = setting(
         True,
-        "Write this route's requests to the access log. Requests that are not logged are still counted in"
-        " the metrics.",
+        "Write this route's requests to the access log. The metrics count them either way.",
     )
     cache: RouteCache | None = setting(
         None,
@@ -330,8 +325,8 @@ class Route(SectionWithInternalFields, RouteHandling, RouteMatch, _RouteScope):
     internal: Bool = static_file_keys.INTERNAL
     passthrough: Bool = setting(
         False,
-        "Relay TLS connections to the upstream without decrypting them. The route is selected by the"
-        " server name (SNI), so it can share a listener with routes whose TLS is terminated.",
+        "Relay TLS connections to the upstream without decrypting them. Accord selects the route by server"
+        " name (SNI), so other routes on the listener can still terminate TLS.",
     )
     allow: OneOrMany[Annotated[str, Network()]] = setting(
         list,

@@ -64,8 +64,8 @@ class RuntimeHosts(Section):
 
     allow: OneOrMany[Annotated[str, AllowedHosts()]] = setting(
         ...,
-        'Host names that can be added at runtime. A name can start with the wildcard "*.". With "*", any'
-        " name can be added unless a site, route or certificate in the config covers it.",
+        'Host names that can be added at runtime. A name can start with the wildcard "*.". The entry "*"'
+        " allows any name that no site, route or certificate in the config already covers.",
         "*",
         "*.apps.example.com",
     )
@@ -79,8 +79,8 @@ class RuntimeHosts(Section):
     own_backends: Bool = setting(
         False,
         "Give each added host name its own backends. A backend serves the host name in its `host` label, and"
-        " adding the backend also adds that name to the site. All of these backends are in the site's"
-        " upstream, which by default is named after the site.",
+        " adding the backend also adds that name to the site. Add the backends to the site's upstream, which"
+        " by default is named after the site.",
     )
 
     @model_validator(mode="after")

@@ -124,9 +124,8 @@ class Node(SectionWithInternalFields):
     )
     data_dir: String = restart_only_setting(
         "lb-data",
-        "Directory for persistent state, such as the registry."
-        " Defaults to $STATE_DIRECTORY if that is set. A relative path is relative to the config"
-        " file.",
+        "Directory for persistent state, such as backends added at runtime. Defaults to $STATE_DIRECTORY if"
+        " that is set. A relative path is relative to the config file.",
         "/var/lib/lb",
     )
     resolver: OneOrMany[Annotated[str, DnsServer()]] = setting(
@@ -214,8 +213,7 @@ class AccessLog(Section):
     )
     reveal: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],
-        "Credential headers, such as Authorization, whose values are logged in full. The values of all other"
-        ' credential headers are logged as "***".',
+        'Credential headers, such as Authorization, to log in full instead of as "***".',
     )
     redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],
@@ -245,9 +243,8 @@ class Config(Section):
 
     serial: Annotated[int, Integer(0, 2**53)] | None = setting(
         None,
-        "Version number of this config file. If a new cluster member starts with a file that lists different"
-        " backends, the cluster adopts those backends only if the file has a higher serial than the one"
-        " applied last.",
+        "Version number of this config file. The cluster adopts the backends in a new member's file only if"
+        " that file has a higher serial than the last file that the cluster applied.",
     )
     node: Node = setting(
         Node(), "Settings of this instance, which are never shared with other cluster members."

@@ -27,9 +27,8 @@ FILES: Final = setting(
 )
 FALLBACK: Final = setting(
     None,
-    "Page in the `files` directory to serve when a requested page does not exist, such as the index page of"
-    " a single-page application. The fallback page is sent with Cache-Control: no-cache. A page named"
-    " `404.html` is sent with status 404.",
+    "Page in `files` to serve for missing pages, such as the index of a single-page application. It is sent"
+    " with Cache-Control: no-cache. A page named `404.html` is sent with status 404.",
     "/index.html",
 )
 CACHE_CONTROL: Final = setting(
@@ -41,9 +40,9 @@ TYPES: Final = setting(
 EXTERNAL_SYMLINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
 ALLOW_DOTFILES: Final = setting(
     [],
-    "Glob patterns for files and directories in `files` that are served although their names start with a"
-    " dot. A pattern without a slash matches a name at any depth, and a pattern with a slash matches a path"
-    " relative to the `files` directory. Wildcards never match sensitive names such as `.env` and `.git`.",
+    "Glob patterns for the dotfiles and dot directories to serve. A pattern with a slash is relative to"
+    " `files`. Other patterns match at any depth. Wildcards never match sensitive names such as `.env` and"
+    " `.git`.",
     [".pnpm-*", "/.vite/manifest.json"],
 )
 INTERNAL: Final = setting(
@@ -54,9 +53,9 @@ INTERNAL: Final = setting(
 )
 X_ACCEL_REDIRECT: Final = setting(
     [],
-    "Names of routes that have `internal = true`. A backend of this route can return an X-Accel-Redirect"
-    " header to make Accord send a file from one of those routes. If this key is not set, Accord replaces a"
-    " response that has the header with a 502 response, unless the client is a trusted proxy.",
+    "Names of routes with `internal = true`. A backend can return an X-Accel-Redirect header to make Accord"
+    " send a file from one of them. Without this key, the header causes a 502 response, unless the client is"
+    " a trusted proxy.",
     ["downloads"],
 )
 

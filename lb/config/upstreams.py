@@ -69,14 +69,14 @@ class Backend(Section):
         "10.0.0.5:80",
     )
     name: NameStr | None = setting(
-        None, "Stable name for the backend, which identifies it even if its address changes.", "app-1"
+        None, "Name that identifies the backend even if its address changes.", "app-1"
     )
     weight: Annotated[int, Integer(0, WEIGHT_MAX)] = setting(
         1,
         "Share of the traffic, relative to the weights of the other backends. A backend with"
         " weight 0 receives no new requests.",
     )
-    backup: Bool = setting(False, "Use this backend only if no regular (non-backup) backend is available.")
+    backup: Bool = setting(False, "Use this backend only if no regular backend is available.")
 
     @property
     def key(self) -> str:
@@ -110,9 +110,9 @@ class Health(Section):
 
     type: Annotated[str, KeywordOrPluginName(CHECK_TYPES)] = setting(
         "http",
-        'Type of health check. "http" sends a request for `path`. "tcp" checks that the port is open and, if'
-        ' `body` is set, that the backend\'s reply contains that text. "grpc" calls the gRPC health service.'
-        ' "redis" passes only if the backend is the Redis master. Plugins can add other types.',
+        'Type of health check. "http" sends a request for `path`. "tcp" checks that the port is open, and'
+        ' can match the reply against `body`. "grpc" calls the gRPC health service. "redis" passes only if'
+        " the backend is the Redis master. Plugins can add other types.",
     )
     path: Annotated[str, UrlPath(query=True)] | None = setting(
         None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
@@ -133,15 +133,15 @@ class Health(Section):
     )
     tls: Bool | None = setting(
         None,
-        "Use TLS for health checks, with the settings of the upstream's tls table. By default, a check uses"
-        " TLS if requests to the same backend use TLS.",
+        "Use TLS for health checks, with the settings of the upstream's tls table. By default, checks use"
+        " TLS if requests do.",
         True,
     )
     proxy_protocol: Bool | None = setting(
         None,
-        "Send a PROXY protocol header at the start of each health check. The header has the version set in"
-        " the upstream's `proxy_protocol`, or version 1 if that is off. By default, checks send the header"
-        " if the upstream uses the PROXY protocol and `health.port` is not set.",
+        "Send a PROXY protocol header with each health check. It uses version 1 unless the upstream's"
+        ' `proxy_protocol` is "v2". By default, checks send the header if the upstream uses the PROXY'
+        " protocol and `health.port` is not set.",
         True,
     )
     method: Annotated[str, Method()] = setting("GET", 'Request method of an "http" health check.')
@@ -166,12 +166,11 @@ class Health(Section):
     )
     username: String | None = setting(
         None,
-        'User name with which a "redis" health check logs in. Omit it to log in as the default user of'
-        " Redis.",
+        'User name for a "redis" health check. Omit it to use the Redis default user.',
         "health",
     )
     password: Annotated[str, UnhashedSecret()] = setting(
-        "", 'Password with which a "redis" health check logs in.', "${REDIS_PASSWORD}"
+        "", 'Password for a "redis" health check.', "${REDIS_PASSWORD}"
     )
     password_file: File | None = setting(
         None, "File that contains the Redis password, as an alternative to `password`.", "redis.password"
@@ -179,16 +178,14 @@ class Health(Section):
 
     service: Annotated[str, Text(bytes_max=CHECK_TEXT_BYTES_MAX)] | None = setting(
         None,
-        'Service name to query in a "grpc" health check. By default, the health of the whole'
-        " server is queried.",
+        'Service name to query in a "grpc" health check. By default, the whole server is checked.',
         "helloworld.Greeter",
     )
 
     close: Bool = setting(
         False,
-        "Reset the relayed TCP connections to a backend when it becomes unhealthy. Database clients, for"
-        " example, then reconnect instead of staying on a server that is no longer the primary. This key"
-        ' requires panic_threshold = "0%", and does not affect HTTP requests.',
+        "Reset a backend's TCP connections when it becomes unhealthy, so that clients reconnect to another"
+        ' backend. This key requires panic_threshold = "0%", and does not affect HTTP requests.',
     )
 
     @model_validator(mode="after")
@@ -262,14 +259,13 @@ class Retries(Section):
     )
     budget: Fraction = setting(
         0.2,
-        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight requests. If a"
-        " backend crashes, the requests that were in flight to it can be retried even if that exceeds the"
-        " budget.",
+        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight requests."
+        " Retries of requests that were in flight to a crashed backend can exceed the budget.",
     )
     statuses: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
         "Response status codes that cause an idempotent request to be retried on another backend. For"
-        " example, list 404 if the backends are mirrors and a new file may not have reached all of them yet.",
+        " example, list 404 if the backends are mirrors and some may not have a new file yet.",
         [502, 503, 504],
     )
     non_idempotent: Bool = setting(
@@ -305,8 +301,8 @@ class Keepalive(Section):
 
     idle_max: Annotated[int, Integer(0, 10_000)] = setting(
         128,
-        "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time"
-        " can exceed this limit, and keeps each extra connection for up to a second.",
+        "Maximum number of idle connections per backend in each worker. A busy worker can keep extra"
+        " connections for up to a second.",
     )
     idle: Seconds = setting(
         4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
@@ -320,9 +316,9 @@ class Drain(Section):
 
     soft: Seconds = setting(
         30.0,
-        "Grace period from the start of draining, during which in-flight requests are not affected. After"
-        " this period, a client that still has a request on the backend is disconnected when its response"
-        " ends. WebSocket and TCP connections are closed gradually between the `soft` and `force` times.",
+        "Grace period during which draining does not affect in-flight requests. If a request finishes later,"
+        " Accord closes the client's connection after the response. WebSocket and TCP connections are closed"
+        " gradually between the `soft` and `force` times.",
     )
     force: Seconds = setting(
         300.0,
@@ -496,18 +492,17 @@ class Upstream(Section):
     )
     primary: Annotated[str, PrimaryMode((FOLLOW, "elect"))] | None = setting(
         None,
-        "Send all TCP connections to a single backend, the primary, which is the same on all instances. With"
-        ' "follow", the primary is the one backend that passes the health check. With "elect", Accord picks'
-        ' one of the healthy backends. If this key is set, health.interval defaults to "1s" and'
-        " limits.wait_for_backend defaults to true.",
+        'Make all instances send their TCP connections to a single backend, the primary. With "follow", the'
+        ' primary is the one backend that passes the health check. With "elect", Accord picks one of the'
+        ' healthy backends. If this key is set, health.interval defaults to "1s" and limits.wait_for_backend'
+        " defaults to true.",
         FOLLOW,
     )
     without_quorum: Annotated[str, Choice(("serve", STOP))] = setting(
         "serve",
-        "What an upstream with `primary` does once this instance has had no cluster quorum for 5 seconds."
-        ' With "serve", the instance chooses the primary from its own health checks, so other instances may'
-        ' choose a different one. With "stop", the instance resets the upstream\'s connections and queues'
-        " new connections.",
+        'How an upstream with `primary` behaves after 5 seconds without a cluster quorum. With "serve", the'
+        " instance chooses the primary from its own health checks, so other instances may choose a different"
+        ' one. With "stop", the instance resets the upstream\'s connections and queues new connections.',
     )
     outlier: Outlier = setting(
         Outlier(),
@@ -519,8 +514,8 @@ class Upstream(Section):
     )
     panic_threshold: Fraction = setting(
         0.3,
-        "If less than this percentage of the total backend weight is usable, the upstream enters"
-        ' panic mode, in which health checks and ejections are ignored. "0%" disables panic mode.',
+        "If the usable backends have less than this percentage of the total weight, Accord ignores health"
+        ' checks and ejections (panic mode). "0%" disables panic mode.',
     )
     active_min: Fraction = setting(
         0.0,
@@ -541,8 +536,8 @@ class Upstream(Section):
     )
     tls: UpstreamTls = setting(
         UpstreamTls(discovered=False),
-        "TLS settings for https:// backends. The presence of this table, even an empty one, also enables TLS"
-        " for kubernetes:// and srv:// backends.",
+        "TLS settings for https:// backends. This table, even if empty, also enables TLS for kubernetes://"
+        " and srv:// backends.",
     )
     host_header: Annotated[str, BackendHostHeader()] = setting(
         "preserve",
@@ -562,13 +557,14 @@ class Upstream(Section):
     via: Bool = setting(
         True,
         "Add a Via header to forwarded requests. By default, nginx and IIS do not compress responses to"
-        " requests that have this header. If the backend is one of this instance's own listeners, Accord"
-        " always adds the header, so that it can detect a forwarding loop.",
+        " requests that have this header. To detect loops, Accord always adds the header when it forwards to"
+        " one of its own listeners.",
     )
     underscores_in_headers: Bool = setting(
         False,
-        "Forward request headers with an underscore in their name, such as api_key. Accord still drops a"
-        " header that a WSGI or CGI application would confuse with another header, such as X_Forwarded_For.",
+        "Forward request headers with an underscore in their name, such as api_key. Accord still drops"
+        " headers such as X_Forwarded_For, which a WSGI or CGI application would mistake for"
+        " X-Forwarded-For.",
     )
 
     @model_validator(mode="before")

@@ -33,8 +33,8 @@ Secret = Annotated[str, ParserTag("secret")]
 """A string that is masked in `lb config show` and in logs."""
 PublicText = Annotated[str, ParserTag("served")]
 """
-A string that is sent to clients. If the config is distributed to the cluster by a rollout, the string
-must not refer to an environment variable (`${VARIABLE}`).
+A string that is sent to clients. In a config applied with `lb rollout`, it must not refer to an environment
+variable (`${VARIABLE}`).
 """
 File = Annotated[str, ParserTag("file")]
 """
@@ -43,8 +43,8 @@ receives an absolute path.
 """
 PublicFile = Annotated[str, ParserTag("served_file")]
 """
-A `File` whose contents are sent to clients. If the config is distributed to the cluster by a rollout, the
-file must be world-readable.
+A `File` whose contents are sent to clients. In a config applied with `lb rollout`, the file must be
+world-readable.
 """
 HeaderName = Annotated[str, ParserTag("header_name")]
 """A header name, converted to lower case."""

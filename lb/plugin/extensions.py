@@ -27,7 +27,7 @@ def health_check(name: str) -> Callable[[Check], Check]:
     Register a health check, so that an upstream can select it with `health.type = "NAME"`.
 
     The check is an `async def` that takes an endpoint's address and a timeout in seconds. To fail the
-    check, raise an exception, which Accord reports as the reason for the failure.
+    check, raise an exception, which Accord reports as the reason.
     """
 
     def register(check: Check) -> Check:

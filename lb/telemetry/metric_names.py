@@ -100,12 +100,11 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_backend_connect_seconds": _histogram("upstream", "Time to open a connection to a backend."),
     "lb_backend_up": _gauge(BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."),
     "lb_backend_state": _gauge(
-        f"{BACKEND} state", "1 for the `state` that the backend currently has: active, draining or disabled."
+        f"{BACKEND} state", "1 for the backend's current `state`: active, draining or disabled."
     ),
     "lb_backend_health": _gauge(
         f"{BACKEND} health",
-        "1 for the `health` that the backend currently has on this instance: healthy, unhealthy, checking or"
-        " unchecked.",
+        "1 for the backend's current `health` on this instance: healthy, unhealthy, checking or unchecked.",
     ),
     "lb_backend_ejected": _gauge(
         BACKEND, "1 while the backend is ejected by passive health checks (outlier detection)."
@@ -113,7 +112,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_backend_forced": _gauge(
         f"{BACKEND} to", "1 while an operator forces the backend up or down on this instance."
     ),
-    "lb_backend_weight": _gauge(BACKEND, "The backend's weight in the registry."),
+    "lb_backend_weight": _gauge(BACKEND, "The backend's weight, as set in the config or at runtime."),
     "lb_backend_requests_in_flight": _gauge(
         BACKEND, "Requests in flight to the backend, including relayed TCP connections."
     ),
@@ -158,9 +157,9 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_cache_background_fetches_total": _counter(
         "route result",
-        "Background requests that the cache sends to backends. The result `started` means that Accord began"
-        " one to refresh a stale response, or to get the full response after a range or conditional request."
-        " The result `continued` means that Accord finished a fetch after its client disconnected.",
+        "Background fetches by the cache. `started` counts those that refresh a stale response, or get the"
+        " full response after a range or conditional request. `continued` counts those that Accord finished"
+        " after the client disconnected.",
     ),
     "lb_cache_bytes": _gauge("", "Total size of cached responses."),
     "lb_cache_evicted_total": _counter("", "Cached responses evicted to free space."),
@@ -172,8 +171,7 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_connections_evicted_total": _counter(
         "listener",
-        "Client connections that were closed to make room for other clients, because the listener was at its"
-        " connection limit.",
+        "Client connections closed to admit other clients when the listener was at its connection limit.",
     ),
     "lb_limit_rejections_total": _counter(
         "listener limit",
@@ -201,9 +199,7 @@ FAMILIES: dict[str, MetricFamily] = {
         "1 while a new certificate cannot be loaded or obtained. The previous one, if any, stays in use.",
     ),
     # Queue and plugins.
-    "lb_queue_length": _gauge(
-        "upstream", "Requests that are waiting in the upstream's queue until a backend becomes available."
-    ),
+    "lb_queue_length": _gauge("upstream", "Requests waiting for a backend in the upstream's queue."),
     "lb_queue_rejections_total": _counter(
         "upstream", "Requests that were not queued because the upstream's queue was full."
     ),
@@ -215,14 +211,14 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_plugin_events_total": _counter("plugin event", "Custom events counted by plugins."),
     "lb_plugin_disabled": _gauge(
         "plugin",
-        "Greater than 0 while the plugin is disabled after repeated failures. The value is the number of the"
-        " plugin's config entries that are disabled, summed over the workers.",
+        "Greater than 0 while the plugin is disabled after repeated failures. Each worker adds 1 for each"
+        " disabled use of the plugin.",
     ),
     # The cluster.
     "lb_cluster_role": _gauge(
         "role",
-        "1 for the `role` that this member currently has: leader, follower, candidate, learner, forming,"
-        " removed or damaged.",
+        "1 for this member's current `role`: leader, follower, candidate, learner, forming, removed or"
+        " damaged.",
     ),
     "lb_cluster_term": _gauge("", "This member's current election term."),
     "lb_cluster_commit_index": _gauge("", "Index of the last cluster log entry known to be committed."),
@@ -245,12 +241,12 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_config_generation": _gauge(
         "",
-        "Generation of the active config, a number that increases each time the instance applies a config.",
+        "A number that increases each time the instance applies a config.",
     ),
     "lb_config_on_disk": _gauge(
         "state",
-        "1 for the `state` that describes how the config file on disk compares with the active config: same,"
-        " changed, invalid or unknown.",
+        "1 for the current `state` of the config file, compared with the active config: same, changed,"
+        " invalid or unknown.",
     ),
     # The daemon itself.
     "lb_worker_up": _gauge("worker", "1 while the worker process is serving traffic."),
@@ -284,17 +280,15 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_untrusted_forwarded_total": _counter(
         "listener proto",
-        "Sampled plain HTTP requests from clients that are not in `trusted_proxies`. Each worker samples one"
-        " request per second. The `proto` label is `https` if the request had `X-Forwarded-Proto: https`,"
-        " which suggests a proxy that is missing from `trusted_proxies`. Otherwise, the label is `none`.",
+        "Plain HTTP requests from clients outside `trusted_proxies`, sampled once per second in each worker."
+        " The `proto` label is `https` if the request had `X-Forwarded-Proto: https`, which suggests a proxy"
+        " that is missing from `trusted_proxies`. Otherwise, the label is `none`.",
     ),
     "lb_route_info": _gauge(
         "route site", "Always 1, for each route of a site. Join on the route label to group a metric by site."
     ),
     "lb_site_maintenance": _gauge("site", "1 while the site is in maintenance mode."),
-    "lb_deploy_stage": _gauge(
-        "upstream stage", "1 for the `stage` that the upstream's latest deploy is currently in."
-    ),
+    "lb_deploy_stage": _gauge("upstream stage", "1 for the current `stage` of the upstream's latest deploy."),
     "lb_deploy_clients_ratio": _gauge(
         "upstream", "Share of the clients that the upstream's latest deploy sends to the new version."
     ),

@@ -28,8 +28,7 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "client_timeout": (
         "The client stalled for longer than `timeouts.header` or `timeouts.stall` (408). This outcome also"
-        " appears if the client set a deadline, as gRPC clients do, and the backend aborted the request when"
-        " the deadline passed."
+        " appears if the backend aborted the request at the client's own deadline, as in gRPC."
     ),
     "client_slow": "The request body arrived more slowly than `limits.body_rate` (408).",
     "client_limited": "The client exceeded `connections_per_client` (429).",
@@ -42,9 +41,9 @@ OUTCOME_DESCRIPTIONS: Final = {
         " that has a TLS passthrough route (421)."
     ),
     "denied": (
-        "Access was denied (usually 401 or 403). The cause is one of these: a blocked client, a client that"
-        " is not in an `allow` list, a missing client certificate, a site's `deny` list, a plugin, or an"
-        " unreadable static file. Status 444 means that Accord closed the connection without a response."
+        "Access was denied (usually 401 or 403). The cause is a blocked client, an `allow` list, a missing"
+        " client certificate, a site's `deny` list, a plugin, or an unreadable static file. Status 444 means"
+        " that Accord closed the connection without a response."
     ),
     "rate_limited": "A rate limit rejected the request (429).",
     "no_backend": "The upstream has no usable backend (503).",

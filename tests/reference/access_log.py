@@ -124,7 +124,7 @@ Values can contain spaces, so put quotes around fields such as `user_agent`.
 ### JSON templates
 
 To rename or nest fields, write a template that is a JSON object.
-A field outside quotes keeps its JSON type, so `status` is written as a number and `ts` as a string.
+A field outside quotes keeps its JSON type: `status` is a number, and `ts` is a string.
 A field inside quotes becomes part of that string.
 The lines are always valid JSON.
 
@@ -146,14 +146,13 @@ In the text formats, control characters, double quotes and backslashes are escap
 Redacting `"query"` also hides the query string and fragment of headers that hold a URL, like `Referer`.
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
-Accord recognises these headers by their names.
-The names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
+Their names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
 Headers with names ending in `-key` are also hidden, except idempotency, surrogate, cache and WebSocket keys.
 If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
 Accord does not recognise tokens in query strings; to hide them, add `"query"` to `access_log.redact`.
 
 If the log goes to a pipe, syslog or journald, each line is limited to 4,096 bytes.
-Accord fits a longer line by shortening its values, so that the line is still valid JSON.
+Accord shortens the values in a longer line, so that it is still valid JSON.
 
 ## Fields
 
@@ -169,7 +168,7 @@ These fields are available only in `access_log.fields` and in templates.
 
 A request that is retried has several attempts, which `tries` lists in order.
 In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
-If Accord used an address that differs from `backend`, as for a DNS name, the object has it in `endpoint`.
+If the address used differs from `backend`, as with a DNS name, `endpoint` gives that address.
 In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
 
 ## TCP connections
@@ -178,13 +177,13 @@ Accord writes one line for each [TCP connection](../how-to/tcp.md), when the con
 `host` is the TLS server name (SNI) if Accord read one, and `path` and `query` are empty.
 `bytes_in` counts the bytes received from the client, and `bytes_out` counts those received from the backend.
 `status` is 200 if Accord connected to a backend, whatever happened afterwards.
-Otherwise, `status` is the code that an HTTP request would get for the same reason, such as 403 or 503.
+Otherwise, `status` is the equivalent HTTP error code, such as 403 or 503.
 
 ## Outcomes
 
 The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
 In the table, the code in parentheses is the status that the client receives.
-If the response has already started, Accord aborts it instead, and logs the status that was sent.
+If the response has started before the error, Accord aborts the response and logs the status already sent.
 For causes and fixes, see [Troubleshooting](../how-to/troubleshooting.md).
 
 {outcomes}

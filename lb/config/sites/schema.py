@@ -43,9 +43,9 @@ class SiteHandling(RouteHandling):
 
     backends: OneOrMany[Backend] | None = setting(
         None,
-        "Backends that receive the requests. Accord creates an upstream for them that is named after the"
-        ' site or route, such as "shop" for a site or "shop.api" for its route api. For upstream settings'
-        " other than `health`, define [upstream.NAME] and set `upstream` instead.",
+        "Backends that receive the requests. They form an upstream named SITE or SITE.ROUTE, such as"
+        ' "shop.api". For upstream settings other than `health`, define [upstream.NAME] and set `upstream`'
+        " instead.",
         "127.0.0.1:8000",
         ["10.0.0.11:8000", "10.0.0.12:8000"],
     )
@@ -85,10 +85,9 @@ class SiteRoute(SiteHandling, RouteMatch):
     )
     skip: OneOrMany[NameStr] = setting(
         [],
-        "Plugins of the site that do not run on this route, by name or by id. If this route is more specific"
-        " than a route with an access control plugin, as /admin/upload is more specific than /admin/, it"
-        ' must repeat that plugin or list it here. The entry "maintenance" keeps the route available in'
-        " maintenance mode.",
+        "Plugins of the site that do not run on this route, by name or by id. If a broader route has an"
+        " access control plugin, this route must repeat that plugin or list it here. For example, /admin/ is"
+        ' broader than /admin/upload. The entry "maintenance" keeps the route available in maintenance mode.',
         "basic_auth",
     )
 
@@ -107,8 +106,8 @@ class _SiteScope(Section):
 
     host: OneOrMany[Annotated[str, SiteHost()]] = setting(
         [],
-        'Host names that this site owns. A name can start with the wildcard "*.". The name "*" matches all'
-        " host names that no other site on the same listener has.",
+        'Host names that this site owns. A name can start with the wildcard "*.". The name "*" makes this'
+        " site the catch-all for its listeners.",
         "example.com",
         ["example.com", "*.example.com"],
     )
