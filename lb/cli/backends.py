@@ -149,8 +149,8 @@ write_options = combine_options(
     query_param_option(
         "--if-match",
         metavar="REVISION",
-        help="Fail if the backend or upstream has changed since REVISION, the change number that an earlier"
-        " command printed.",
+        help="Fail if the command's target, such as the backend, has changed since REVISION. A revision is"
+        " the change number that write commands print.",
     ),
     note_option,
 )

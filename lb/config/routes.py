@@ -68,7 +68,7 @@ class RouteCache(Section):
     default_ttl: Seconds = setting(
         0.0,
         "How long to cache a 200 or 301 response that has no caching headers. This applies only to requests"
-        ' without cookies or credentials. With "0s", these responses are not cached.',
+        ' without cookies or credentials. With "0s", responses without caching headers are not cached.',
         "1s",
     )
     stale: Seconds = setting(

@@ -134,7 +134,7 @@ class Health(Section):
     tls: Bool | None = setting(
         None,
         "Use TLS for health checks, with the settings of the upstream's tls table. By default, checks use"
-        " TLS if requests do.",
+        " TLS if requests to the same backend do.",
         True,
     )
     proxy_protocol: Bool | None = setting(
@@ -301,8 +301,8 @@ class Keepalive(Section):
 
     idle_max: Annotated[int, Integer(0, 10_000)] = setting(
         128,
-        "Maximum number of idle connections per backend in each worker. A busy worker can keep extra"
-        " connections for up to a second.",
+        "Maximum number of idle connections per backend in each worker. A worker that is short of CPU time"
+        " can keep extra connections for up to a second.",
     )
     idle: Seconds = setting(
         4.0, "How long an idle connection stays open. Set it lower than the backends' own keep-alive timeout."
@@ -562,9 +562,8 @@ class Upstream(Section):
     )
     underscores_in_headers: Bool = setting(
         False,
-        "Forward request headers with an underscore in their name, such as api_key. Accord still drops"
-        " headers such as X_Forwarded_For, which a WSGI or CGI application would mistake for"
-        " X-Forwarded-For.",
+        "Forward request headers with an underscore in their name, such as api_key. Accord still drops a"
+        " header that a WSGI or CGI application would confuse with another header, such as X_Forwarded_For.",
     )
 
     @model_validator(mode="before")

@@ -212,7 +212,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_plugin_disabled": _gauge(
         "plugin",
         "Greater than 0 while the plugin is disabled after repeated failures. Each worker adds 1 for each"
-        " disabled use of the plugin.",
+        " of the plugin's config entries that is disabled.",
     ),
     # The cluster.
     "lb_cluster_role": _gauge(
