@@ -135,8 +135,8 @@ write_options = combine_options(
     query_param_option(
         "--force",
         is_flag=True,
-        help="Apply the change even if it leaves an upstream without an active backend, or adds a backend to"
-        " a runtime host name that another token owns.",
+        help="Apply the change even if it leaves an upstream without an active backend, or if the backend's"
+        ' "host" label is a domain that another API token has added.',
     ),
     query_param_option(
         "--idempotency-key",
@@ -487,7 +487,7 @@ def disable(upstream: str, address: str) -> None:
     """Stop sending any requests to a backend, without removing it.
 
     Disabling has the same effect as draining: the backend gets no new requests, and in-flight requests have
-    time to finish. Only the state that operators see differs.
+    time to finish. The only difference is that the backend is listed as "disabled" instead of "draining".
 
     ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
 

@@ -241,9 +241,9 @@ def bump_revision() -> None:
     """Bump the revision after restoring machines from snapshots.
 
     The revision is the cluster's change counter. ETags and the fencing tokens of locks are based on it.
-    After all members are restored to the same point in time, the cluster would reuse old revisions. This
-    command raises the revision far above any value used before. All earlier ETag and If-Match values become
-    invalid.
+    Restoring all members from snapshots sets the counter back, so the cluster would reuse old revisions.
+    This command raises the revision far above any value used before. All earlier ETag and If-Match values
+    become invalid.
 
     \b
     Examples:

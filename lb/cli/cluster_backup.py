@@ -72,8 +72,8 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     """Restore backends and other runtime state from a backup file.
 
     Restores upstreams, backends, traffic splits and blocked clients in one atomic change. Runtime host
-    names are restored too, in separate batches if there are more than 1,000. The backup's config rollouts
-    are restored only if the cluster has none. Cluster membership and locks are not changed.
+    names are restored too, in separate batches if there are more than 1,000. Configs from `lb rollout`
+    are restored only if the cluster has no rollout history. Cluster membership and locks are not changed.
 
     The command lists the changes and asks for confirmation before it applies them.
 

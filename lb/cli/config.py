@@ -176,8 +176,8 @@ def diff() -> None:
     The exit status is 1 if they differ. Secrets are not compared. The output also lists backends
     that were changed at runtime, and who changed them.
 
-    Without -c, the command compares the instance's own config file, even if the running config came
-    from `lb rollout`.
+    Without -c, the command reads the instance's own config file, even if `lb rollout` has since replaced
+    that config.
 
     \b
     Examples:

@@ -72,8 +72,8 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--advertise",
     metavar="IP",
-    help="Register containers with this host address and their published ports, instead of their own"
-    " addresses.",
+    help="IP address of this host. Containers are registered with this address and their published ports,"
+    " instead of their own addresses.",
 )
 @click.option(
     "--network",
@@ -100,9 +100,9 @@ REFUSAL_STATUSES = (400, 403, 404, 409, 413, 422)
 @click.option(
     "--check",
     is_flag=True,
-    help="Print what would be registered, and exit. The exit status is 1 if a container is skipped. The"
-    " check covers labels, ports and upstream names, so Accord can still refuse a container's address or"
-    " host name later.",
+    help="Print what would be registered, and exit. The exit status is 1 if a container would be skipped."
+    " The check covers only labels, ports and upstream names, so Accord can still refuse a container's"
+    " address or host name later.",
 )
 def docker(
     admins: tuple[str, ...],
@@ -117,8 +117,8 @@ def docker(
     Runs until it is stopped. A container's lb.upstream label names its upstream. The container is added
     once it is running and healthy, and removed as soon as Docker begins to stop it. The optional labels are
     lb.port, lb.network, lb.weight, lb.backup and lb.release. To register a second port of the same
-    container, put a name into the labels, as in lb.ssh.upstream and lb.ssh.port. If the upstream's site has
-    runtime_hosts.own_backends, the label lb.host publishes the container under a host name.
+    container, add labels with any name after "lb.", such as lb.ssh.upstream and lb.ssh.port. If the
+    upstream's site has runtime_hosts.own_backends, set lb.host to the host name that the container serves.
 
     Run this command once on each container host, with a token that has the role "register". Stopping
     the command does not remove any backends, so you can restart it without affecting traffic.

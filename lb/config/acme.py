@@ -321,8 +321,8 @@ class DnsProvider(Section):
     names: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
         'Host names to validate through this provider. "*.example.com" selects all names below that domain.'
-        " Wildcards and their base domains are always validated through DNS, by default with the provider in"
-        " [acme_dns].",
+        " A wildcard name and its base domain are always validated through DNS. If no provider lists them,"
+        " the provider in [acme_dns] is used.",
         ["*.internal.example.com"],
     )
     delegation: dict[Annotated[str, DelegatedHost()], Annotated[str, RecordName()]] = setting(

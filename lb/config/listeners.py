@@ -74,8 +74,8 @@ class ListenerLimits(Section):
     )
     body_rate: Annotated[int, ByteRate()] = setting(
         0,
-        "Minimum upload rate for a request body, with a grace period of 5 seconds. Slower requests"
-        ' get a 408 response. "0" means no minimum.',
+        "Minimum average upload rate for a request body. A client that falls 5 seconds behind this rate gets"
+        ' a 408 response. "0" means no minimum.',
     )
 
 

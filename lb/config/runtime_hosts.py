@@ -78,9 +78,9 @@ class RuntimeHosts(Section):
     )
     own_backends: Bool = setting(
         False,
-        "Give each added host name its own backends. A backend serves the host name in its `host` label, and"
-        " adding the backend also adds that name to the site. Add the backends to the site's upstream, which"
-        " by default is named after the site.",
+        "Give each added host name its own backends. Set a backend's `host` label to the name that it"
+        " serves. Adding the backend also adds that name to the site. Add the backends to the site's"
+        " upstream, which by default is named after the site.",
     )
 
     @model_validator(mode="after")

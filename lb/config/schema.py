@@ -141,15 +141,15 @@ class Node(SectionWithInternalFields):
     )
     shutdown_delay: Seconds = setting(
         5.0,
-        "On shutdown, how long to keep accepting connections while readiness checks fail, so that"
-        " load balancers in front can stop sending traffic. The delay is skipped if nothing polls"
-        " readiness.",
+        "On shutdown, how long to keep accepting connections while readiness checks fail, so that load"
+        " balancers in front can stop sending traffic. The delay is skipped if no readiness check has"
+        " arrived in the last 30 seconds.",
     )
     drain_timeout: Seconds = setting(30.0, "On shutdown, how long to wait for in-flight requests to finish.")
     needs_backends: Bool = setting(
         False,
-        "Fail readiness checks whenever this instance has no usable backend. If false, an instance without a"
-        " usable backend stays ready, unless another cluster member still has one.",
+        "Fail readiness checks whenever this instance has no usable backend. By default, such an instance"
+        " fails them only if another cluster member has a usable backend and can take over the traffic.",
     )
     watch: Bool = setting(False, "Reload automatically when a config file changes.")
     # The error pages of routes, by file name. Many routes share each page.
@@ -217,7 +217,7 @@ class AccessLog(Section):
     )
     redact: OneOrMany[Annotated[str, HeaderName()]] = setting(
         [],
-        'Data to omit from the access log: "query" for query strings, or the names of headers.',
+        'Values to mask in the access log: "query" for query strings, or the names of headers.',
         ["query", "referer"],
     )
 
@@ -243,8 +243,9 @@ class Config(Section):
 
     serial: Annotated[int, Integer(0, 2**53)] | None = setting(
         None,
-        "Version number of this config file. The cluster adopts the backends in a new member's file only if"
-        " that file has a higher serial than the last file that the cluster applied.",
+        "Version number of this config file. Increase it with each change if you deploy by replacing"
+        " machines. A new member's file changes the cluster's backends only if its serial is higher than"
+        " that of the last file applied.",
     )
     node: Node = setting(
         Node(), "Settings of this instance, which are never shared with other cluster members."

@@ -27,8 +27,8 @@ FILES: Final = setting(
 )
 FALLBACK: Final = setting(
     None,
-    "Page in `files` to serve for missing pages, such as the index of a single-page application. It is sent"
-    " with Cache-Control: no-cache. A page named `404.html` is sent with status 404.",
+    "Page in `files` to serve when the requested page does not exist, typically a single-page application's"
+    " index. It is sent with Cache-Control: no-cache. A page named `404.html` is sent with status 404.",
     "/index.html",
 )
 CACHE_CONTROL: Final = setting(
@@ -54,8 +54,8 @@ INTERNAL: Final = setting(
 X_ACCEL_REDIRECT: Final = setting(
     [],
     "Names of routes with `internal = true`. A backend can return an X-Accel-Redirect header to make Accord"
-    " send a file from one of them. Without this key, the header causes a 502 response, unless the client is"
-    " a trusted proxy.",
+    " send a file from one of them. Without this key, Accord forwards the header to a trusted proxy, and"
+    " returns 502 to any other client.",
     ["downloads"],
 )
 

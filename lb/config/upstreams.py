@@ -259,8 +259,8 @@ class Retries(Section):
     )
     budget: Fraction = setting(
         0.2,
-        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight requests."
-        " Retries of requests that were in flight to a crashed backend can exceed the budget.",
+        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight requests. If a"
+        " backend crashes, Accord may exceed the budget to retry its in-flight requests.",
     )
     statuses: OneOrMany[Annotated[int, Integer(400, 599)]] = setting(
         [],
@@ -316,9 +316,9 @@ class Drain(Section):
 
     soft: Seconds = setting(
         30.0,
-        "Grace period during which draining does not affect in-flight requests. If a request finishes later,"
-        " Accord closes the client's connection after the response. WebSocket and TCP connections are closed"
-        " gradually between the `soft` and `force` times.",
+        "Time from the start of draining during which in-flight requests are unaffected. After this time,"
+        " they can still finish, but Accord closes the client's connection after the response. WebSocket and"
+        " TCP connections are closed gradually between the `soft` and `force` times.",
     )
     force: Seconds = setting(
         300.0,
@@ -413,8 +413,8 @@ class UpstreamTls(Section):
 
     discovered: Bool = setting(
         True,
-        "Use TLS for the endpoints of kubernetes:// and srv:// backends. If the upstream has no tls table,"
-        " Accord connects to these endpoints without TLS.",
+        "Use TLS for the endpoints of kubernetes:// and srv:// backends. The default of true applies only if"
+        " the upstream has a tls table.",
     )
     verify: Bool = setting(True, "Verify the backend's certificate and host name.")
     ca: Annotated[str, FileName(allow_empty=True)] = setting(
@@ -426,8 +426,8 @@ class UpstreamTls(Section):
         "",
         "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the backend's"
         " address. For a kubernetes:// backend, the default is SERVICE.NAMESPACE.svc, and for a srv://"
-        ' backend, it is the domain of the SRV name. The value "host" uses the Host header of each request,'
-        " for backends with virtual hosts.",
+        ' backend, it is the domain of the SRV name. For backends with virtual hosts, the keyword "host"'
+        " takes the name from each request's Host header.",
         "api.internal",
     )
     cert: Annotated[str, FileName(allow_empty=True)] = setting(
@@ -484,7 +484,8 @@ class Upstream(Section):
     backends: OneOrMany[Backend] | None = setting(
         None,
         "Backend servers, as addresses or tables. Omit this key if you manage the upstream's backends only"
-        " with the CLI or the admin API. An empty list means no backends.",
+        " with the CLI or the admin API. Unlike an omitted key, an empty list declares that the upstream has"
+        " no backends.",
         ["10.0.0.4:80", {"address": "10.0.0.5:80", "weight": 3}],
     )
     health: Health | None = setting(
@@ -556,9 +557,9 @@ class Upstream(Section):
     )
     via: Bool = setting(
         True,
-        "Add a Via header to forwarded requests. By default, nginx and IIS do not compress responses to"
-        " requests that have this header. To detect loops, Accord always adds the header when it forwards to"
-        " one of its own listeners.",
+        "Add a Via header to forwarded requests. By default, nginx and IIS backends do not compress"
+        " responses to requests that have this header. Even if this key is false, Accord adds the header"
+        " when it forwards to one of its own listeners, to detect loops.",
     )
     underscores_in_headers: Bool = setting(
         False,

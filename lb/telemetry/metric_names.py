@@ -74,7 +74,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_failures_total": _counter(
         f"{BACKEND} method code outcome",
         "Requests that got a 5xx or an aborted response. The `backend` and `outcome` labels describe the"
-        " last attempt. The outcome `ok` means that the backend itself returned the status.",
+        " last attempt. The outcome `ok` means that the backend itself returned the 5xx.",
     ),
     "lb_request_duration_seconds": _histogram(
         "route upstream",
@@ -141,8 +141,8 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_upstream_primary": _gauge(
         "upstream address",
-        "1 while this instance sends connections to the upstream's primary, and 0 while it makes new"
-        " connections wait. The `address` label is the primary's address, and is empty if there is no"
+        "1 while this instance sends connections to the upstream's primary, and 0 while it queues new"
+        " connections instead. The `address` label is the primary's address, and is empty if there is no"
         " primary.",
     ),
     "lb_upstream_primary_switches_total": _counter(
@@ -157,9 +157,9 @@ FAMILIES: dict[str, MetricFamily] = {
     ),
     "lb_cache_background_fetches_total": _counter(
         "route result",
-        "Background fetches by the cache. `started` counts those that refresh a stale response, or get the"
-        " full response after a range or conditional request. `continued` counts those that Accord finished"
-        " after the client disconnected.",
+        "Backend requests that fill the cache while no client is waiting. The result `started` means a"
+        " refresh of a stale response, or a full fetch after a range or conditional request. The result"
+        " `continued` means that Accord kept fetching after the client disconnected.",
     ),
     "lb_cache_bytes": _gauge("", "Total size of cached responses."),
     "lb_cache_evicted_total": _counter("", "Cached responses evicted to free space."),
@@ -257,7 +257,7 @@ FAMILIES: dict[str, MetricFamily] = {
     "lb_worker_shed_ratio": _gauge(
         "worker",
         "Fraction of new requests or connections that the worker rejects because it is overloaded (load"
-        " shedding). If the worker rejects both, the larger fraction is reported.",
+        " shedding). If it rejects both requests and connections, the larger fraction is reported.",
         MICRO,
     ),
     "lb_worker_shed_total": _counter(

@@ -28,7 +28,8 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "client_timeout": (
         "The client stalled for longer than `timeouts.header` or `timeouts.stall` (408). This outcome also"
-        " appears if the backend aborted the request at the client's own deadline, as in gRPC."
+        " appears if the backend aborted the request because a deadline set by the client expired, as in"
+        " gRPC."
     ),
     "client_slow": "The request body arrived more slowly than `limits.body_rate` (408).",
     "client_limited": "The client exceeded `connections_per_client` (429).",
@@ -37,8 +38,8 @@ OUTCOME_DESCRIPTIONS: Final = {
     ),
     "too_large": "The request body, request line or headers exceeded a size limit (413, 414 or 431).",
     "no_route": (
-        "No route matches the request (404), the method is not allowed (405), or the request is for a host"
-        " that has a TLS passthrough route (421)."
+        "No route matches the request (404), the method is not allowed (405), or the request is for a TLS"
+        " passthrough host but arrived on a connection that Accord decrypts (421)."
     ),
     "denied": (
         "Access was denied (usually 401 or 403). The cause is a blocked client, an `allow` list, a missing"

@@ -6,11 +6,12 @@ PYTHONPATH=tests python -m reference.cli
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from inspect import cleandoc
 from pathlib import Path
 from textwrap import dedent
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -30,11 +31,21 @@ The same text is available from `--help` (or `-h`) on each command.
 Durations need a unit (`ms`, `s`, `m`, `h` or `d`), as in `20s` or `1m30s`.
 Commands print data to standard output and all other messages to standard error.
 """
+# An option that more commands than this share is described once, instead of under each command.
+REPEATS_MAX: Final = 20
 # Options, environment variables, config sections and paths, which Markdown should show as code.
 CODE: Final = re.compile(
     r"`[^`]+`|(?<![\w-])(--?[a-z][a-z-]*|\$[A-Z_]+|\[[a-z_]+\]|\*\*\*|\*\.HOST"
     r"|(?:\./|/etc/lb/)lb\.toml|http\(s\)://host:port|(?:node|admin|cluster|plugins)\.[a-z_]+)"
 )
+
+
+class Option(NamedTuple):
+    """An option's long flag, its flags with their value (`-c, --config FILE`), and its help."""
+
+    flag: str
+    usage: str
+    help: str
 
 
 def commands(context: click.Context | None = None) -> Iterator[click.Context]:
@@ -60,14 +71,18 @@ def page() -> str:
     for heading, listed in RootGroup.SECTIONS.items():
         lines += ["", f"| {heading} | Description |", "|---|---|"]
         lines += [f"| [`lb {name}`](#lb-{name}) | {_inline(line)} |" for name, (_, line) in listed.items()]
+    counts = Counter(option for each in commands() for option in _options(each))
+    common = [option for option, count in counts.items() if count > REPEATS_MAX]
+    lines += ["", "## Common options", "", "Each command lists which of these options it accepts.", ""]
+    lines += _option_table(common)
     for each in commands():
-        lines += ["", *_section(each)]
+        lines += ["", *_section(each, common)]
     lines += ["", "## Exit codes", "", "| Code | Meaning |", "|---|---|"]
     lines += [f"| {code:d} | {meaning} |" for code, meaning in EXIT_CODE_MEANINGS.items()]
     return "\n".join(lines) + "\n"
 
 
-def _section(context: click.Context) -> Iterator[str]:
+def _section(context: click.Context, common: list[Option]) -> Iterator[str]:
     command, path = context.command, context.command_path
     paragraphs, examples = help_of(command)
     usage = " ".join([path, *command.collect_usage_pieces(context)])
@@ -78,11 +93,26 @@ def _section(context: click.Context) -> Iterator[str]:
             yield from ("```text", paragraph.removeprefix("\b\n"), "```", "")
         else:
             yield from (*re.split(r"(?<=\.) (?=[A-Z`])", _inline(paragraph)), "")
-    if options := [record for each in command.params if (record := each.get_help_record(context))]:
-        yield from ("| Option | Description |", "|---|---|")
-        yield from (f"| {_code_cell(names)} | {_described(text)} |" for names, text in options)
-        yield ""
+    options = _options(context)
+    if own := [each for each in options if each not in common]:
+        yield from (*_option_table(own), "")
+    if flags := [f"`{each.flag}`" for each in options if each in common]:
+        yield from (f"[Common options](#common-options): {', '.join(flags)}.", "")
     yield from ("Examples:", "", "```bash", *examples, "```")
+
+
+def _options(context: click.Context) -> list[Option]:
+    """Return a command's visible options. Its arguments are described in its help text instead."""
+    return [
+        Option(max(each.opts, key=len), *record)
+        for each in context.command.params
+        if isinstance(each, click.Option) and (record := each.get_help_record(context))
+    ]
+
+
+def _option_table(options: list[Option]) -> Iterator[str]:
+    yield from ("| Option | Description |", "|---|---|")
+    yield from (f"| {_code_cell(each.usage)} | {_described(each.help)} |" for each in options)
 
 
 def _inline(text: str) -> str:

@@ -17,7 +17,7 @@ SECTIONS: Final = {
     "Requests": ("request", "response", "failures", "rate_limited"),
     "Backends and upstreams": ("backend", "upstream", "retries", "ejections", "health", "queue"),
     "Cache": ("cache",),
-    "Listeners and TLS": ("connections", "limit", "http2", "tls", "untrusted"),
+    "Listeners and TLS": ("connections", "limit", "http2", "http3", "tls", "untrusted"),
     "Plugins": ("plugin",),
     "Cluster": ("cluster", "registry"),
     "Config": ("config",),

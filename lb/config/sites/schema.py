@@ -85,9 +85,10 @@ class SiteRoute(SiteHandling, RouteMatch):
     )
     skip: OneOrMany[NameStr] = setting(
         [],
-        "Plugins of the site that do not run on this route, by name or by id. If a broader route has an"
-        " access control plugin, this route must repeat that plugin or list it here. For example, /admin/ is"
-        ' broader than /admin/upload. The entry "maintenance" keeps the route available in maintenance mode.',
+        "Plugins of the site that do not run on this route, by name or by id. If this route's path (such as"
+        " /admin/upload) lies within another route's path (/admin/), you must repeat that route's access"
+        ' control plugins, or list them here. The entry "maintenance" keeps the route available in'
+        " maintenance mode.",
         "basic_auth",
     )
 
