@@ -239,7 +239,9 @@ class Outlier(Section):
     )
     within: PositiveSeconds = setting(10.0, "Time window in which the consecutive failures must occur.")
     eject: PositiveSeconds = setting(
-        10.0, "Base ejection time, multiplied by the number of consecutive ejections."
+        10.0,
+        "Base ejection time. It is multiplied by the number of consecutive ejections, but does not grow"
+        " beyond five minutes.",
     )
     ejected_max: Fraction = setting(
         0.5,

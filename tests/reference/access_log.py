@@ -147,7 +147,8 @@ Redacting `"query"` also hides the query string and fragment of headers that hol
 
 Headers that hold credentials are replaced with `***` in every format, unless `access_log.reveal` lists them.
 Their names contain a word such as `auth`, `cookie`, `token`, `api-key`, `session`, `secret` or `password`.
-Headers with names ending in `-key` are also hidden, except idempotency, surrogate, cache and WebSocket keys.
+Headers with names ending in `-key` are also hidden.
+The exceptions end in `idempotency-key`, `surrogate-key`, `cache-key` or `websocket-key`.
 If a URL contains a user name or password, Accord rejects the request and logs those credentials as `***`.
 Accord does not recognise tokens in query strings; to hide them, add `"query"` to `access_log.redact`.
 
