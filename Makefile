@@ -188,7 +188,7 @@ newest: ## Run all tests with the latest dependency versions, in a separate envi
 	$(MAKE) lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
 
-bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 30 minutes)
+bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
 	$(BIN)/python bench/edge.py --lb $(COMPILED)/venv/bin/lb $(EDGE_OPTIONS) >$(RESULT) && echo >>$(RESULT) && cat $(RESULT)
 	$(BIN)/python bench/stress.py --lb $(COMPILED)/venv/bin/lb $(STRESS_OPTIONS) >out/part.md && { cat out/part.md; echo; } | tee -a $(RESULT)
