@@ -321,8 +321,8 @@ class DnsProvider(Section):
     names: OneOrMany[Annotated[str, AcmeHostName()]] = setting(
         [],
         'Host names to validate through this provider. "*.example.com" selects all names below that domain.'
-        " A wildcard name and its base domain are always validated through DNS. If no provider lists them,"
-        " the provider in [acme_dns] is used.",
+        " A wildcard name and its base domain are always validated through DNS. If no provider lists"
+        " either name, both use the provider that is set directly in [acme_dns].",
         ["*.internal.example.com"],
     )
     delegation: dict[Annotated[str, DelegatedHost()], Annotated[str, RecordName()]] = setting(

@@ -515,8 +515,8 @@ class Context(Protocol):
     @property
     def config_path(self) -> str:
         """
-        The place in the config that uses this plugin, such as "route.api" or "listener.web#2". Each use
-        of a plugin has a different value.
+        The place in the config that uses this plugin, such as "route.api". Each use of a plugin has a
+        different value.
         """
         ...
 
