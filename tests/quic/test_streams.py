@@ -7,6 +7,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from aioquic.buffer import encode_uint_var
@@ -17,6 +18,7 @@ from http2.test_stream_isolation import MALFORMED_HEADS
 from lb.http2 import settings
 from lb.http2.memory_budget import MemoryBudget
 from lb.model import Listener, ListenerLimits, ListenerTimeouts
+from lb.proxy.clients.http2 import Http2Connection
 from quic.harness import Client, Server, serving
 from quic.peer import (
     CANCELLED,
@@ -354,13 +356,22 @@ def test_stream_beyond_the_limit_closes_the_connection(shared: Server, stream: i
 @pytest.mark.parametrize("how", ["reset_stream", "stop_stream"])
 def test_rapid_cancellations_close_the_connection(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settings, "RESET_RATE_LIMIT", (5, 0))
-    monkeypatch.setattr("lb.proxy.clients.http2.RAPID_RESET_S", 1000.0)
+
+    def make_request_recent(stream: int) -> None:
+        """Make the cancellation count as rapid, however slow this machine is."""
+        [connection] = server.proxy.server.clients
+        assert isinstance(connection, Http2Connection)
+        exchange = connection.streams[stream].exchange
+        assert exchange is not None
+        exchange.started += DEADLINE_S
+
     with serving(silent) as server:
         client = server.connect()
         cancel: Callable[[int, int], None] = getattr(client.quic, how)
         for _ in range(5 + 1):
             stream = client.open(head(POST), end=how == "stop_stream")
             client.run_until(lambda: server.proxy.running)
+            server.proxy.call(partial(make_request_recent, stream))
             cancel(stream, CANCELLED)
             client.run_until(lambda: not server.proxy.running)
         client.run_until(lambda: client.close_code is not None)
