@@ -327,7 +327,7 @@ MUTANTS = (
         "lb.registry.lease_expiry:_still_leased",
         ((" and entry.lease == lease", ""),),
         (LAST,),
-        first=163,
+        first=320,
     ),
     Mutant(
         "the last active backend expires",
