@@ -203,6 +203,10 @@ class Wrk:
     def runs(self) -> bool:
         return self._process.poll() is None
 
+    def interrupt(self) -> None:
+        """End the load early. wrk still prints its result."""
+        self._process.send_signal(signal.SIGINT)
+
     def result(self) -> tuple[int, list[str]]:
         """Return wrk's response count and its error lines."""
         output, _ = self._process.communicate(timeout=self._seconds + WAIT_TIMEOUT_S)

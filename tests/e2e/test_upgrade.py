@@ -188,13 +188,14 @@ def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Pat
 @pytest.mark.long
 def test_wrk_notices_nothing_of_upgrades(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends), node='drain_timeout = "2s"').start()
-    with pressed(one.port, seconds=30) as wrk:
+    with pressed(one.port, seconds=300) as wrk:
         for _ in range(2):
             one.send(signal.SIGUSR2)
             one.wait_upgraded()
             until(lambda: supervisors(one) == [one.supervisor], "the old one has ended")
         one.ready()
         assert wrk.runs, "it took longer than the load"
+        wrk.interrupt()
         count, bad = wrk.result()
     assert count > 0
     assert bad == []
