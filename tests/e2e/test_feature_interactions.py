@@ -305,15 +305,15 @@ def test_restore_brings_back_names_and_backends_but_not_the_primary(features: Fe
     features.check_figures(member)
 
 
-def check_without_a_quorum(features: Features, member: Instance) -> None:
-    """Check that `member` refuses changes, and serves as before even after a crash or a restart."""
+def check_without_a_quorum(features: Features, member: Instance, error_codes: set[str]) -> None:
+    """Check that changes fail with `error_codes`, and that a crash or a restart changes nothing."""
     features.check_until(member, lambda: not member.status()["quorum"], "the loss of the quorum")
     for method, path, body in (
         ("DELETE", f"/v1/sites/shop/hosts/{CUSTOMER}", None),
         ("DELETE", MAINTENANCE, None),
         ("PUT", "/v1/upstreams/db/primary", {"backend": features.one.address}),
     ):
-        assert member.admin(path, method, body=body).json()["code"] == "no-quorum"
+        assert member.admin(path, method, body=body).json()["code"] in error_codes
     features.check_figures(member)
     os.kill(member.controller(), signal.SIGKILL)
     features.check_until(member, lambda: "controller restarted" in member.log(), "a new controller")
@@ -329,7 +329,7 @@ def test_member_without_a_quorum_keeps_the_state_of_each_feature(features: Featu
     for each in (other, cluster.leader()):
         each.end()
 
-    check_without_a_quorum(features, member)
+    check_without_a_quorum(features, member, {"no-quorum"})
 
     with waiting_request(member) as waiter:
         cluster.restore_all()
@@ -382,7 +382,9 @@ def test_each_feature_moves_to_an_external_store_and_survives_its_outage(
         change(member, "DELETE", "/v1/upstreams/closed/backends/10.9.9.9:80")
         features.check_figures(member)
         store.kill()
-        check_without_a_quorum(features, member)
+        # A member retries a write until its deadline. If an attempt is in flight at that moment, the
+        # member cannot yet know that the store will refuse the connection.
+        check_without_a_quorum(features, member, {"no-quorum", "unknown-outcome"})
 
         with waiting_request(member) as waiter:
             store.start()
