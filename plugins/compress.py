@@ -26,7 +26,7 @@ WINDOW_BITS_MAX: Final = 18  # Limits the window, and so the memory use, of Brot
 CODINGS: Final = ("zstd", "br", "gzip")
 MODULES: Final = {"zstd": "zstandard", "br": "brotli", "gzip": "zlib"}
 LEVELS_MAX: Final = {"zstd": 9, "br": 6, "gzip": 9}  # Higher levels take too long per chunk.
-# ISA-L is about five times as fast as zlib, but its best level, 3, only comes close to zlib's level 4.
+# ISA-L is at least twice as fast as zlib, but its best level, 3, only comes close to zlib's level 4.
 ISAL_REPLACES_LEVELS: Final = {1: 1, 2: 2, 3: 3, 4: 3}
 EVENT_STREAM: Final = "text/event-stream"
 TYPES: Final = (
