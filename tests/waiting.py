@@ -11,7 +11,7 @@ from typing import Literal, TypeVar
 T = TypeVar("T")
 
 TIMEOUT_S = 60.0  # Generous enough for a slow, busy machine.
-STEP_MIN_S, STEP_MAX_S = 0.005, 0.1
+STEP_MIN_S, STEP_MAX_S = 0.01, 0.2
 
 
 def until(

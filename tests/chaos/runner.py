@@ -26,6 +26,7 @@ WATCHERS = 3
 ROUND_SECONDS = (1.0, 4.0)
 BETWEEN_SECONDS = (0.3, 1.5)
 CALM_SECONDS = 40.0
+POLL_SECONDS = 0.2  # Much shorter than a round. A status request costs more CPU than a client's call.
 FAULTS = (*NETWORK, *PROCESSES, *ON_THE_WIRE)
 
 CONFIG = '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "u0"\n' + "".join(
@@ -141,7 +142,7 @@ class LeaderPoller(threading.Thread):
 
     def run(self) -> None:
         """Poll until `finish` is called."""
-        while not self._over.wait(0.1):
+        while not self._over.wait(POLL_SECONDS):
             for instance in self._group:
                 with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
                     self._note(instance)

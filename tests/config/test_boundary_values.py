@@ -70,6 +70,8 @@ CLUSTER = {"listen": "127.0.0.1:2", "members": {"a": "127.0.0.1:2"}, "secret": "
 TOKEN = {"name": "a", "role": "register", "upstreams": "x", "sites": "y"}
 RFC2136 = {"provider": "rfc2136", "server": "127.0.0.1:1", "key_name": "a"}
 HTTPS = {"backends": "https://127.0.0.1:1", "health": {"path": "/"}}
+# No primary is chosen here, so each connection waits for the whole queue timeout.
+ELECTED = {"primary": "elect", "health": {"path": "/"}, "limits": {"queue_timeout": "10ms"}}
 SITE = {"host": "a", "tls": False, "upstream": "x"}
 # Settings that a key needs next to it, by the longest prefix of the key. None removes a key of BASE.
 CONTEXTS: dict[str, dict[str, Any]] = {
@@ -134,7 +136,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
         f"upstream.{key}": {
             "listener": {"x": {"protocol": "tcp", "upstream": "x"}},
             "route": None,
-            "upstream": {"x": {"primary": "elect", "health": {"path": "/"}}},
+            "upstream": {"x": ELECTED},
         }
         for key in ("primary", "without_quorum")
     },

@@ -7,6 +7,7 @@ import signal
 import ssl
 import threading
 from collections.abc import Callable, Iterator
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -131,9 +132,14 @@ def faulty_ca(tmp_path: Path) -> Iterator[FaultyCa]:
         thread.join()
 
 
+@cache
+def account() -> AcmeAccount:
+    """Return an account that tests share, because deriving its key is slow on purpose."""
+    return AcmeAccount(b"a secret of the tests, 0123456789")
+
+
 def order_request(faulty_ca: FaultyCa) -> msg.OrderRequest:
-    account = AcmeAccount(b"a secret of the tests, 0123456789")
-    return msg.OrderRequest(NAME, account.pem, f"{faulty_ca.url}/dir", str(faulty_ca.ca))
+    return msg.OrderRequest(NAME, account().pem, f"{faulty_ca.url}/dir", str(faulty_ca.ca))
 
 
 def ordered(faulty_ca: FaultyCa) -> str:

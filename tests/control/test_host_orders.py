@@ -16,12 +16,12 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 
+from control.test_acme_invalid_responses import account
 from lb.cluster.registry_store import NoQuorum
 from lb.cluster.transport.rpc import Call, Replies
 from lb.config.acme import Acme
 from lb.control.acme import holds, host_copies, host_orders
 from lb.control.acme import order_messages as msg
-from lb.control.acme.account import AcmeAccount
 from lb.control.acme.holds import Holds
 from lb.control.acme.host_copies import GetHostCertificates, PutHostCertificate
 from lb.control.acme.host_files import RETAINED_S, HostFiles
@@ -54,11 +54,6 @@ from waiting import async_until
 
 SHOP, DAY, EDGE = "shop.example", 86_400, "192.0.2.1"
 WAIT_S = 30
-
-
-@cache
-def account() -> AcmeAccount:
-    return AcmeAccount(b"a secret of the tests")
 
 
 @cache

@@ -33,7 +33,10 @@ from lb.support.linux import close_fds_except, open_pidfd, set_process_title, se
 ROOT = Path(__file__).resolve().parents[2]
 # Daemons run the package that the tests import, which is the wheel in `make test-compiled`.
 IMPORT_PATH = Path(lb.__file__).resolve().parents[1]
-IMPORTED = ("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker")
+IMPORTED = (
+    *("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker"),
+    "cryptography.x509",  # Each config parser process imports it when it starts.
+)
 WORDS_BYTES_MAX = 128 * 1024
 ROOM = "-" * 1024  # Space for the command line that `ps` shows for a fork.
 NAMESPACES = ("net", "mnt")
@@ -118,12 +121,28 @@ _servers: list[ForkServer] = []
 
 def fork_server() -> ForkServer:
     """Return this process's fork server, replacing it if the package has changed on disk."""
-    written = max(path.stat().st_mtime_ns for path in (IMPORT_PATH / "lb").rglob("*.py"))
+    written = last_written(str(IMPORT_PATH / "lb"))
     if _servers and _servers[0].written != written:
         _servers.pop().end()
     if not _servers:
         _servers.append(ForkServer(written))
     return _servers[0]
+
+
+def last_written(directory: str) -> int:
+    """
+    Return the latest modification time of the Python files below `directory`, in nanoseconds.
+
+    This runs before every command, so it avoids `Path.rglob`, which takes several times as long.
+    """
+    latest = 0
+    with os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.name.endswith(".py"):
+                latest = max(latest, entry.stat().st_mtime_ns)
+            elif entry.name != "__pycache__" and entry.is_dir():
+                latest = max(latest, last_written(entry.path))
+    return latest
 
 
 def belongings() -> set[str]:

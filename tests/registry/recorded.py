@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
+from functools import cache
 from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
@@ -54,6 +55,7 @@ COURSE: tuple[Command, ...] = (
 )
 
 
+@cache
 def kinds() -> dict[str, type]:
     """Return all classes that have a plain form, by name."""
     found: dict[str, type] = {}
