@@ -1,7 +1,8 @@
 """
 Test a cluster under faults, and check that two deliberately broken setups are detected.
 
-`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED.
+`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED. Only it runs the broken
+setups, because `test_checkers.py` tests the same checks on written histories.
 """
 
 from __future__ import annotations
@@ -116,6 +117,7 @@ def test_acknowledged_writes_survive_a_power_cut(rack: SharedPowerCluster) -> No
     assert use_and_cut(rack) == []
 
 
+@pytest.mark.long
 def test_data_loss_from_ignored_syncs_is_detected(rack: SharedPowerCluster) -> None:
     rack.group.start()
     rack.lie()
@@ -126,6 +128,7 @@ def test_data_loss_from_ignored_syncs_is_detected(rack: SharedPowerCluster) -> N
     assert "not linearizable" in wrong or "went back in time" in wrong, wrong
 
 
+@pytest.mark.long
 def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
     with behind_a_bad_network(tmp_path, 3) as (cluster, proxy):
         client_pool = ClientPool(cluster, 3, calls_max=3 * LIARS_CALLS, consistent=False)

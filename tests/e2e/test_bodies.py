@@ -55,8 +55,15 @@ def in_front_of(daemon: Make, port: int) -> Daemon:
     return one
 
 
-@pytest.mark.parametrize("how", ["length", "chunked"])
-@pytest.mark.parametrize("kind", ["upload", "download"])
+@pytest.mark.parametrize(
+    ("kind", "how"),
+    [
+        ("upload", "chunked"),
+        ("download", "length"),
+        pytest.param("upload", "length", marks=pytest.mark.long),
+        pytest.param("download", "chunked", marks=pytest.mark.long),
+    ],
+)
 def test_huge_body_is_streamed_in_bounded_memory(daemon: Make, tmp_path: Path, kind: str, how: str) -> None:
     there, here = ("taker", "sender") if kind == "upload" else ("giver", "asker")
     with end_of(tmp_path, there, how) as backend:

@@ -258,7 +258,10 @@ def test_a_deploy_continues_through_an_upgrade_and_waits_for_the_old_workers(
     assert "Traceback" not in instance.log()
 
 
-@pytest.mark.parametrize(("action", "status"), [("promote", ExitCode.OK), ("abort", ExitCode.ABORTED)])
+@pytest.mark.parametrize(
+    ("action", "status"),
+    [("promote", ExitCode.OK), pytest.param("abort", ExitCode.ABORTED, marks=pytest.mark.long)],
+)
 def test_a_deploy_says_that_it_waits_for_the_old_workers(
     daemon: Make, backends: list[Backend], tmp_path: Path, action: str, status: ExitCode
 ) -> None:

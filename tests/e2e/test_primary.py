@@ -224,7 +224,9 @@ def test_connections_leave_an_address_that_dns_has_dropped(
             until(lambda: write(sock) == "", "the reset")
 
 
-@pytest.mark.parametrize(("keys", "health"), [(FOLLOW, ""), (NO_PANIC, CLOSE)])
+@pytest.mark.parametrize(
+    ("keys", "health"), [(FOLLOW, ""), pytest.param(NO_PANIC, CLOSE, marks=pytest.mark.long)]
+)
 def test_draining_workers_of_an_upgrade_leave_a_demoted_primary(
     daemon: Make, db: Databases, keys: str, health: str
 ) -> None:

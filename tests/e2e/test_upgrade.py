@@ -407,8 +407,18 @@ def test_a_version_with_another_upgrade_protocol(lasting: Daemon) -> None:
     ("module", "old", "new"),
     [
         ("proxy/worker.py", "        self._apply_settings(message.settings)\n", "        sys.exit(3)\n"),
-        ("control/__main__.py", '    daemon_log.start("controller")\n', "    sys.exit(3)\n"),
-        ("cli/run.py", "    validate_run_options(", "    ctx.exit(3)\n    validate_run_options("),
+        pytest.param(
+            "control/__main__.py",
+            '    daemon_log.start("controller")\n',
+            "    sys.exit(3)\n",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            "cli/run.py",
+            "    validate_run_options(",
+            "    ctx.exit(3)\n    validate_run_options(",
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new: str) -> None:

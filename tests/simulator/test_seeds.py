@@ -92,7 +92,9 @@ def test_rollouts_survive_crashes_at_every_stage() -> None:
         assert all(total.seen[f"leader killed: {step}"] for step in STEPS)
 
 
-@pytest.mark.parametrize("seed", [1, 7, 30])
+@pytest.mark.parametrize(
+    "seed", [1, pytest.param(7, marks=pytest.mark.long), pytest.param(30, marks=pytest.mark.long)]
+)
 def test_seed_is_deterministic_across_processes(seed: int) -> None:
     """Even with another hash seed: nothing may depend on set order or object addresses."""
     code = (

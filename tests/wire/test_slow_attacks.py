@@ -70,7 +70,9 @@ def open_connections(daemon: Daemon) -> float:
     return sum(float(line.split()[-1]) for line in lines if line.startswith("lb_connections{"))
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    "mode", [pytest.param(mode, marks=[] if mode == "slow headers" else [pytest.mark.long]) for mode in MODES]
+)
 def test_other_clients_are_served_during_an_attack(daemon: Daemon, mode: str) -> None:
     before = p99(daemon)
     url = f"http://127.0.0.1:{daemon.port}/bytes"

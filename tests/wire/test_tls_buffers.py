@@ -146,7 +146,14 @@ def fail_at_line(number: int, action: Callable[[], object]) -> bool:
     return False
 
 
-@pytest.mark.parametrize("check", [check_download, check_upload, check_close, check_handshake])
+@pytest.mark.parametrize(
+    "check",
+    [
+        check_download,
+        check_upload,
+        *(pytest.param(each, marks=pytest.mark.long) for each in (check_close, check_handshake)),
+    ],
+)
 @pytest.mark.parametrize("action", ACTIONS)
 def test_exception_at_any_line_leaves_other_connections_intact(
     action: str, check: Callable[[Link], None]
