@@ -1,8 +1,8 @@
 """
 Test a cluster under faults, and check that two deliberately broken setups are detected.
 
-`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED. Only it runs the broken
-setups, because `test_checkers.py` tests the same checks on written histories.
+`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED. `make test` leaves
+out the broken setups, because `test_checkers.py` tests the same checks on handwritten histories.
 """
 
 from __future__ import annotations

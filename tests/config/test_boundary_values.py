@@ -372,7 +372,7 @@ def test_accepted_plugin_settings_work(name: str) -> None:
                 continue
             accepted += 1
             dry_run_plugin(plugin, orjson.loads(orjson.dumps(values)), name)
-            if value != "0":  # The schema wants a number where the parser also takes digits.
+            if value != "0":  # The schema requires a number where the parser also takes digits.
                 SCHEMA.validate({"plugins": {"use": {"use": name, **settings}}})
             if name not in CONNECTING_PLUGINS and key != "endpoint":
                 request = "GET /a?b\nOrigin: https://a\nAccept-Encoding: gzip\nX-Fault: 1\nA: a.lb-a"
