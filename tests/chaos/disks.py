@@ -1,20 +1,18 @@
 """
 Simulated power cuts, which discard unsynced writes before an instance restarts.
 
-The instances run with `power/` on their PYTHONPATH, which keeps an undo log of unsynced writes and
-can disable syncs. With working syncs, a power cut must lose nothing that was acknowledged. With
-disabled syncs, the checker must detect the loss.
+The instances import `chaos.undo_log`, which records unsynced writes and can disable syncs. With
+working syncs, a power cut must lose nothing that was acknowledged. With disabled syncs, the checker
+must detect the loss.
 """
 
 from __future__ import annotations
 
 import os
-import struct
 from pathlib import Path
 
-from e2e.harness import ROOT
-
-RECORD = struct.Struct("!QIH")
+from chaos.undo_log import RECORD
+from e2e.fork_server import PATCH_MODULE
 
 
 class PowerCutDisk:
@@ -27,9 +25,8 @@ class PowerCutDisk:
 
     def environ(self) -> dict[str, str]:
         """Return the environment variables that the instance needs."""
-        here = Path(__file__).parent / "power"
         return {
-            "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
+            PATCH_MODULE: "chaos.undo_log",
             "LB_POWER_NOTES": str(self._notes),
             "LB_POWER_LIES": str(self._lies),
         }
@@ -40,8 +37,10 @@ class PowerCutDisk:
 
     def cut(self) -> int:
         """Undo unsynced writes and return their size in bytes. Kill the instance first."""
+        undo_files = list(self._notes.glob("*.undo"))
+        assert undo_files, "the instance did not import chaos.undo_log, so no power cut can be simulated"
         taken = 0
-        for path in self._notes.glob("*.undo"):
+        for path in undo_files:
             for name, offset, before in reversed(records(path.read_bytes())):
                 if os.path.exists(name):
                     with open(name, "r+b") as file:

@@ -26,7 +26,7 @@ WATCHERS = 3
 ROUND_SECONDS = (1.0, 4.0)
 BETWEEN_SECONDS = (0.3, 1.5)
 CALM_SECONDS = 40.0
-POLL_SECONDS = 0.2  # Much shorter than a round. A status request costs more CPU than a client's call.
+POLL_SECONDS = 0.1  # Short enough to see a leader whose term ends quickly.
 FAULTS = (*NETWORK, *PROCESSES, *ON_THE_WIRE)
 
 CONFIG = '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "u0"\n' + "".join(
@@ -133,16 +133,17 @@ class ClientPool:
 class LeaderPoller(threading.Thread):
     """Continuously polls all instances for the current leader."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, poll_seconds: float = POLL_SECONDS) -> None:
         super().__init__(name="lookout", daemon=True)
         self.leaders: dict[int, str] = {}
         self.wrong: list[str] = []
         self._group = cluster
+        self._poll_seconds = poll_seconds
         self._over = threading.Event()
 
     def run(self) -> None:
         """Poll until `finish` is called."""
-        while not self._over.wait(POLL_SECONDS):
+        while not self._over.wait(self._poll_seconds):
             for instance in self._group:
                 with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
                     self._note(instance)
@@ -168,6 +169,7 @@ class Goal:
     completed: int
     leader_changes: int
     seconds_max: float
+    poll_seconds: float = POLL_SECONDS  # The interval at which the instances are asked who leads.
 
 
 def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Outcome:
@@ -185,7 +187,7 @@ def run(workdir: Path, seed: int, goal: Goal, before: Path | None = None) -> Out
     ):
         cluster, proxy = network
         fault_targets = FaultTargets(cluster, proxy, rng, proxy.fired)
-        client_pool, leader_poller = ClientPool(cluster, seed), LeaderPoller(cluster)
+        client_pool, leader_poller = ClientPool(cluster, seed), LeaderPoller(cluster, goal.poll_seconds)
         operators = None if before else Operators(cluster, addresses, seed)
         client_pool.start()
         leader_poller.start()

@@ -40,6 +40,9 @@ IMPORTED = (
 WORDS_BYTES_MAX = 128 * 1024
 ROOM = "-" * 1024  # Space for the command line that `ps` shows for a fork.
 NAMESPACES = ("net", "mnt")
+# This environment variable names a module in tests/ that a fork imports first. Unlike
+# `sitecustomize`, the module runs after `lb` was imported, and never in a new interpreter.
+PATCH_MODULE = "LB_TEST_PATCH_MODULE"
 
 
 class Fork(ForkedProcess):
@@ -177,6 +180,8 @@ def become(words: list[str], directory: str, environ: dict[str, str], to: list[i
     sys.stderr = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
     os.environ.clear()
     os.environ.update(environ)
+    if PATCH_MODULE in environ:
+        import_module(environ[PATCH_MODULE])
     sys.path[:2] = [directory, str(IMPORT_PATH)]
     sys.argv = ["lb", *words]
     set_process_title([sys.executable, "-m", "lb.cli", *words])

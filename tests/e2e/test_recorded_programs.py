@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -15,20 +16,27 @@ from e2e.programs import lb
 from lb import __version__
 from versions.record import SECOND_BUILD, program_of, versions
 
-pytestmark = pytest.mark.parametrize("version", versions())
+pytestmark = pytest.mark.parametrize("version", versions(), scope="module")
+
+
+@pytest.fixture(scope="module")
+def shared_program(tmp_path_factory: pytest.TempPathFactory, version: Path | None) -> Path:
+    """The import path of a version's program. The tests share its bytecode, which is slow to compile."""
+    program = program_of(version, tmp_path_factory.mktemp("version") / "left")
+    assert compileall.compile_dir(program / "lb", quiet=1)
+    return program
 
 
 def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
-    daemon: Make, backends: list[Backend], tmp_path: Path, version: Path | None
+    daemon: Make, backends: list[Backend], tmp_path: Path, version: Path | None, shared_program: Path
 ) -> None:
-    program = program_of(version, tmp_path / "left")
+    program = shutil.copytree(shared_program, tmp_path / "program")
     one = daemon(config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)})
     one.start()
     before = one.admin("/v1/status").json()["version"]
     assert before == (version.name.removesuffix(".tar.xz") if version else SECOND_BUILD)
-    shutil.copytree(program / "lb", tmp_path / "then")
     with under_load(one.port, fresh=True) as load:
-        for source, expected in ((ROOT / "lb", __version__), (tmp_path / "then", before)):
+        for source, expected in ((ROOT / "lb", __version__), (shared_program / "lb", before)):
             shutil.rmtree(program / "lb")
             shutil.copytree(source, program / "lb")
             until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")
@@ -38,13 +46,10 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     assert load.failures == []
 
 
-def test_recorded_version_runs_in_a_mixed_cluster(
-    group: MakeGroup, plain: str, tmp_path: Path, version: Path | None
-) -> None:
+def test_recorded_version_runs_in_a_mixed_cluster(group: MakeGroup, plain: str, shared_program: Path) -> None:
     """The recorded version acts as both follower and leader."""
     three = group(plain)
-    program = program_of(version, tmp_path / "left")
-    three["b"].environ = {"PYTHONPATH": str(program)}
+    three["b"].environ = {"PYTHONPATH": str(shared_program)}
     three.start()
 
     def known(number: int) -> Callable[[Instance], bool]:

@@ -66,6 +66,7 @@ MUTANTS = (
         f"{OUTBOX}._must_write",
         (("(hard.term, hard.vote) != (submitted.term, submitted.vote)", "hard.term != submitted.term"),),
         (PROMISES, "one vote a term", "election safety"),
+        first=4,
     ),
     Mutant(
         "term and vote in two writes",
@@ -103,6 +104,7 @@ MUTANTS = (
         "lb.raft.follower:Follower._skip_existing_entries",
         (("if not self._state.log.matches(entry.index, entry.term):", "if True:"),),
         (*STAYS, PROMISES, "nothing is forgotten", "liveness"),
+        first=5,
     ),
     Mutant(
         "heartbeats commit unverified entries",
@@ -149,6 +151,7 @@ MUTANTS = (
             ),
         ),
         (DURABLE,),
+        first=6,
     ),
     Mutant(
         "a removed leader counts itself",
@@ -160,7 +163,7 @@ MUTANTS = (
             ),
         ),
         (DURABLE,),
-        first=110,
+        first=115,
     ),
     Mutant(
         "members change before the leader has committed anything",
@@ -174,7 +177,7 @@ MUTANTS = (
         f"{LEADING}.propose_conf",
         (("if members.last_change_index > state.commit:", "if False:"),),
         ("configuration", *STAYS),
-        first=70,
+        first=73,
     ),
     Mutant(
         "the members of a truncated entry stay active",
@@ -210,7 +213,7 @@ MUTANTS = (
         ("reads are fresh", "client histories"),
         # Otherwise an isolated leader steps down about as soon as a new one is elected.
         ((f"{LEADING}.tick", "if self._config.check_quorum and", "if False and"),),
-        first=60,
+        first=69,
     ),
     Mutant(
         "reads before the leader has committed anything",
@@ -224,7 +227,7 @@ MUTANTS = (
                 "self.reads.has_queued",
             ),
         ),
-        first=140,
+        first=143,
     ),
     Mutant(
         "asking for votes in advance raises the term",
@@ -244,7 +247,7 @@ MUTANTS = (
             ),
         ),
         ("acknowledgements are of this term", *STAYS),
-        first=600,  # One member must lead twice and receive a late response.
+        first=605,  # One member must lead twice and receive a late response.
     ),
     Mutant(
         "disk acknowledgements are matched by index only",
@@ -265,6 +268,7 @@ MUTANTS = (
         "simulator.machine:Machine.save",
         (("in self.answers.items()", "in ()"),),
         ("client histories", SAFETY),
+        first=5,
     ),
     Mutant(
         "what a snapshot holds is applied again after a restart",
@@ -279,18 +283,21 @@ MUTANTS = (
             ),
             ("lb.raft.node:Node._max_applicable_index", " or self.applied_index < self._applying_index", ""),
         ),
+        first=7,
     ),
     Mutant(
         "names are not synced",
         "lb.storage.log_store:LogStore._sync_directory",
         (("self._files.sync_directory(self.path)", "pass"),),
         ("disks keep", CORE),
+        first=10,
     ),
     Mutant(
         "writes are not synced",
         "lb.storage.log_store:LogStore._sync",
         (("file.sync()", "pass"),),
         ("disks keep", CORE),
+        first=10,
     ),
     Mutant(
         "expiry forwarded by an old leader",
@@ -301,12 +308,14 @@ MUTANTS = (
             (f"{CLOCKS}.update_term", "if leader_term == self.term:", "if leader_term in (self.term, 0):"),
             ("lb.registry.state_machine:_expire_leases", "if command.term != term:", "if False:"),
         ),
+        first=6,
     ),
     Mutant(
         "a new leader lets leases run out that it knows nothing of",
         f"{CLOCK}.restart_all",
         (("now + duration + extra", "now"),),
         (LAST, "a new leader gives leases their whole TTL"),
+        first=10,
     ),
     Mutant(
         "a lease is renewed though its end is proposed",
@@ -320,7 +329,7 @@ MUTANTS = (
         "simulator.leases:LeaseTimerDriver.look",
         ((" and machine.term == node.term", ""),),
         (LAST,),
-        first=230,
+        first=235,
     ),
     Mutant(
         "leases are known by their backend, not by number",
@@ -379,14 +388,14 @@ MUTANTS = (
         f"{CLOCKS}.renew_lock",
         ((" or lock.token != token", ""),),
         (LOST,),
-        first=LOCK_SEEDS[0],
+        first=LOCK_SEEDS[11],
     ),
     Mutant(
         "a late end of one lock ends the next one's",
         "lb.registry.locks:_end_requests",
         (("if lock.holder.request == request:", "if True:"),),
         (HELD,),
-        first=LOCK_SEEDS[0],
+        first=LOCK_SEEDS[11],
     ),
     Mutant(
         "new kinds of commands are used before all members know them",
@@ -414,14 +423,14 @@ MUTANTS = (
         f"{ROLLOUTS}:_record_vote",
         (("if command.rejection:", "if False:"),),
         (ALL_OR_NONE,),
-        first=ROLLOUT_SEEDS[0],
+        first=ROLLOUT_SEEDS[6],
     ),
     Mutant(
         "the deadline of the vote ends what was voted for in time",
         f"{ROLLOUTS}:_expire_rollout",
         ((" or rollout.state is not command.state", ""),),
         (ITS_TIME,),
-        first=ROLLOUT_SEEDS[0],
+        first=ROLLOUT_SEEDS[7],
     ),
     Mutant(
         "a new leader takes a rollout's time for up",
@@ -442,14 +451,14 @@ MUTANTS = (
         f"{ROLLOUTS}:_restore_backend",
         (("return replace(current, address=old", "return replace(old, address=old"),),
         ("what a person said stays",),
-        first=ROLLOUT_SEEDS[0],
+        first=ROLLOUT_SEEDS[9],
     ),
     Mutant(
         "who could not take one rollout takes none after it",
         f"{ROLLOUTS}:pending_rollout_id",
         (("wanted in (applied, failed)", "wanted == applied or failed is not None"),),
         ("liveness",),
-        first=ROLLOUT_SEEDS[30],
+        first=ROLLOUT_SEEDS[38],
     ),
     Mutant(
         "a failed sync is tried again",

@@ -1,5 +1,5 @@
 """
-Power-cut simulation for processes that have this directory on their PYTHONPATH.
+Power-cut simulation for the process that imports this module, and for its forks.
 
 Each `os.pwrite` first saves the old data in an undo file, and a real sync clears that file. While
 the file named by LB_POWER_LIES exists, syncs do nothing, so the undo records remain. `chaos.disks`
