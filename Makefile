@@ -74,7 +74,7 @@ check: $(VENV)/.installed-dev ## Run lint, types and the unit tests (under two m
 test-unit: $(VENV)/.installed-dev $(BINDING) ## Run only the unit tests
 	$(BIN)/python -m pytest --unit --numprocesses 2 --dist loadfile || $(call rerun_failed,$(BIN)/python -m pytest --unit)
 
-test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages $(BINDING) ## Run all tests
+test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages $(BINDING) ## Run all tests except the long ones
 	$(BIN)/python -m pytest $(PARALLEL) || $(call rerun_failed,$(BIN)/python -m pytest)
 
 # The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
@@ -183,7 +183,7 @@ lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --group release --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/release.txt
 	$(LOCK) --group installer --output-file $(REQUIREMENTS)/uv.txt
 
-newest: ## Run all tests with the latest dependency versions, in a separate environment
+newest: ## Run `make test` with the latest dependency versions, in a separate environment
 	rm -rf out/newest && mkdir -p out/newest
 	$(MAKE) lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
@@ -223,7 +223,7 @@ load-short: ## Run a 15-second version of the load test
 	LOAD_SHAPE=soak LOAD_SECONDS=15 LOAD_USERS=28 LOAD_P99_MS_MAX=2000 $(MAKE) load
 
 pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs/pictures
-	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/admin/test_dashboard_views.py -k fits
+	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/admin/test_dashboard_views.py -k fits -m ''
 
 recording: $(VENV)/.installed-dev test-packages ## Record the README's commands on a real cluster, as docs/pictures/recording.svg
 	PYTHONPATH=tests unshare --user --map-root-user --net $(BIN)/python -m docs_site.recording $(or $(SVG),docs/pictures/recording.svg)

@@ -63,8 +63,15 @@ def event(number: int, text: str, **more: Any) -> str:
     return f"id: {number}\ndata: {json.dumps(plain)}\n\n"
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize(
+    ("size", "scheme"),
+    [
+        ("wide", "light"),
+        ("narrow", "dark"),
+        pytest.param("wide", "dark", marks=pytest.mark.long),
+        pytest.param("narrow", "light", marks=pytest.mark.long),
+    ],
+)
 def test_every_view_fits_and_is_rendered(
     browser: Browser, fake: SampleAdmin, tmp_path: Path, size: str, scheme: str
 ) -> None:
@@ -179,7 +186,7 @@ def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:
     assert view.errors == []
 
 
-@pytest.mark.parametrize("width", [861, 1024, 1280])
+@pytest.mark.parametrize("width", [861, pytest.param(1024, marks=pytest.mark.long), 1280])
 def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: SampleAdmin, width: int) -> None:
     """Column headers also stay visible while scrolling."""
     names = [f"ip-10-77-0-{i}.eu-central-1.compute.internal:8080" for i in range(60)]

@@ -31,7 +31,10 @@ every_policy = pytest.mark.parametrize("policy", POLICIES)
 
 # --- Common contract --------------------------------------------------------------------------
 
-WEIGHTS = ["a b c", "a=5 b c", "a=2 b=3", "a=10 b", "a=100 b=100 c=200", "a b=0 c=3"]
+WEIGHTS = [
+    *("a b c", "a=5 b c", "a b=0 c=3"),
+    *(pytest.param(each, marks=pytest.mark.long) for each in ("a=2 b=3", "a=10 b", "a=100 b=100 c=200")),
+]
 
 
 @pytest.mark.slow

@@ -86,6 +86,7 @@ def test_three_instances_serve_a_wildcard_from_one_order(
     assert "cannot obtain a certificate" not in three.log(1000)
 
 
+@pytest.mark.long
 def test_errors_keep_the_current_certificate_until_a_reload_fixes_them(
     zone: ReplicatedZone, ca: Pebble, daemon: Make
 ) -> None:

@@ -70,6 +70,7 @@ def test_unknown_argument_is_rejected(tmp_path: Path) -> None:
     assert "apache" in done.stderr
 
 
+@pytest.mark.long
 def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
     done = run_benchmark(tmp_path, "scale.py", "--sizes", "3")
 
@@ -78,14 +79,9 @@ def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
     assert rows == [["| backends", "3"], ["| upstreams", "3"]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "rows",
-    [
-        "grpc-unary",
-        pytest.param(
-            "h2-1k,h1-1k,plugins-1k,sse,tls-resumed,mem-ws,resume-4w,certs-start", marks=pytest.mark.long
-        ),
-    ],
+    "rows", ["grpc-unary", "h2-1k,h1-1k,plugins-1k,sse,tls-resumed,mem-ws,resume-4w,certs-start"]
 )
 def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> None:
     options = ["--rows", rows, "--rounds", "1", "--connections", "100", "--certificates", "5"]

@@ -105,7 +105,7 @@ def test_the_suggested_bad_release_is_rolled_back_and_the_good_one_is_kept(
     assert ask(proxy).text == "d\n"
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("number", [pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL])
 def test_demo_cleans_up_however_it_exits(
     start: list[Command], tmp_path: Path, number: signal.Signals
 ) -> None:

@@ -23,8 +23,9 @@ from e2e.harness import ROOT, free_ports, started, until
 
 EXAMPLES = ROOT / "examples"
 NAMES = sorted(page.parent.name for page in EXAMPLES.glob("*/README.md"))
-# These examples download packages, or need a server that only `make soak` installs.
-LONG = {"django", "grpc", "postgresql"}
+# These examples download packages, or need a server that only `make soak` installs. The cluster
+# example is expensive, and the test of the cluster tutorial runs similar commands.
+LONG = {"cluster", "django", "grpc", "postgresql"}
 PORT = re.compile(r"\b(?:643|808|900|990)\d\b")
 COMMANDS = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND_SECONDS_MAX = 240.0

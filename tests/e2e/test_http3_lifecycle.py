@@ -223,6 +223,7 @@ def test_addresses(daemon: Make, config: str) -> None:
     assert_no_errors(instance)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("upgrades", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_change_between_overlapping_addresses(daemon: Make, config: str, upgrades: bool) -> None:
     instance = daemon(config).start()

@@ -334,6 +334,7 @@ def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three.wait_for_agreement()
 
 
+@pytest.mark.long
 def test_reloads_and_drains_continue_during_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.send(signal.SIGUSR2)
@@ -486,11 +487,10 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
 
 
 def test_upgrade_is_automatic_when_no_worker_would_be_left(daemon: Make, plain: str, package: Path) -> None:
-    one = daemon(plain, environ=of(package)).start()
+    one = daemon(plain, workers=1, environ=of(package)).start()
     build = status(one)["build"]
     change(package, "model.py")
-    for pid in one.workers():
-        os.kill(pid, signal.SIGKILL)
+    os.kill(one.workers()[0], signal.SIGKILL)
     assert one.ask(timeout=2 * WAIT_TIMEOUT_S).status == 200  # The connection waited in the accept queue.
     one.wait_upgraded()
     assert "no worker is serving, and the running build is no longer installed" in one.log()
@@ -503,8 +503,8 @@ def test_upgrade_is_automatic_when_no_worker_would_be_left(daemon: Make, plain: 
 MOMENTS = (
     "checking the installed version",
     "taking over from",
-    "the new workers are serving",
-    "upgrade: done",
+    pytest.param("the new workers are serving", marks=pytest.mark.long),
+    pytest.param("upgrade: done", marks=pytest.mark.long),
 )
 
 
@@ -515,7 +515,7 @@ def test_stop_during_an_upgrade(daemon: Make, plain: str, moment: str) -> None:
     until(lambda: moment in one.log(), moment)
     one.send(signal.SIGTERM)
     assert one.wait() == 0
-    if moment == MOMENTS[-1]:  # It may have exited before it could forward the signal.
+    if moment == "upgrade: done":  # It may have exited before it could forward the signal.
         for pid in supervisors(one):
             os.kill(pid, signal.SIGTERM)
     until(lambda: not supervisors(one), "both have ended")
@@ -548,6 +548,7 @@ def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:
     assert one.ask().status == 200
 
 
+@pytest.mark.long
 def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_path: Path) -> None:
     port, admin = free_ports(2)
     words = ("--listen", f"127.0.0.1:{port}", "--to", backends[0].address)

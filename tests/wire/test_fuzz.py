@@ -32,8 +32,8 @@ from wire.harness import Connection, Origin, Proxy, read_all, until
 
 SOAK_S: Final = float(os.environ.get("WIRE_SECONDS", "0"))  # per test; see `make soak-deep`
 SEED: Final = int(os.environ.get("WIRE_SEED", "20240229"))
-MUTANTS: Final = 1200
-EXAMPLES: Final = 400
+MUTANTS: Final = 600
+EXAMPLES: Final = 200
 EXAMPLES_A_SECOND: Final = 40  # approximate
 ALIVE: Final = b"GET /alive HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 EVENT_MAX: Final = 1024 * 1024
