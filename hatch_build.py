@@ -80,6 +80,7 @@ EXCLUDED: Final = {
         ),
         _RARELY_RUN,
     ),
+    "lb/balance/outlier.py": "its data classes are sent to other processes as JSON",
     "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
     **dict.fromkeys(
         (

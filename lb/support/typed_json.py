@@ -21,7 +21,8 @@ def from_json(kind: type[T], data: object) -> T:
     Convert `data`, which may be modified, to an instance of `kind`.
 
     Raises:
-        TypeError: A field without a default is absent.
+        TypeError: A field without a default is absent, or `kind` has a container whose item type is
+            unknown. The latter is true of every data class in a compiled module.
     """
     value: T = _converter(cast("Any", kind))(data)
     return value
@@ -31,6 +32,11 @@ def from_json(kind: type[T], data: object) -> T:
 def _converter(kind: Any) -> Callable[[Any], Any]:
     if isinstance(kind, type) and is_dataclass(kind):
         return _dataclass_converter(kind)
+    if kind in (list, tuple, dict):
+        raise TypeError(
+            f"internal error: the items of a bare `{kind.__name__}` cannot be converted; declare their"
+            " type, in a module that is not compiled"
+        )
     origin = get_origin(kind)
     if origin not in (UnionType, list, tuple, dict):
         return _identity
