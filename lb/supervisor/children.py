@@ -133,6 +133,11 @@ class Child:
         """The exit status (negative for a signal), or None while the child is running."""
         return self._process.poll()
 
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the child has exited with an error, or by a signal that we did not send."""
+        return bool(self._process.returncode) and not self._killed
+
     def describe_exit(self) -> str:
         status = self._process.returncode
         assert status is not None, "internal error: the child process is still running"
@@ -243,6 +248,12 @@ def log_child_exit(child: Child, wait: float, backoff: Backoff) -> None:
         STABLE_UPTIME_S,
         wait,
     )
+
+
+def log_crash_without_restart(child: Child) -> None:
+    """Log how a child that is no longer needed has exited, unless it did so normally or we killed it."""
+    if child.has_crashed:
+        log.error("%s (pid %d) %s while it was stopping", child.name, child.pid, child.describe_exit())
 
 
 def startup_error_from_spawn_failure(error: OSError) -> StartError:

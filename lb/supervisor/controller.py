@@ -21,6 +21,7 @@ from lb.supervisor.children import (
     Child,
     ChildStage,
     log_child_exit,
+    log_crash_without_restart,
     retry_spawn_later,
     startup_error_from_spawn_failure,
 )
@@ -107,14 +108,17 @@ class ControllerManager:
             self._end_reload(f"the controller {self._last_exit}")
         self._run_standby_callback()
         if instance.phase is Phase.EXITING:
+            log_crash_without_restart(child)
             self._supervisor.on_controller_exit()
         elif awaited:
-            return
+            log_crash_without_restart(child)
         elif instance.phase is Phase.TAKING_OVER:
             self._supervisor.on_takeover_failure(f"its controller {self._last_exit}")
         elif instance.phase is Phase.STARTING:
             self._exit_on_failed_start(child)
-        elif not instance.controller_standby:
+        elif instance.controller_standby:
+            log_crash_without_restart(child)
+        else:
             wait = self._backoff.next_delay(instance.loop.time() - child.started)
             log_child_exit(child, wait, self._backoff)
             instance.loop.call_later(wait, self.start)

@@ -9,7 +9,13 @@ from typing import Protocol
 
 from lb.ipc import channel
 from lb.ipc import supervisor_messages as msg
-from lb.supervisor.children import Child, ChildStage, log_child_exit, retry_spawn_later
+from lb.supervisor.children import (
+    Child,
+    ChildStage,
+    log_child_exit,
+    log_crash_without_restart,
+    retry_spawn_later,
+)
 from lb.supervisor.state import ChildEvents, InstanceState, Phase, WorkerSlot
 
 log = logging.getLogger(__name__)
@@ -65,6 +71,7 @@ class WorkerManager:
         instance = self._instance
         slot.worker = None
         if instance.phase in (Phase.DRAINING, Phase.EXITING):
+            log_crash_without_restart(child)
             self._supervisor.on_worker_exit()
             return
         if instance.phase is Phase.TAKING_OVER:
