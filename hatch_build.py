@@ -81,6 +81,7 @@ EXCLUDED: Final = {
         _RARELY_RUN,
     ),
     "lb/balance/outlier.py": "its data classes are sent to other processes as JSON",
+    "lb/http/reply.py": "plugins create, copy and encode its data class",
     "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
     **dict.fromkeys(
         (

@@ -27,8 +27,9 @@ from lb.config.plugin_settings import check_settings
 from lb.errors import OperatorError
 from lb.http.client_info import ClientCertificate, ClientInfo, direct_client
 from lb.http.headers import Headers
-from lb.http.local_reply import BODILESS, Reply, has_body, reply_body
+from lb.http.local_reply import BODILESS, has_body, reply_body
 from lb.http.message import RequestHead, head_from_pairs
+from lb.http.reply import Reply
 from lb.http1.parser import parse_request_head, parse_response_head
 from lb.plugin.api import Attempt, Count, Plugin, Request, Response, Result, Table, Transform
 from lb.plugin.loader import build_config, exec_source_as_module, find_plugin_class

@@ -20,7 +20,6 @@ MODULES = BUILD_HOOK["data_path_modules"](TESTS.parent)
 CONSENSUS_MODULES = BUILD_HOOK["find_modules"](TESTS.parent, BUILD_HOOK["CONSENSUS_MODULES"])
 # These classes stay in their process, or are encoded field by field.
 COMPILED_DATA_CLASSES = {
-    "lb/http/local_reply.py": "Reply",
     "lb/http/routing.py": "Match MatchExplanation",
     "lb/net/shedding.py": "QueueSample QueueState LoopSample LoopState",
     "lb/raft/config.py": "Config",

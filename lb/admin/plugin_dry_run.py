@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from lb.admin import api_types as api
 from lb.errors import AccordError
 from lb.http.client_info import direct_client
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.ipc.message import Message, encode_message
 from lb.ipc.worker_messages import SimulatedRequest
 from lb.ipc.worker_reports import RequestChanges

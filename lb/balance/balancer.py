@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar
 
 from lb.support.mypyc import mypyc_attr
 
@@ -42,7 +42,7 @@ class Balancer(Generic[C]):
     Candidates with weight 0 are never selected.
     """
 
-    __slots__ = ("_backups",)
+    __slots__ = ("_backup_balancer",)
 
     counts: ClassVar[bool] = False
     """If True, Accord calls `on_request_start` and `on_request_end` for each request."""
@@ -55,10 +55,12 @@ class Balancer(Generic[C]):
     ) -> None:
         primaries = [one for one in candidates if one.weight > 0 and not one.backup]
         backups = [one for one in candidates if one.weight > 0 and one.backup]
-        self._backups: Balancer[C] | None = None
+        self._backup_balancer: Balancer[C] | None = None
         if primaries and backups:
-            self._backups = type(self)(backups, rng, before and before._backups)
-        self.set_candidates(primaries or backups, rng, before)
+            self._backup_balancer = type(self)(backups, rng, before and before._backup_balancer)
+        # A typed call would fail in the compiled build if a plugin's method returned a value.
+        untyped: Any = self
+        untyped.set_candidates(primaries or backups, rng, before)
 
     def set_candidates(self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None) -> None:
         """

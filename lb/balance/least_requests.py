@@ -89,8 +89,8 @@ class LeastRequests(Balancer[C]):
         """Advance the candidate's turn."""
         state = self._states.get(candidate)
         if state is None:
-            if self._backups is not None:
-                self._backups.on_request_start(candidate)
+            if self._backup_balancer is not None:
+                self._backup_balancer.on_request_start(candidate)
             return
         due = self._peek_next_due()
         assert due is not None, "internal error: least_requests selected no backend"
@@ -102,8 +102,8 @@ class LeastRequests(Balancer[C]):
         """Push the candidate's reduced load, unless the heap already has a lower entry for it."""
         state = self._states.get(candidate)
         if state is None:
-            if self._backups is not None:
-                self._backups.on_request_end(candidate)
+            if self._backup_balancer is not None:
+                self._backup_balancer.on_request_end(candidate)
             return
         load = state.load_with_one_more()
         if load < state.load:
@@ -115,7 +115,7 @@ class LeastRequests(Balancer[C]):
 
     def next_turns(self) -> dict[tuple[str, str], float]:
         """Return the next turn of every candidate, including backups."""
-        backups = self._backups
+        backups = self._backup_balancer
         known = backups.next_turns() if isinstance(backups, LeastRequests) else {}
         known.update((candidate_id(one), state.turn) for one, state in self._states.items())
         return known
@@ -154,7 +154,7 @@ class LeastRequests(Balancer[C]):
         while (due := self._peek_next_due()) is not None and due.candidate in tried:
             popped.append(heappop(self._by_turn))
         if due is None:
-            found = None if self._backups is None else self._backups.pick(tried, key, now)
+            found = None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
         elif due.candidate.in_flight > 0:
             found = self._pick_due_or_less_loaded(due, tried)
         else:

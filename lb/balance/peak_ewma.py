@@ -50,8 +50,8 @@ class PeakEwma(TwoChoices[C]):
         """Record a request's duration. Report errors as slow, or they would attract traffic."""
         seen = self._sampled_at.get(candidate)
         if seen is None:
-            if self._backups is not None:
-                self._backups.observe(candidate, seconds, now)
+            if self._backup_balancer is not None:
+                self._backup_balancer.observe(candidate, seconds, now)
             return
         self._now = now
         self._sampled_at[candidate] = now
@@ -69,7 +69,7 @@ class PeakEwma(TwoChoices[C]):
 
     def last_sample_times(self) -> dict[tuple[str, str], float]:
         """Return the time of each candidate's latest sample, including backups."""
-        backups = self._backups
+        backups = self._backup_balancer
         known = backups.last_sample_times() if isinstance(backups, PeakEwma) else {}
         known.update((candidate_id(one), seen) for one, seen in self._sampled_at.items())
         return known

@@ -34,11 +34,11 @@ class PluginBalancer(RoundRobin[C]):
     observes = True
 
     _members: frozenset[C]
-    _delegate: Balancer[C] | None
+    _delegate: Any  # The plugin's balancer, or None. mypyc would enforce any other type.
 
     def set_policy(
         self,
-        policy: type[Balancer[C]] | None,
+        policy: Any,
         candidates: Sequence[C],
         rng: random.Random,
         before: Balancer[C] | None,

@@ -43,6 +43,6 @@ class RandomChoice(Balancer[C]):
             if candidate not in tried:
                 return candidate
         other = first_untried(self._candidates, index, tried)
-        if other is None and self._backups is not None:
-            return self._backups.pick(tried, key, now)
+        if other is None and self._backup_balancer is not None:
+            return self._backup_balancer.pick(tried, key, now)
         return other

@@ -101,8 +101,8 @@ class RoundRobin(Balancer[C]):
                 return candidate
         self._other_at = (self._other_at + 1) % len(self._candidates)
         other = first_untried(self._candidates, self._other_at, tried)
-        if other is None and self._backups is not None:
-            return self._backups.pick(tried, key, now)
+        if other is None and self._backup_balancer is not None:
+            return self._backup_balancer.pick(tried, key, now)
         return other
 
 

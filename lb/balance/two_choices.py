@@ -40,7 +40,7 @@ class TwoChoices(Balancer[C]):
         if count < 2:
             first = candidates[0] if count else None
             if first is None or first in tried:
-                return None if self._backups is None else self._backups.pick(tried, key, now)
+                return None if self._backup_balancer is None else self._backup_balancer.pick(tried, key, now)
             return first
         if edges:
             one = bisect_right(edges, self._draw())
@@ -78,6 +78,6 @@ class TwoChoices(Balancer[C]):
 
     def _pick_untried(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
         other = first_untried(self._candidates, index, tried)
-        if other is None and self._backups is not None:
-            return self._backups.pick(tried, key, now)
+        if other is None and self._backup_balancer is not None:
+            return self._backup_balancer.pick(tried, key, now)
         return other

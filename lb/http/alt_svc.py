@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead
+from lb.http.reply import Reply
 from lb.model import Listener
 from lb.support.host_port import split_host_port
 

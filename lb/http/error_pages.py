@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from lb.http.local_reply import REASONS, Reply
+from lb.http.local_reply import REASONS
+from lb.http.reply import Reply
 
 CONTENT_TYPE: Final = ("Content-Type", "text/html; charset=utf-8")
 # The escapes of `html.escape`. Importing that module costs each worker 0.5 MiB, for its table of entities.

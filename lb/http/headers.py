@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.http.header_policy import punctuation_to_dashes
 from lb.http.message import ANY_NAME, NAME_CACHED_BYTES_MAX, NAMES_CACHED_MAX, header_values, name_hash_bits
+from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
+
+T = TypeVar("T")
 
 _SPACE: Final = 0x20
 _COLON: Final = 0x3A
@@ -51,6 +54,7 @@ GENERATED_HEADERS: Final = CLIENT_CERT_HEADERS | frozenset(
 REQUEST_READ_ONLY: Final = FRAMING_HEADERS | GENERATED_HEADERS
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)  # Plugins may subclass, copy and pickle it.
 class Headers:
     """
     The headers of a message. Names are case-insensitive, and values are Latin-1 strings.
@@ -98,7 +102,11 @@ class Headers:
         self.changed = False
         self.claimed: tuple[str, ...] = ()  # Names that were set or removed, even if absent.
 
-    def get(self, name: str, default: str | None = None) -> str | None:
+    def __copy__(self) -> Headers:
+        """Return a copy that can be changed without affecting the message."""
+        return Headers(self._block, self.forwarded, self._read_only, self._ambiguous is False, self._names)
+
+    def get(self, name: str, default: T | None = None) -> str | T | None:
         """Return the first value of a header, or `default` if it is missing."""
         values = self.all(name)
         return values[0] if values else default

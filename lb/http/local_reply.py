@@ -8,11 +8,11 @@ limit was reached.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
 from lb.http.message import RequestHead, header_values
+from lb.http.reply import Reply
 from lb.model import NO_RESPONSE
 
 REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
@@ -49,22 +49,6 @@ PROXY_ERRORS: Final = {
     "loop": "proxy_loop_detected",
     "internal_error": "proxy_internal_error",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class Reply:
-    """
-    A response that Accord generates itself. Plugins create one with `reply`.
-
-    `outcome` is written to the access log field of the same name.
-    """
-
-    status: int
-    outcome: str
-    detail: str = ""
-    headers: tuple[tuple[str, str], ...] = ()
-    body: str | bytes | None = None
-
 
 NO_BACKEND: Final = Reply(503, "no_backend", "no backend is available")
 QUEUE_FULL: Final = Reply(503, "resource_limited", "the queue of requests waiting for a backend is full")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.model import MAINTENANCE, Route
 from lb.net.cidr import Networks
 

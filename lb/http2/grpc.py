@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
-from lb.http.local_reply import Reply, reply_body
+from lb.http.local_reply import reply_body
 from lb.http.message import RequestHead, header_values
+from lb.http.reply import Reply
 from lb.http2.translate import Fields
 
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final
 
 from lb.net.ip import UNIX, parse_client_ip, unmap_ipv4_network
+from lb.support.mypyc import mypyc_attr
 
 CLIENTS_CACHED_MAX: Final = 4096  # Memoised lookups per set.
 # Memoised parsed networks: a large set is rebuilt on every change.
 NETWORKS_CACHED_MAX: Final = 16_384
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)  # Plugins may subclass, copy and pickle it.
 class Networks:
     """
     A set of IP networks. To test whether a client is in one of them, write `req.client in networks`.
@@ -22,8 +24,10 @@ class Networks:
     IPv6 addresses are treated as IPv4.
     """
 
-    def __init__(self, networks: Iterable[str]) -> None:
-        entries = set(networks)
+    __slots__ = ("_has_unix", "_memo", "_prefixes")
+
+    def __init__(self, networks: Iterable[str | IPv4Network | IPv6Network]) -> None:
+        entries = {str(each) for each in networks}
         self._has_unix = "unix" in entries  # `_unix` is reserved by the C compiler.
         # Network prefixes, keyed by IP version and number of host bits. A lookup costs one set test
         # per prefix length, regardless of the number of networks.

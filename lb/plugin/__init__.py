@@ -2,7 +2,7 @@
 
 from lb.balance import Balancer, Candidate
 from lb.http.headers import Headers
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.net.cidr import Networks
 from lb.plugin.api import (
     API,
@@ -32,6 +32,10 @@ from lb.plugin.config_types import (
     option,
 )
 from lb.plugin.extensions import balancer, health_check
+from lb.support.mypyc import copy_attributes_of_subclasses
+
+for _class in (Balancer, Headers, Networks, Request, Response):
+    copy_attributes_of_subclasses(_class)
 
 __all__ = [
     "API",

@@ -35,9 +35,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Pro
 
 from lb.errors import ClientError
 from lb.http.headers import RESPONSE_READ_ONLY, is_valid_header
-from lb.http.local_reply import BODILESS, Reply
+from lb.http.local_reply import BODILESS
 from lb.http.message import cookie_value, header_values
 from lb.http.paths import normalise_aggressively, normalise_path
+from lb.http.reply import Reply
 from lb.plugin.message_state import RequestState, ResponseState
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ import random
 import sys
 import traceback
 import typing
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from hashlib import blake2b
 from types import ModuleType, UnionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from lb.errors import ExitCode, OperatorError
 from lb.plugin.api import API, HOOKS, Count, Plugin, Table, is_async_hook
@@ -207,6 +207,34 @@ def load_module(code: Mapping[str, str]) -> ModuleType:
         ) from None
 
 
+class DeclaredNames(NamedTuple):
+    """The header and cookie names that a plugin has set in the `Plugin` attributes of the same names."""
+
+    identity_headers: tuple[str, ...] = ()
+    private_cookies: tuple[str, ...] = ()
+    routing_cookies: tuple[str, ...] = ()
+    session_headers: tuple[str, ...] = ()
+
+
+def read_declared_names(plugin: Plugin[Any]) -> DeclaredNames:
+    """
+    Convert a plugin's header and cookie names to the one type that compiled code accepts.
+
+    Raises:
+        TypeError: An attribute is neither a string nor a collection of strings.
+    """
+    return DeclaredNames(*(_read_names(plugin, attribute) for attribute in DeclaredNames._fields))
+
+
+def _read_names(plugin: Plugin[Any], attribute: str) -> tuple[str, ...]:
+    value = getattr(plugin, attribute) or ()
+    # A string counts as one name, because ("x-user") without a comma is an easy mistake.
+    names = tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,)
+    if not all(isinstance(name, str) for name in names):
+        raise TypeError(f'{attribute} is {value!r}, but must be a tuple or list of strings, such as ["name"]')
+    return names
+
+
 def dry_run_plugin(cls: type[Plugin[Any]], values: dict[str, Any], file: str) -> list[str]:
     """
     Dry-run a plugin: create, start and stop it as a worker would. Return the warnings it logged.
@@ -221,6 +249,7 @@ def dry_run_plugin(cls: type[Plugin[Any]], values: dict[str, Any], file: str) ->
         context.log.addHandler(handler)
         plugin = cls(build_config(cls, values), context)
         plugin.start()
+        read_declared_names(plugin)
         plugin.stop()
 
     call_raising_plugin_error(run, f"plugin {cls.name}", file)

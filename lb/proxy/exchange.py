@@ -48,9 +48,10 @@ from lb.errors import InternalError
 from lb.http.client_info import ClientInfo, replace_cert_vary_with_star
 from lb.http.conditional import if_range_mismatch, strip_range_headers
 from lb.http.error_pages import render_error_page
-from lb.http.local_reply import NO_BACKEND, QUEUE_FULL, Reply, has_body, reply_body, would_stop_event_source
+from lb.http.local_reply import NO_BACKEND, QUEUE_FULL, has_body, reply_body, would_stop_event_source
 from lb.http.long_lived import is_long_poll, is_streaming
 from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http.reply import Reply
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import (
     BODILESS_METHODS,

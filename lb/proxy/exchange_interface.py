@@ -19,8 +19,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Container
 
 from lb.http.client_info import ClientInfo
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead
+from lb.http.reply import Reply
 from lb.http1.framing import BytesLike
 from lb.proxy.worker_state import WorkerState
 from lb.telemetry.request_record import Record

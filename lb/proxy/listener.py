@@ -14,7 +14,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.net.shedding import BACKLOG_MAX
 from lb.proxy.clients.admission import NewClient
 from lb.proxy.clients.drain import ConnectionDrainer

@@ -10,10 +10,10 @@ from typing import Final
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo, direct_client, forwarded_client
-from lb.http.local_reply import Reply
 from lb.http.maintenance import MAINTENANCE_REPLY
 from lb.http.message import RequestFields, RequestHead, cookie_value, header_values
 from lb.http.paths import ACME_CHALLENGE_PATH, normalise_path
+from lb.http.reply import Reply
 from lb.http.routing import Match, MatchKind, normalise_host, pick_split_upstream
 from lb.http.target import split_absolute_target
 from lb.http.value_patterns import HeaderCookieQueryLookup

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.model import Listener
 from lb.net.ip import normalise_peer_ip
 from lb.net.shedding import (

@@ -8,7 +8,8 @@ from time import CLOCK_REALTIME, clock_gettime, monotonic
 from typing import TYPE_CHECKING, Final
 from wsgiref.handlers import format_date_time
 
-from lb.http.local_reply import Reply, render_reply
+from lb.http.local_reply import render_reply
+from lb.http.reply import Reply
 from lb.http2.memory_budget import MemoryBudget
 from lb.ipc.shared_counts import SharedCounts
 from lb.model import Listener, TicketSecrets

@@ -115,3 +115,28 @@ def test_policy_state_survives_a_swap() -> None:
     assert after._delegate.kept == 1  # type: ignore[attr-defined]
     other = make_balancer("own", SOME, random.Random(1), after, {"own": Stubborn})
     assert other._delegate.kept == 0  # type: ignore[attr-defined]
+
+
+class ReturnsItself(Last):
+    def set_candidates(self, *arguments: Any) -> Any:  # type: ignore[override]
+        super().set_candidates(*arguments)
+        return self
+
+
+class HasItsOwnBackups(Last):
+    def set_candidates(self, *arguments: Any) -> None:  # type: ignore[override]
+        super().set_candidates(*arguments)
+        self._backups = [each for each in self.candidates if each.backup]
+
+
+class HasNoBaseClass:
+    def __init__(self, candidates: Sequence[Any], *_: object) -> None:
+        self.last = candidates[-1]
+
+    def pick(self, *_: object) -> Any:
+        return self.last
+
+
+@pytest.mark.parametrize("policy", [ReturnsItself, HasItsOwnBackups, HasNoBaseClass])
+def test_compiled_build_accepts_what_python_accepts(policy: type[Balancer[Any]]) -> None:
+    assert picks(policy) == "ccc"

@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.http.error_pages import render_error_page
-from lb.http.local_reply import PROXY_ERRORS, Reply, render_reply
+from lb.http.local_reply import PROXY_ERRORS, render_reply
+from lb.http.reply import Reply
 
 DATE = b"Tue, 24 Nov 2026 15:00:00 GMT"
 

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.failure_attribution import classify_stream_reset
 from lb.balance.retry import Failure
 from lb.errors import BackendError, ClientError
-from lb.http.local_reply import BODILESS, Reply
+from lb.http.local_reply import BODILESS
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import build_request_headers, lines_after_host
 from lb.http1.framing import BytesLike, ChunkedDecoder

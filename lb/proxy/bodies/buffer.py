@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from time import monotonic
 
-from lb.http.local_reply import Reply
 from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http2 import grpc
 from lb.model import Buffer

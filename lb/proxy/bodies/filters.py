@@ -14,8 +14,8 @@ from __future__ import annotations
 from abc import abstractmethod
 
 from lb.balance.retry import Failure
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.proxy.backends.connection import BackendStream
 from lb.proxy.backends.endpoint import QueuedExchange

@@ -14,7 +14,7 @@ import socket
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.http.websocket import GOING_AWAY, FrameTracker
 from lb.http1.framing import BytesLike
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter
 

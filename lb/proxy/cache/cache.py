@@ -169,7 +169,7 @@ class WorkerCache:
             return None
         view = RouteCacheView(self, self._meters, route.name, route.cache, routing_cookies, route.site)
         plugins = chain.plugins if chain is not None else ()
-        view.session_headers = [name.encode() for loaded in plugins for name in loaded.plugin.session_headers]
+        view.session_headers = [name.encode() for each in plugins for name in each.declared.session_headers]
         view.uncacheable = UncacheableMemo(view.session_headers)
         view.runtime_hosts = hosts if any(map(is_runtime_pattern, route.hosts)) else None
         return view

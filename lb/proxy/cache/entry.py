@@ -21,8 +21,8 @@ from lb.http.conditional import (
     partial_or_conditional_head,
     request_conditions,
 )
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead, build_response_head, header_values
+from lb.http.reply import Reply
 from lb.http1.framing import BytesLike, ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin

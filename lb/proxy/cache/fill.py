@@ -26,9 +26,9 @@ from lb.http.cache_policy import (
     varies_by_conditional_headers,
 )
 from lb.http.conditional import NOT_MODIFIED, OK, PARTIAL_CONTENT
-from lb.http.local_reply import Reply
 from lb.http.long_lived import is_event_stream
 from lb.http.message import RequestHead, ResponseHead, header_values
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike, ContentLengthReader
 from lb.http1.parser import copy_request_with_changes
 from lb.proxy.bodies.filters import FilterExchange, ResponseFilter

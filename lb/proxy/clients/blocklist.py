@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Final, Protocol
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.net.cidr import Networks
 
 if TYPE_CHECKING:

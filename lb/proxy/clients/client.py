@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Listener
 from lb.proxy.backends.pinned_connections import PinnedConnections

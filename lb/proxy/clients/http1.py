@@ -27,8 +27,8 @@ from typing import Final
 from lb.errors import ClientError
 from lb.http.alt_svc import head_with_alt_svc, reply_with_alt_svc
 from lb.http.client_info import direct_client
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.fast_parser import fast_parse_request_if_compiled, parse_request
 from lb.http1.forwarding import (
     CHUNKED,

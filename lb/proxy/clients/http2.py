@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError
 from lb.http.client_info import ClientInfo
-from lb.http.local_reply import RETRY_AFTER_S, Reply
+from lb.http.local_reply import RETRY_AFTER_S
 from lb.http.message import RequestHead
+from lb.http.reply import Reply
 from lb.http2 import settings as h2_settings
 from lb.http2.codes import ErrorCode
 from lb.http2.connection import Connection

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError, InternalError
 from lb.http.alt_svc import head_with_alt_svc, reply_with_alt_svc
-from lb.http.local_reply import Reply
 from lb.http.message import (
     RequestFields,
     RequestHead,
@@ -19,6 +18,7 @@ from lb.http.message import (
     connection_bound_auth_scheme,
     header_values,
 )
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http2 import grpc
 from lb.http2.codes import ErrorCode

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.model import Listener
 from lb.proxy.clients.client import Client

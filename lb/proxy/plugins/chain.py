@@ -17,10 +17,10 @@ from inspect import isawaitable
 from time import monotonic
 from typing import Any, Final
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.net.ip import client_network
 from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
-from lb.plugin.loader import PLUGIN_FAILURES, format_error, innermost_line_number_in_file
+from lb.plugin.loader import PLUGIN_FAILURES, DeclaredNames, format_error, innermost_line_number_in_file
 from lb.plugin.message_state import RequestState
 from lb.support.log_throttle import LogThrottle
 from lb.telemetry.metrics import BOUNDS, SUM, MetricsWriter
@@ -52,6 +52,7 @@ class LoadedPlugin:
         "_slow_at",
         "_slow_throttle",
         "config_path",
+        "declared",
         "digest",
         "disabled_until",
         "fail_open",
@@ -77,6 +78,7 @@ class LoadedPlugin:
         self.config_path = config_path
         self.file = file
         self.digest = ""  # hash of its source code
+        self.declared = DeclaredNames()
         self.fail_open = fail_open
         self.disabled_until = 0.0
         self.on_disable = on_disable

@@ -22,8 +22,9 @@ from lb.balance.retry import REPLAY_BYTES_MAX, Failure
 from lb.http.error_pages import render_error_page
 from lb.http.header_lists import remove_cookies
 from lb.http.headers import Headers
-from lb.http.local_reply import REASONS, Reply, has_body, reply_body
+from lb.http.local_reply import REASONS, has_body, reply_body
 from lb.http.message import RequestHead, ResponseHead, head_from_pairs, header_values
+from lb.http.reply import Reply
 from lb.http1.framing import BodyReader, BytesLike
 from lb.http1.parser import copy_request_with_changes
 from lb.http2.grpc import may_be_streaming_rpc

@@ -22,6 +22,7 @@ from lb.plugin.api import Count, Plugin, Table
 from lb.plugin.loader import (
     MODULE_PREFIX,
     PLUGIN_FAILURES,
+    DeclaredNames,
     PluginError,
     build_config,
     call_raising_plugin_error,
@@ -29,6 +30,7 @@ from lb.plugin.loader import (
     format_error,
     load_module,
     load_plugin_class,
+    read_declared_names,
     unload_unused_plugin_modules,
 )
 from lb.proxy.plugins.chain import DISABLED_S, ERRORS_MAX, ERRORS_WITHIN_S, LoadedPlugin, PluginChain
@@ -69,6 +71,7 @@ class WorkerContext:
             lambda event: host.meters.counter("lb_plugin_events_total", plugin=name, event=event)
         )
         self._stopped = False
+        self.declared = DeclaredNames()  # The names that the plugin has set in `start`.
 
     @property
     def node(self) -> str:
@@ -240,7 +243,7 @@ class PluginHost:
     @property
     def routing_cookies(self) -> frozenset[str]:
         """The routing cookies of all plugins. Browsers also send them to routes without the plugin."""
-        return frozenset(name for loaded in self._plugins.values() for name in loaded.plugin.routing_cookies)
+        return frozenset(name for each in self._plugins.values() for name in each.declared.routing_cookies)
 
     def get_chain(self, listener: Listener, route: Route | None, upstream: str) -> PluginChain | None:
         """Return the chain for a listener, route and upstream, or None if it would do nothing."""
@@ -261,7 +264,7 @@ class PluginHost:
 
     def _collect_identity_headers(self, config: WorkerConfig) -> dict[str, frozenset[str]]:
         """Map each upstream to the identity headers that plugins set on any route to it or its backends."""
-        if not any(loaded.plugin.identity_headers for loaded in self._plugins.values()):
+        if not any(loaded.declared.identity_headers for loaded in self._plugins.values()):
             return {}
         by_upstream: dict[str, frozenset[str]] = {}
         names = [each.name for each in config.upstreams]
@@ -277,7 +280,7 @@ class PluginHost:
                     upstreams = [route.upstream] if route.upstream else [s for s, _ in route.split]
                 plugins = self._plugins_for(listener, route)
                 headers = frozenset(
-                    name.lower() for loaded in plugins for name in loaded.plugin.identity_headers
+                    name.lower() for loaded in plugins for name in loaded.declared.identity_headers
                 )
                 for upstream in upstreams if headers else ():
                     by_upstream[upstream] = by_upstream.get(upstream, frozenset()) | headers
@@ -381,18 +384,15 @@ class PluginHost:
                 cls = self._classes[use.plugin] = load_plugin_class(self._plugin_code_dict(code), use.plugin)
             plugin = cls(build_config(cls, json.loads(use.settings)), context)
             call_raising_plugin_error(plugin.start, f"plugin {use.plugin}", code.file)
+            context.declared = read_declared_names(plugin)
         except (PluginError, *PLUGIN_FAILURES) as error:
             context.stop()  # Cancel any timers and tasks that it has started.
             broken = previous or _FailedPlugin(None, context)
             broken.reason = error.message if isinstance(error, PluginError) else format_error(error)
             broken.schedule_retry(began, monotonic())
             if plugin is not None:  # Keep protecting its headers and cookies while it is broken.
-                broken.identity_headers, broken.private_cookies = (
-                    plugin.identity_headers,
-                    plugin.private_cookies,
-                )
-                broken.session_headers = plugin.session_headers
-                broken.routing_cookies = plugin.routing_cookies
+                with suppress(*PLUGIN_FAILURES):  # Invalid names may be the reason for the failure.
+                    context.declared = read_declared_names(plugin)
                 with suppress(PluginError):  # `stop` may fail after an incomplete start.
                     call_raising_plugin_error(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
@@ -402,10 +402,6 @@ class PluginHost:
 
     def _register_plugin(self, use: PluginUse, plugin: Plugin[Any]) -> LoadedPlugin:
         code = self._code[use.plugin]
-        for each in ("identity_headers", "private_cookies", "routing_cookies", "session_headers"):
-            # Accept ("x-user") without a comma as one name.
-            if isinstance(getattr(plugin, each), str):
-                setattr(plugin, each, (getattr(plugin, each),))
         loaded = LoadedPlugin(
             plugin,
             use.config_path,
@@ -414,8 +410,8 @@ class PluginHost:
             self._disable_plugin,
             fail_open=use.on_error == "open",
         )
-        loaded.name, loaded.digest = use.plugin, code.digest
         assert isinstance(plugin.ctx, WorkerContext), "internal error: the plugin was not started"
+        loaded.name, loaded.digest, loaded.declared = use.plugin, code.digest, plugin.ctx.declared
         self._contexts[loaded] = plugin.ctx
         return loaded
 
@@ -493,4 +489,4 @@ def _share_identity_headers(
 
 
 def _private_cookies(plugins: Iterable[LoadedPlugin]) -> frozenset[str]:
-    return frozenset(name for loaded in plugins for name in loaded.plugin.private_cookies)
+    return frozenset(name for loaded in plugins for name in loaded.declared.private_cookies)

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from lb.http.client_info import ClientCertificate
 from lb.http.host_patterns import wildcard_for
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.model import TCP, Listener, ListenerTls
 from lb.net.tls import (
     ALPN,

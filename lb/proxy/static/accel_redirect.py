@@ -15,8 +15,8 @@ from typing import Final
 from lb.http.accel_redirect import merge_response_heads, parse_accel_redirect_path
 from lb.http.conditional import OK, StatusAndRange, request_conditions
 from lb.http.file_guards import FileAccessChecker, RoutingInputs
-from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead
+from lb.http.reply import Reply
 from lb.http.routing import host_matches, normalise_host, path_matches, routed_host
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import HTML_SUFFIX

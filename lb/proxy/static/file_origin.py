@@ -13,8 +13,8 @@ import os
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http.local_reply import Reply
 from lb.http.message import RequestHead, ResponseHead
+from lb.http.reply import Reply
 from lb.http1.framing import ContentLengthReader
 from lb.proxy.backends.connection import BackendExchange
 from lb.proxy.backends.local_origin import LocalOrigin

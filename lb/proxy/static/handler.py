@@ -12,8 +12,8 @@ from typing import Final
 
 from lb.http.conditional import OK, UNCONDITIONAL, request_conditions
 from lb.http.file_guards import FileAccessChecker, RoutingInputs
-from lb.http.local_reply import Reply
 from lb.http.message import header_values
+from lb.http.reply import Reply
 from lb.http.routing import normalise_host
 from lb.http.static_mounts import Mount
 from lb.http.static_paths import add_trailing_slash, wants_fallback_page, well_known_type

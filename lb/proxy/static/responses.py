@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from lb.http.conditional import NOT_MODIFIED, PARTIAL_CONTENT, StatusAndRange, partial_or_conditional_head
-from lb.http.local_reply import Reply
 from lb.http.message import ResponseHead, header_values
+from lb.http.reply import Reply
 from lb.http.static_paths import accepted_precompressed_encodings
 from lb.http1.framing import ContentLengthReader
 from lb.proxy.bodies.filters import FilterExchange

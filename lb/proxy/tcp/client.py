@@ -14,7 +14,7 @@ from enum import Enum
 from time import monotonic
 from typing import Final
 
-from lb.http.local_reply import Reply
+from lb.http.reply import Reply
 from lb.http.routing import pick_split_upstream
 from lb.model import TCP, Listener, Route
 from lb.net import postgres

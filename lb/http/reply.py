@@ -1,0 +1,44 @@
+"""
+The description of a response that Accord generates itself. `local_reply` serialises it.
+
+This module is not compiled, so that plugins can copy, extend and encode a `Reply` in every build.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+_BODY_TYPES: Final = (str, bytes, type(None))
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """
+    A response that Accord generates itself. Plugins create one with `reply`.
+
+    `outcome` is written to the access log field of the same name.
+    """
+
+    status: int
+    outcome: str
+    detail: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+    body: str | bytes | None = None
+
+    def __post_init__(self) -> None:
+        # Compiled code accepts only the declared types. A plugin that passes others, for example to
+        # `dataclasses.replace`, must fail in its own hook and not later in the proxy.
+        if not (
+            isinstance(self.status, int)
+            and isinstance(self.outcome, str)
+            and isinstance(self.detail, str)
+            and isinstance(self.body, _BODY_TYPES)
+        ):
+            raise TypeError(
+                "a reply's status must be an integer, its outcome and detail must be strings, and its"
+                " body must be a string, bytes or None"
+            )
+        if self.headers != ():
+            pairs = [(str(name), str(value)) for name, value in self.headers]
+            object.__setattr__(self, "headers", tuple(pairs))
