@@ -66,7 +66,9 @@ def main() -> None:
     for pattern, prerequisite in missing_files(OUT).items():
         print(f"not built: {pattern} requires {prerequisite}")
     if CURRENT_PYTHON not in pythons or NATIVE not in architectures:
-        print(f"tests skipped: no native wheel was built for Python {CURRENT_PYTHON}, which runs the tests")
+        print(
+            f"full suite skipped: no native wheel was built for Python {CURRENT_PYTHON}, which runs the tests"
+        )
 
 
 def missing_files(directory: Path) -> dict[str, str]:
@@ -205,16 +207,24 @@ def check_wheel(python: Path, wheel: Path, architecture: Architecture) -> str:
 
 
 def check_compiled_wheel(python: Path, version: str, wheel: Path, architecture: Architecture) -> str:
-    """Smoke-test a compiled wheel. If this Python can import it, also run `make test-compiled`."""
+    """
+    Smoke-test a compiled wheel, and run the test suite on it unless it needs emulation.
+
+    The wheel for this Python gets the full suite, and the others get the core integration tests.
+    """
     output = check_wheel(
         python if architecture.is_native else architecture.python(version), wheel, architecture
     )
     if "(compiled)" not in output:
         sys.exit(f"{wheel.name} is not compiled; `lb version` printed: {output}")
-    if architecture.is_native and version == CURRENT_PYTHON:
-        print(run("make", "test-compiled", f"WHEEL={wheel}", "ACCORD_HTTP3=1"), file=sys.stderr)
-        output += "; passed `make test-compiled`"
-    return output
+    if not architecture.is_native:
+        return output
+    if version == CURRENT_PYTHON:
+        command = ("make", "test-full", "ACCORD_HTTP3=1")
+    else:
+        command = ("make", "test-wheel", f"PYTHON={python}", f"VENV={WORK / f'test-{version}'}")
+    print(run(*command, f"WHEEL={wheel}"), file=sys.stderr)
+    return f"{output}; passed `make {command[1]}`"
 
 
 def check_sdist(python: Path, sdist: Path) -> str:

@@ -2,7 +2,8 @@
 Smoke test for an installed `lb`: `python packaging/smoke_test.py [--http3] /path/to/lb …`.
 
 It creates and tests a plugin, starts a backend and `lb run`, sends ten requests, reloads to add
-routes, uses each plugin that needs a library, downloads a large static file, and stops `lb`. The
+routes, uses each plugin that needs a library, downloads a large static file, makes a backend fail,
+restarts the controller, and stops `lb`. No other process may exit, and none may log a traceback. The
 command runs with no compiler on its PATH and nothing in its environment that refers to the checkout.
 With --http3, `lb` must also serve an HTTP/3 request. Otherwise it must say how to get HTTP/3.
 """
@@ -15,6 +16,7 @@ import http.client
 import json
 import os
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -26,6 +28,8 @@ from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
 import pycurl
 import trustme
@@ -44,6 +48,7 @@ workers = 1
 address = "127.0.0.1:{admin}"
 [listener.web]
 address = "127.0.0.1:{port}"
+upstream = "app"
 [upstream.app]
 backends = ["127.0.0.1:{backend}"]
 """
@@ -80,16 +85,25 @@ files = "public"
 path = "/new"
 respond = {{ status = 204 }}
 """
+FAILING_UPSTREAM = """\
+[route.half]
+path = "/half"
+upstream = "half"
+[upstream.half]
+backends = ["127.0.0.1:{good}", "127.0.0.1:{failing}"]
+outlier.eject = "5m"
+"""
 
 
 class Backend(BaseHTTPRequestHandler):
     """A backend that returns "hello" for every GET request."""
 
     protocol_version = "HTTP/1.1"
+    status = 200
 
     def do_GET(self) -> None:
         """Send the response."""
-        self.send_response(200)
+        self.send_response(self.status)
         self.send_header("Content-Length", "5")
         self.send_header("Content-Type", "text/plain")
         self.end_headers()
@@ -97,6 +111,20 @@ class Backend(BaseHTTPRequestHandler):
 
     def log_message(self, *args: object) -> None:
         """Suppress request logging."""
+
+
+class FailingBackend(Backend):
+    """A backend that accepts connections, but fails every request."""
+
+    status = 503
+
+
+def start_backend(stack: ExitStack, handler: type[Backend]) -> int:
+    """Run a backend until `stack` is closed, and return its port."""
+    server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), handler))
+    Thread(target=server.serve_forever, daemon=True).start()
+    stack.callback(server.shutdown)
+    return server.server_port
 
 
 def smoke_test(command: Sequence[str], *, http3: bool) -> str:
@@ -124,12 +152,10 @@ def smoke_test(command: Sequence[str], *, http3: bool) -> str:
         assert ("with HTTP/3" if http3 else "without HTTP/3") in version, version
         lb("plugin", "new", "example")
         lb("plugin", "test")
-        backend = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Backend))
-        Thread(target=backend.serve_forever, daemon=True).start()
-        stack.callback(backend.shutdown)
+        backend, failing = start_backend(stack, Backend), start_backend(stack, FailingBackend)
         port, admin, secure = free_ports(3)
         config = Path(directory, "lb.toml")
-        ports = {"port": port, "admin": admin, "backend": backend.server_port}
+        ports = {"port": port, "admin": admin, "backend": backend}
         text = CONFIG.format(name="smoke-test", directory=directory, **ports)
         authority = trustme.CA()
         authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(f"{directory}/tls.pem")
@@ -148,7 +174,9 @@ def smoke_test(command: Sequence[str], *, http3: bool) -> str:
             assert statuses == [200] * REQUESTS, statuses
             Path(directory, "public").mkdir()
             Path(directory, "public/large.bin").write_bytes(bytes(STATIC_FILE_BYTES))
-            config.write_text(config.read_text() + ROUTES)
+            config.write_text(
+                config.read_text() + ROUTES + FAILING_UPSTREAM.format(good=backend, failing=failing)
+            )
             lb("reload", "--admin", f"127.0.0.1:{admin}")
             wait_for(port, "/new", 204, process, Path(log.name))
             check_plugin_libraries(port)
@@ -156,6 +184,7 @@ def smoke_test(command: Sequence[str], *, http3: bool) -> str:
             assert length == str(STATIC_FILE_BYTES), f"the static file had a length of {length}"
             if http3:
                 check_http3(secure, authority, Path(log.name))
+            check_failing_backend(port, admin, failing, process, Path(log.name))
             check_clean_stop(process, Path(log.name))
         finally:
             if process.poll() is None:
@@ -176,13 +205,35 @@ def bare_environment(directory: str) -> dict[str, str]:
     return environ | {name: value for name, value in os.environ.items() if name.startswith("QEMU_")}
 
 
+def check_failing_backend(
+    port: int, admin: int, failing: int, process: subprocess.Popen[bytes], log: Path
+) -> None:
+    """Send requests until the backend on port `failing` is ejected. A new controller must know that too."""
+
+    def is_ejected() -> bool:
+        get(port, "/half")
+        return bool(get_json(admin, f"/v1/upstreams/half/backends/127.0.0.1:{failing}")["ejected"])
+
+    assert poll_until(is_ejected, [process]), f"the failing backend was not ejected:\n{log.read_text()}"
+    status = get_json(admin, "/v1/status")
+    children = Path(f"/proc/{status['pid']}/task/{status['pid']}/children").read_text().split()
+    for pid in set(map(int, children)) - {worker["pid"] for worker in status["workers"]}:
+        os.kill(pid, signal.SIGKILL)
+    assert poll_until(lambda: "restarting" in log.read_text(), [process]), "the controller was not killed"
+    wait_for(admin, "/readyz", 200, process, log)
+    assert is_ejected(), f"the new controller has forgotten the ejection:\n{log.read_text()}"
+
+
 def check_clean_stop(process: subprocess.Popen[bytes], log: Path) -> None:
-    """Stop `lb run`, which must exit with status 0 and have logged no Python warning."""
+    """Stop `lb run`, which must exit with status 0 and have logged no crash and no Python warning."""
     process.terminate()
     exit_status = process.wait(STOP_TIMEOUT_S)
     output = log.read_text()
     assert exit_status == 0, f"lb run exited with status {exit_status}:\n{output}"
     assert "Warning: " not in output, f"lb run logged a Python warning:\n{output}"
+    exits = re.findall(r"\(pid \d+\) (was killed by \w+|exited)", output)
+    assert exits == ["was killed by SIGKILL"], f"a process other than the killed one exited:\n{output}"
+    assert "Traceback" not in output, f"lb run logged a traceback:\n{output}"
 
 
 def check_plugin_libraries(port: int) -> None:
@@ -240,6 +291,14 @@ def get(port: int, path: str, headers: dict[str, str] | None = None) -> http.cli
         return response
     finally:
         connection.close()
+
+
+def get_json(port: int, path: str) -> Any:
+    """Return the parsed body of a successful GET request. Raise OSError for any other response."""
+    with build_opener(ProxyHandler({})).open(
+        f"http://127.0.0.1:{port}{path}", timeout=READY_TIMEOUT_S
+    ) as body:
+        return json.load(body)
 
 
 def wait_for(port: int, path: str, status: int, process: subprocess.Popen[bytes], log: Path) -> None:
