@@ -11,34 +11,25 @@ APT := apt-get install -y --no-install-recommends -o DPkg::Lock::Timeout=$(APT_L
 # While this script exists, installing a package does not start its service.
 APT_POLICY := /usr/sbin/policy-rc.d
 # Debian packages needed by the end-to-end tests, the benchmarks and the load test.
-TEST_PACKAGES := nginx-light haproxy wrk curl chromium openssl slowhttptest strace tmux prometheus etcd-server redis-server zookeeperd pebble bind9 iproute2
+TEST_PACKAGES := nginx-light haproxy nghttp2-client wrk curl chromium openssl slowhttptest strace tmux prometheus etcd-server redis-server zookeeperd pebble bind9 iproute2
 # Timeout per test, in seconds, for the long-running tests.
 TIMEOUT := 7200
 # Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
 PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
-# Rerun failed tests once, serially (docs/decisions/0024). If none is recorded as failed, the run also fails.
-rerun_failed = { echo "Rerunning the failed tests serially:" >&2; \
-  $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
+QUICK_PARALLEL := --numprocesses 4 --dist loadfile --no-loadscope-reorder
+# Run pytest as $(1), with the parallel options $(2). If tests fail, rerun them once, serially (docs/decisions/0024).
+# Any status other than 1 fails the run immediately, such as the one that tests/crashes.py gives a crash.
+run_tests = $(1) $(2) || { [ $$? = 1 ] && echo "Rerunning the failed tests serially:" >&2 \
+  && $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
+PYTEST := $(BIN)/python -m pytest
 COMPILED := out/compiled
 # The HTTP/3 binding in this checkout, if `make http3` has built one. The test targets keep it up to date.
 BINDING := $(wildcard lb/net/quic.*.so)
 # The compiled wheel includes HTTP/3 unless ACCORD_HTTP3=0, and its tests then fail without it.
 WITH_HTTP3 := ACCORD_HTTP3=$(or $(ACCORD_HTTP3),1)
-# Tests of the compiled modules and some wire tests. Set COMPILED_TESTS=tests/wire for all wire tests.
-# test_budget.py subclasses a compiled class, which mypyc forbids; test_client_memory.py covers it.
-COMPILED_TESTS := --ignore tests/http2/test_budget.py \
-  tests/http_semantics/test_headers.py \
-  tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/quic tests/telemetry \
-  tests/raft tests/registry tests/cluster/transport/test_frames.py tests/ipc/test_shared_table.py \
-  tests/simulator/test_seeds.py::test_invariants_hold_and_every_fault_is_injected \
-  tests/wire/test_forward.py tests/wire/test_rfc_requests.py tests/wire/test_rfc_responses.py \
-  tests/wire/test_retries.py tests/wire/test_plugin_hooks.py tests/wire/test_plugin_failures.py \
-  tests/wire/test_tunnel.py tests/wire/test_access_log.py tests/wire/test_connection_reuse.py \
-  tests/wire/test_both_protocols.py tests/wire/test_response_filters.py tests/wire/test_static_files.py \
-  tests/wire/test_cache.py tests/wire/test_cache_concurrency.py tests/wire/test_cache_privacy.py \
-  tests/net/test_client_hello.py tests/wire/test_tcp.py tests/wire/test_tls_passthrough.py \
-  $(wildcard tests/e2e/test_http3*.py)
 PYTEST_COMPILED := $(WITH_HTTP3) PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
+# `make load` tests the build that this interpreter has installed.
+LOAD_PYTHON := $(BIN)/python
 # Output of `make bench`. To keep a table, save it as bench/results/DATE.md.
 RESULT ?= out/bench.md
 # More arguments for the script behind a benchmark target, such as OPTIONS='--rounds 1'.
@@ -57,7 +48,7 @@ BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client 
 
 .DEFAULT_GOAL := help
 .PHONY: http3 sign publish-image publish
-.PHONY: help run demo-cluster check test-unit test compiled test-compiled deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures recording clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo-cluster check test-unit test compiled test-wheel test-full deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures recording clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## List the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
@@ -72,10 +63,17 @@ check: $(VENV)/.installed-dev ## Run lint, types and the unit tests (under two m
 	@$(MAKE) --no-print-directory --jobs 3 --keep-going --output-sync lint types test-unit
 
 test-unit: $(VENV)/.installed-dev $(BINDING) ## Run only the unit tests
-	$(BIN)/python -m pytest --unit --numprocesses 2 --dist loadfile || $(call rerun_failed,$(BIN)/python -m pytest --unit)
+	$(call run_tests,$(PYTEST) --suite unit,--numprocesses 2 --dist loadfile)
 
-test: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages $(BINDING) ## Run all tests except the long ones
-	$(BIN)/python -m pytest $(PARALLEL) || $(call rerun_failed,$(BIN)/python -m pytest)
+test: $(VENV)/.installed-dev $(BINDING) ## Run the unit tests and the core integration tests (five minutes; needs only Python)
+	$(call run_tests,$(PYTEST) --suite quick,$(QUICK_PARALLEL))
+
+test-full: compiled $(TOOLS)/.installed test-packages $(BINDING) ## Run all functional tests on the compiled build (needs root)
+	$(call run_tests,$(PYTEST_COMPILED) --suite compiled,$(PARALLEL))
+	$(call run_tests,$(PYTEST) --suite pure,$(QUICK_PARALLEL))
+
+test-wheel: compiled ## Run the core integration tests on the compiled build (option: WHEEL=FILE)
+	$(call run_tests,$(PYTEST_COMPILED) --suite core,$(QUICK_PARALLEL))
 
 # The wheel's files take precedence over the packages shared from .venv, and PYTHONSAFEPATH excludes the checkout.
 compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
@@ -85,6 +83,9 @@ compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or
 	$(BIN)/pip --python $(COMPILED)/venv/bin/python install --quiet --no-deps --no-index $(COMPILED)/*.whl
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
 	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/test_dependencies.pth
+	ln -s $(abspath $(TOOLS)) $(COMPILED)/venv/tools
+	cp tests/refuse_checkout.py $(COMPILED)/venv/lib/python*/site-packages
+	echo 'import refuse_checkout' >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/refuse_checkout.pth
 	@# The wheels of a release lack the binding, which is added to its other files in the same way.
 	[ "$(ACCORD_HTTP3)" = 0 ] || $(COMPILED)/venv/bin/lb version | grep -q 'with HTTP/3' \
 	  || $(BIN)/python packaging/build_http3.py --output $(COMPILED)/venv/lib/python*/site-packages/lb/net
@@ -97,19 +98,17 @@ http3: $(VENV)/.installed-dev compiler-packages ## Build the optional HTTP/3 bin
 $(BINDING): lb/net/quic.pyx lb/net/quic_libraries.pxd packaging/build_http3.py | $(VENV)/.installed-dev
 	$(BIN)/python packaging/build_http3.py
 
-test-compiled: compiled ## Run the tests of the compiled modules against a compiled wheel
-	$(PYTEST_COMPILED) $(PARALLEL) $(COMPILED_TESTS) || $(call rerun_failed,$(PYTEST_COMPILED))
-
 simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7, SECONDS=600, RULE=paxos, LONG=1)
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(RULE),--rule $(RULE)) $(if $(LONG),--long)
 
 mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
 	PYTHONPATH=tests $(BIN)/python -m simulator.run_mutants
 
-soak: $(VENV)/.installed-dev $(TOOLS)/.installed test-packages soak-packages $(BINDING) ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
+soak: compiled $(TOOLS)/.installed test-packages soak-packages $(BINDING) ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # Informational, so a failure is ignored.
-	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long --numprocesses 3 --dist loadfile
+	$(PYTEST_COMPILED) --timeout $(TIMEOUT) -m 'long and not pure_only' --numprocesses 3 --dist loadfile
+	$(PYTEST) --timeout $(TIMEOUT) -m 'long and pure_only' --numprocesses 3 --dist loadfile
 	PYTHONPATH=tests $(BIN)/python -m soak.cluster --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.drills --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.memory
@@ -216,7 +215,7 @@ instructions-python: $(VENV)/.installed instructions-packages ## Count the instr
 	$(BIN)/python bench/instructions.py $(OPTIONS)
 
 load: $(VENV)/.installed $(TOOLS)/.installed ## Load-test the demo with locust; writes out/load.html
-	LOCUST=$(TOOLS)/bin/locust $(BIN)/python bench/load.py
+	LOCUST=$(TOOLS)/bin/locust $(LOAD_PYTHON) bench/load.py
 
 # This checks that the load test works. Its latency limit allows for a slow, shared machine.
 load-short: ## Run a 15-second version of the load test
@@ -271,7 +270,7 @@ $(VENV)/pyvenv.cfg: $(BROKEN_VENV)
 	@$(PYTHON) -m venv $(VENV)
 
 test-packages:
-	@$(call have_programs,nginx haproxy wrk curl chromium openssl slowhttptest strace tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble /usr/sbin/named ip) || $(call apt_install,$(TEST_PACKAGES))
+	@$(call have_programs,nginx haproxy h2load wrk curl chromium openssl slowhttptest strace tmux promtool etcd redis-server /usr/share/zookeeper/bin/zkServer.sh pebble /usr/sbin/named ip) || $(call apt_install,$(TEST_PACKAGES))
 	@$(call have_programs,ssh-keygen git php /usr/sbin/rsyslogd) || $(call apt_install,openssh-client git php-cli rsyslog)
 
 compiler-packages:

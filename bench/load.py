@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -30,6 +31,7 @@ OUT = ROOT / "out"
 START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 40.0
 SLACK_SECONDS = 60.0
+CRASH = re.compile(r"Traceback|\(pid \d+\) (was killed|exited)")
 
 
 def free_ports(count: int) -> list[int]:
@@ -91,7 +93,7 @@ def main() -> int:
     words = ("demo", "--port", port, "--admin-port", admin, "--backend-port", toys)
     with (OUT / "load-demo.log").open("wb") as log:
         demo = subprocess.Popen(
-            [sys.executable, "-c", "from lb.cli import main; main()", *words],
+            [sys.executable, "-P", "-c", "from lb.cli import main; main()", *words],
             cwd=ROOT,
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -108,6 +110,8 @@ def main() -> int:
         except subprocess.TimeoutExpired:
             demo.kill()
             demo.wait()
+    if CRASH.search((OUT / "load-demo.log").read_text()):
+        raise SystemExit(f"load: a process of the demo crashed; see {OUT / 'load-demo.log'}")
     print(f"load: the report is {OUT / 'load.html'}")
     return status
 

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import inspect
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -28,6 +27,9 @@ from hypothesis import HealthCheck, settings
 
 from lb.ipc.event_loop import EventLoop
 from lb.net.quic_support import missing_http3_reason
+from suites import INTEGRATION, may_have_tests_of
+
+pytest_plugins = ["crashes", "suites"]
 
 HERE = Path(__file__).parent
 
@@ -45,14 +47,6 @@ AREAS = {
     "test_package.py": "project and docs",
 }
 UNITS = "unit and properties"
-# `--unit` leaves out these directories, whose tests start processes or wait for real timers,
-INTEGRATION = {
-    "admin", "chaos", "cluster", "control", "e2e", "http2", "quic", "simulator", "soak", "supervisor", "wire",
-}  # fmt: skip
-# and any other test file that imports a harness for running Accord or one of its servers.
-HARNESS_IMPORT = re.compile(
-    r"^from (e2e|wire\.harness|admin_harness|acme_servers|store_servers)\b", re.MULTILINE
-)
 LEFT_SECONDS = 10.0
 ASYNC_SECONDS_MAX = 60.0  # Timeout for one async test.
 SETTLED_SECONDS = 1.0  # Time allowed for closed resources to be released.
@@ -96,24 +90,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option that `make check` uses."""
-    parser.addoption("--unit", action="store_true", help="leave out integration tests and slow tests")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With `--unit`, leave out the integration tests without importing them, which takes time."""
-    if not config.getoption("unit"):
-        return None
-    if collection_path.match("test_*.py") and HARNESS_IMPORT.search(collection_path.read_text()):
-        return True
-    return (collection_path.parent == HERE and collection_path.name in INTEGRATION) or None
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """Apply `--unit` to the markers, and prepare the event loop and the signals."""
-    if config.getoption("unit"):
-        config.option.markexpr = f"not slow and ({config.option.markexpr or 'not long'})"
+def pytest_configure() -> None:
+    """Prepare the event loop and the signals."""
     # Create the first event loop's global pipe early, so that no test is blamed for it.
     uvloop.new_event_loop().close()
     # A background job ignores SIGINT, and the programs that the tests interrupt would inherit that.
@@ -126,17 +104,18 @@ def pytest_collection(session: pytest.Session) -> Iterator[None]:
     gc.disable()
     try:
         if "PYTEST_XDIST_WORKER" in os.environ:
-            precompile_share(session.config.args)
+            precompile_share(session.config.args, session.config.getoption("suite"))
         return (yield)
     finally:
         gc.freeze()
         gc.enable()
 
 
-def precompile_share(asked: list[str]) -> None:
+def precompile_share(asked: list[str], suite: str | None) -> None:
     """Start with different files than parallel workers, so that they share the compilation."""
     places = [Path(each.partition("::")[0]).resolve() for each in asked]
     files = [path for place in places for path in sorted(place.rglob("test_*.py"))]
+    files = [path for path in files if may_have_tests_of(suite, path)]
     ours = int(os.environ["PYTEST_XDIST_WORKER"].removeprefix("gw"))
     for path in files[ours :: int(os.environ["PYTEST_XDIST_WORKER_COUNT"])]:
         with suppress(Exception, pytest.skip.Exception):  # Collection reports any error later.

@@ -25,6 +25,8 @@ import pytest
 from lb.supervisor.fork_server import PRELOAD_MODULES
 from lb.support.gc_control import gc_paused
 
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
 ROOT = Path(__file__).resolve().parent.parent
 
 FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.

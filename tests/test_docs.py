@@ -19,6 +19,8 @@ from lb.config.key_docs import json_schema
 from lb.config.load import load
 from reference import decisions
 
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
 ROOT = Path(__file__).resolve().parent.parent
 SCHEMA = jsonschema_rs.validator_for(json_schema())
 DIRECTORIES = ("docs", "bench", "plugins", "changelog.d", "examples")

@@ -11,6 +11,8 @@ import pytest
 
 from lb.config.admin import ROLES
 
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
 TESTS = Path(__file__).parent
 MATRIX: dict[str, dict[str, Any]] = tomllib.loads((TESTS / "feature_matrix.toml").read_text())
 DEFAULT_FILE = "e2e/test_feature_interactions.py"

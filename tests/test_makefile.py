@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
 ROOT = Path(__file__).resolve().parent.parent
 STAMP = ".installed"
 TARGETS = re.findall(r"^([a-z0-9-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
@@ -39,7 +41,8 @@ GENERATORS = ("compat-list", "docs", "fmt", "transcripts")
 DEMOS = ("run", "demo-cluster")
 # Target -> the file that runs it. The release checklist in CONTRIBUTING.md has the longest runs.
 RUN_BY = {
-    **dict.fromkeys(("lint", "types", "site", "http3", "test", "load-short", "test-compiled"), ".ci/run"),
+    **dict.fromkeys(("lint", "types", "site", "http3", "test", "load-short", "test-full"), ".ci/run"),
+    "test-wheel": "packaging/release.py",
     **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
     **dict.fromkeys(("sign", "publish", "publish-image"), "tests/test_publishing.py"),
     **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/test_makefile.py"),
@@ -200,7 +203,7 @@ def compiled(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.long
+@pytest.mark.long("runs benchmarks and generators, or downloads packages")
 @pytest.mark.parametrize("target", SHORT_RUNS)
 def test_short_run_succeeds(target: str, checkout: Path, request: pytest.FixtureRequest) -> None:
     variables, expected = SHORT_RUNS[target]
@@ -214,7 +217,7 @@ def test_short_run_succeeds(target: str, checkout: Path, request: pytest.Fixture
         assert re.search(r"\| x Caddy \|\n.*\n(\| \d+ KiB \|.*\n){3}", output)
 
 
-@pytest.mark.long
+@pytest.mark.long("runs benchmarks and generators, or downloads packages")
 @pytest.mark.parametrize("target", GENERATORS)
 def test_generator_reproduces_the_committed_files(target: str, checkout: Path) -> None:
     shell(f"{MAKE} {target}", checkout)
@@ -222,7 +225,7 @@ def test_generator_reproduces_the_committed_files(target: str, checkout: Path) -
     assert shell("git diff --stat", checkout) == ""
 
 
-@pytest.mark.long
+@pytest.mark.long("runs benchmarks and generators, or downloads packages")
 def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
     shell("cd requirements; rm run.txt dev.txt tools.txt release.txt; cd ..; make lock", checkout)
 
@@ -233,7 +236,7 @@ def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
         )
 
 
-@pytest.mark.long
+@pytest.mark.long("runs benchmarks and generators, or downloads packages")
 @pytest.mark.parametrize("target", DEMOS)
 def test_demo_serves_on_the_documented_port(target: str) -> None:
     """The namespaces keep port 8080 private, and end all processes when curl has finished."""

@@ -21,6 +21,8 @@ from packaging.requirements import Requirement
 
 from e2e.harness import WAIT_TIMEOUT_S, ask, free_ports, until
 
+pytestmark = pytest.mark.pure_only("builds and installs its own wheel")
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -28,7 +30,7 @@ def clean_environment() -> dict[str, str]:
     """Return an environment with no references to the checkout."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("LB_")}
     environment.pop("PYTHONPATH", None)
-    environment["ACCORD_COMPILE"] = "0"  # `make test-compiled` covers the compiled wheel.
+    environment["ACCORD_COMPILE"] = "0"  # `make test-full` covers the compiled wheel.
     environment["ACCORD_HTTP3"] = "0"
     return environment
 

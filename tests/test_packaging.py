@@ -83,7 +83,7 @@ def test_image_uses_the_release_bundle_and_compiles_nothing() -> None:
     assert re.findall(r"apt-get install (?:--\S+ )*(.+?) &&", text) == ["libgnutls30"]
 
 
-@pytest.mark.long
+@pytest.mark.long("needs a cross compiler and QEMU")
 @pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("qemu-aarch64-static") or not shutil.which("aarch64-linux-gnu-gcc"),
     reason="needs root and the tools that `make release` installs",
@@ -99,7 +99,7 @@ def test_emulated_program_can_execute_another_one(tmp_path: Path) -> None:
     assert subprocess.run(command, check=False, timeout=60).returncode == 42
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_cluster_smoke_test_passes_only_if_every_member_runs() -> None:
     lb = str(Path(sys.executable).with_name("lb"))
     script = [sys.executable, str(PACKAGING / "cluster_smoke_test.py")]

@@ -220,8 +220,8 @@ def test_patterns_take_linear_time(source: str) -> None:
     ("pattern", "method"),
     [
         (r"\r\naccept:[^\r]*(?:json|text/[^\r,]*;stream)", "search"),
-        pytest.param(r"\s+$", "sub", marks=pytest.mark.long),
-        pytest.param(r"(\d+)px", "findall", marks=pytest.mark.long),
+        pytest.param(r"\s+$", "sub", marks=pytest.mark.long("only varies the pattern")),
+        pytest.param(r"(\d+)px", "findall", marks=pytest.mark.long("only varies the pattern")),
         (r"[a-z]*[a-z0-9]*!", "match"),
         (r"(?:a+)+", "fullmatch"),
     ],

@@ -16,6 +16,8 @@ import yaml  # type: ignore[import-untyped]
 
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, ask, free_ports, until
 
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
 WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
 ACTIONLINT = shutil.which("actionlint") or shutil.which(ROOT / "out/actionlint/bin/actionlint")
 VERSION = "9.8.0rc1"
@@ -51,7 +53,7 @@ def test_ci_workflow_runs_the_same_targets_as_the_ci_script() -> None:
     assert sorted(" ".join(job["strategy"]["matrix"]["targets"]).split()) == sorted(expected)
 
 
-@pytest.mark.long
+@pytest.mark.long("needs actionlint or a container registry")
 @pytest.mark.skipif(ACTIONLINT is None, reason="`make soak` installs actionlint if micromamba is installed")
 def test_workflows_pass_actionlint() -> None:
     subprocess.run([str(ACTIONLINT), *WORKFLOWS], cwd=ROOT, check=True, timeout=WAIT_TIMEOUT_S)
@@ -192,7 +194,7 @@ def registry(tmp_path: Path) -> Iterator[str]:
             process.terminate()
 
 
-@pytest.mark.long
+@pytest.mark.long("needs actionlint or a container registry")
 def test_published_image_has_both_architectures(checkout: Path, registry: str) -> None:
     settings = checkout / ".config/containers/registries.conf"
     settings.parent.mkdir(parents=True)

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from test_docs import PAGES, ROOT
 
+pytestmark = pytest.mark.pure_only("checks the files of the checkout")
+
 # The patterns match across the line breaks of comments and docstrings.
 OTHER_NAMES = {
     r"cluster\s+state\b": "registry",

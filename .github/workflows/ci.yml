@@ -21,7 +21,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [lint types site, http3 test, load-short test-compiled]
+        targets:
+          - lint types site
+          - http3 test
+          - http3 test-full load-short LOAD_PYTHON=out/compiled/venv/bin/python
     # The tests install Debian 12 packages, and create namespaces and mounts.
     container:
       image: python:3.11-bookworm

@@ -20,6 +20,8 @@ from lb.ipc.config_snapshot import SnapshotBuilder, SnapshotInputs
 from lb.model import Health
 from lb.registry import Registry
 
+pytestmark = pytest.mark.core
+
 # --- Actions ----------------------------------------------------------------------------------
 
 

@@ -34,6 +34,8 @@ from lb.ipc.config_snapshot import ConfigSnapshot
 from lb.model import Health
 from lb.registry import Actor, PutBackend
 
+pytestmark = pytest.mark.core
+
 # --- Read operations --------------------------------------------------------------------------
 
 

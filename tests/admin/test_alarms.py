@@ -13,6 +13,8 @@ from admin_harness import AdminHarness
 from cli.harness import run
 from lb.admin.alarms import ALARMS
 
+pytestmark = pytest.mark.core
+
 
 def clients_wait(admin_api: AdminHarness) -> None:
     meters = admin_api.instance.meters

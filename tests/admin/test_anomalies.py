@@ -14,6 +14,8 @@ from lb.admin.backend_anomalies import BackendSample, find_anomalies
 from lb.admin.recent_stats import RecentStats
 from lb.cli.top_view import TopViewState
 
+pytestmark = pytest.mark.core
+
 USUAL = BackendSample(requests=300, failed=0, p50=0.008, weight=1)
 
 

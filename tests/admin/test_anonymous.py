@@ -20,6 +20,8 @@ from lb.config.privileged_settings import find_settings_requiring_token
 from lb.plugin.loader import load_plugin_class
 from lb.registry import Actor, BackendFields, PatchBackend
 
+pytestmark = pytest.mark.core
+
 MARKER = "marker-0123456789"
 WITH_SECRET = f'plugins.use = {{ use = "sticky", secret = "{MARKER}" }}'
 PRIVILEGED = [

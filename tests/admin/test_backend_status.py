@@ -14,6 +14,8 @@ from lb.cli.top_view import TopViewState
 from lb.health.prober import CheckStatus, LastCheck
 from lb.model import Health
 
+pytestmark = pytest.mark.core
+
 KEY = "127.0.0.1:9002"
 PATH = f"/v1/upstreams/app/backends/{KEY}"
 EARLIER = LastCheck(at=10.0, ok=True, reason="status 200", duration_ms=1.0)

@@ -14,6 +14,8 @@ from lb.cli.root import lb
 from lb.ipc.config_snapshot import PURGES
 from lb.registry.purges import TAGS_MAX
 
+pytestmark = pytest.mark.core
+
 
 def purge(admin_api: AdminHarness, *words: str) -> Result:
     return CliRunner().invoke(

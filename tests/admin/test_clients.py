@@ -14,6 +14,8 @@ from lb.cli.root import lb
 from lb.ipc.config_snapshot import BLOCKS
 from lb.support.wall_clock import wall_time
 
+pytestmark = pytest.mark.core
+
 HOUR = 3600
 
 

@@ -20,6 +20,8 @@ from lb.cluster.registry_store import NoQuorum, RefusedError, UnknownOutcome
 from lb.cluster.status import ClusterStatus, MemberStatus
 from lb.registry import Restore
 
+pytestmark = pytest.mark.core
+
 # --- Status -----------------------------------------------------------------------------------
 
 

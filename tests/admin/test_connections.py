@@ -17,6 +17,8 @@ from admin.conftest import TOKENS, admin_with_tokens
 from lb.admin import connections
 from lb.admin.connections import AdminListener
 
+pytestmark = pytest.mark.core
+
 
 @pytest.mark.parametrize("turns", range(6))
 async def test_connection_during_shutdown_is_served_or_closed(

@@ -68,8 +68,8 @@ def event(number: int, text: str, **more: Any) -> str:
     [
         ("wide", "light"),
         ("narrow", "dark"),
-        pytest.param("wide", "dark", marks=pytest.mark.long),
-        pytest.param("narrow", "light", marks=pytest.mark.long),
+        ("wide", "dark"),
+        ("narrow", "light"),
     ],
 )
 def test_every_view_fits_and_is_rendered(
@@ -186,7 +186,7 @@ def test_members_are_shown_and_followed(view: View, fake: SampleAdmin) -> None:
     assert view.errors == []
 
 
-@pytest.mark.parametrize("width", [861, pytest.param(1024, marks=pytest.mark.long), 1280])
+@pytest.mark.parametrize("width", [861, 1024, 1280])
 def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: SampleAdmin, width: int) -> None:
     """Column headers also stay visible while scrolling."""
     names = [f"ip-10-77-0-{i}.eu-central-1.compute.internal:8080" for i in range(60)]

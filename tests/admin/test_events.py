@@ -37,6 +37,8 @@ from lb.registry import (
     encode_member_context,
 )
 
+pytestmark = pytest.mark.core
+
 
 @dataclass
 class Frame:

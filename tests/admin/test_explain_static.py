@@ -10,6 +10,8 @@ import pytest
 from lb.admin.explain_static import add_static_file_explanation
 from lb.model import Files, Listener, Respond, Route, WorkerConfig
 
+pytestmark = pytest.mark.core
+
 
 @pytest.mark.parametrize(
     ("method", "path", "upstream", "status", "expected"),

@@ -11,6 +11,8 @@ from cli.harness import run
 from lb.admin.failure_summary import LABELS, format_failures
 from lb.admin.recent_stats import RecentStats
 
+pytestmark = pytest.mark.core
+
 TIMEOUT = "GET", "504", "backend_timeout"
 TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
 

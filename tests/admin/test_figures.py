@@ -15,6 +15,8 @@ from lb.registry import Actor, BackendEntry, ChangeStamp, UpstreamEntry
 from lb.telemetry.metric_names import FAMILIES
 from lb.telemetry.metrics import SUM, MetricsSnapshot, MetricsWriter, create_metrics_memory
 
+pytestmark = pytest.mark.core
+
 FAST, SLOW = [0.005] * 10, [0.4] * 10
 
 

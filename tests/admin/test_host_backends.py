@@ -12,6 +12,8 @@ from admin.test_sites import configure, run
 from lb.config.load import ConfigErrors, load
 from lb.ipc.worker_config import runtime_split_shares
 
+pytestmark = pytest.mark.core
+
 CONFIG = """
 listener.web.address = "127.0.0.1:8080"
 route.flat = { host = "flat.example.org", respond.status = 404 }

@@ -28,6 +28,8 @@ from lb.support.wall_clock import wall_time
 from registry.harness import BY
 from registry.test_hosts import ISSUED
 
+pytestmark = pytest.mark.core
+
 CONFIG = """
 listener.web.address = "127.0.0.1:8080"
 listener.secure.address = "127.0.0.1:8443"

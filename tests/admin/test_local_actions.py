@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from admin_harness import AdminHarness
 
 from lb.balance.outlier import Ejection
 from lb.health.overrides import BackendOverrides
 from lb.ipc.config_snapshot import SnapshotAssembler, SnapshotBuilder, SnapshotInputs
 from lb.model import Health, State
+
+pytestmark = pytest.mark.core
 
 BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9001"
 

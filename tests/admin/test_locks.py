@@ -17,6 +17,8 @@ from lb.registry.idempotency import IdempotencyCache
 from lb.registry.locks import acme_lock_name
 from waiting import until
 
+pytestmark = pytest.mark.core
+
 LOCK = "/v1/locks/nightly"
 WAIT_TIMEOUT_S = 60.0
 

@@ -19,6 +19,8 @@ from lb.model import Health
 from lb.registry import Command, Registry, RemoveUpstream, Reply
 from lb.telemetry.metrics import MetricsSnapshot
 
+pytestmark = pytest.mark.core
+
 
 class FailingStore:
     """A cluster that cannot commit, or does not know whether it did."""

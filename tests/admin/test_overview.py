@@ -34,6 +34,8 @@ from lb.telemetry.exposition import render_metrics, wants_openmetrics
 from lb.telemetry.metrics import MetricsSnapshot, MetricsWriter, create_metrics_memory
 from waiting import until
 
+pytestmark = pytest.mark.core
+
 
 def test_overview_has_everything_the_dashboard_needs(admin_api: AdminHarness) -> None:
     admin_api.set_health("app", "127.0.0.1:9001", Health.HEALTHY)

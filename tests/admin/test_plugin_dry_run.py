@@ -14,6 +14,8 @@ from lb.ipc.worker_config import build_worker_config
 from lb.ipc.worker_messages import SimulatedRequest
 from lb.model import PluginUse
 
+pytestmark = pytest.mark.core
+
 CONFIG = """
 [listener.web]
 address = "127.0.0.1:80"

@@ -10,6 +10,8 @@ from admin_harness import AdminHarness, admin_harness_in
 
 from admin.conftest import bearer, tokens, with_admin
 
+pytestmark = pytest.mark.core
+
 
 @pytest.mark.parametrize("unix", [False, True])
 def test_admin_without_tokens_rejects_proxied_requests(tmp_path: Path, unix: bool) -> None:

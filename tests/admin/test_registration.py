@@ -14,6 +14,8 @@ from lb.admin.agents import CONCURRENT_RENEWALS_MAX
 from lb.cluster.calls import RenewBackendLease
 from lb.cluster.registry_store import NoQuorum, RefusedError
 
+pytestmark = pytest.mark.core
+
 BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
 MINE = bearer("register")
 

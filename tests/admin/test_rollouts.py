@@ -13,6 +13,8 @@ from click.testing import CliRunner, Result
 
 from lb.cli.root import lb
 
+pytestmark = pytest.mark.core
+
 CONFIG = 'serial = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
 
 

@@ -31,6 +31,8 @@ from lb.admin.tokens import Caller, find_token
 from lb.config.admin import ROLES, Token
 from lb.registry import Actor, BackendFields, PutBackend
 
+pytestmark = pytest.mark.core
+
 LEASED = f"{APP}/backends/127.0.0.1:9100"
 DENIED = {"unauthorized", "insufficient-role"}
 

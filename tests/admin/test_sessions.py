@@ -28,6 +28,8 @@ from lb.admin.sessions import COOKIE, KEY_HEADER, KEY_PARAM, PER_TOKEN_MAX, SESS
 from lb.admin.tokens import ADDRESSES_MAX, INVALID_TOKENS_MAX, LOCKOUT_WINDOW_S, LOG_INTERVAL_S, TokenLockout
 from lb.config.admin import Token
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture
 def admin_api(tmp_path: Path) -> Iterator[AdminHarness]:

@@ -9,6 +9,8 @@ from click.testing import CliRunner, Result
 from lb.cli.root import lb
 from lb.config.load import load
 
+pytestmark = pytest.mark.core
+
 MAINTENANCE = "/v1/sites/shop/maintenance"
 CONFIG = """
 listener.web.address = "127.0.0.1:8080"

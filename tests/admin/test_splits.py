@@ -14,6 +14,8 @@ from lb.cli.root import lb
 from lb.ipc.config_snapshot import SnapshotAssembler
 from lb.registry import Actor, PutBackend
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture
 def admin_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminHarness]:

@@ -23,6 +23,8 @@ from lb.cli.root import lb
 from lb.config.admin import AdminTls
 from lb.control.certificates import CertificateStore
 
+pytestmark = pytest.mark.core
+
 
 class TlsAdminApi(AdminHarness):
     """An admin API that uses the TLS files in its config."""

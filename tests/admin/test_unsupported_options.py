@@ -10,6 +10,8 @@ from click.testing import CliRunner
 
 from lb.cli.root import lb
 
+pytestmark = pytest.mark.core
+
 BLOCK = "/v1/clients/203.0.113.7/block"
 PURGES = "/v1/cache/purges"
 

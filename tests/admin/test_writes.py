@@ -17,6 +17,8 @@ from lb.cluster.registry_store import NoQuorum, UnknownOutcome, WriteNotStored
 from lb.registry import Command, RefusalCode, Registry, Reply
 from lb.telemetry.metrics import MetricsSnapshot
 
+pytestmark = pytest.mark.core
+
 
 def test_put_adds_a_backend(admin_api: AdminHarness) -> None:
     response = admin_api.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})

@@ -33,7 +33,10 @@ every_policy = pytest.mark.parametrize("policy", POLICIES)
 
 WEIGHTS = [
     *("a b c", "a=5 b c", "a b=0 c=3"),
-    *(pytest.param(each, marks=pytest.mark.long) for each in ("a=2 b=3", "a=10 b", "a=100 b=100 c=200")),
+    *(
+        pytest.param(each, marks=pytest.mark.long("only varies the weights"))
+        for each in ("a=2 b=3", "a=10 b", "a=100 b=100 c=200")
+    ),
 ]
 
 

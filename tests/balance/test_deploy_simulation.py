@@ -27,6 +27,6 @@ def test_smaller_faults_are_found_with_enough_traffic(name: str, rate: float) ->
     assert len(rollback_times(name, rate, 20)) >= 19
 
 
-@pytest.mark.long
+@pytest.mark.long("needs thousands of simulated deploys")
 def test_a_shared_outage_at_low_traffic_rolls_back_at_most_one_percent() -> None:
     assert len(rollback_times("Good, but both fail 30% for 30 s", 2, 4_000)) <= 40

@@ -42,7 +42,6 @@ def test_cluster_stays_consistent_under_faults(tmp_path: Path) -> None:
     check(run(tmp_path, SEED, goal))
 
 
-@pytest.mark.long
 @pytest.mark.timeout(2 * SECONDS_MAX)
 @pytest.mark.parametrize("version", versions())
 def test_mixed_version_cluster_stays_consistent_under_faults(tmp_path: Path, version: Path | None) -> None:
@@ -120,7 +119,6 @@ def test_acknowledged_writes_survive_a_power_cut(rack: SharedPowerCluster) -> No
     assert use_and_cut(rack) == []
 
 
-@pytest.mark.long
 def test_data_loss_from_ignored_syncs_is_detected(rack: SharedPowerCluster) -> None:
     rack.group.start()
     rack.lie()
@@ -131,7 +129,6 @@ def test_data_loss_from_ignored_syncs_is_detected(rack: SharedPowerCluster) -> N
     assert "not linearizable" in wrong or "went back in time" in wrong, wrong
 
 
-@pytest.mark.long
 def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
     with behind_a_bad_network(tmp_path, 3) as (cluster, proxy):
         client_pool = ClientPool(cluster, 3, calls_max=3 * LIARS_CALLS, consistent=False)

@@ -27,8 +27,10 @@ from lb.cli.lifecycle import print_reload_result
 from lb.cli.output import format_short_duration
 from lb.cli.param_types import DURATION
 from lb.cli.root import LazyGroup, lb
+from lb.http1.fast_parser import COMPILED
 from lb.model import Health
 from lb.support.wall_clock import wall_time
+from tested_build import IMPORT_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -142,10 +144,11 @@ def test_version_says_that_http3_is_available() -> None:
 
 
 def test_version_is_printed() -> None:
-    assert run("version").stdout.startswith(f"lb {__version__} (pure Python), Python 3.")
+    build = "compiled" if COMPILED else "pure Python"
+    assert run("version").stdout.startswith(f"lb {__version__} ({build}), Python 3.")
     assert run("--version").stdout == f"lb {__version__}\n"
     plain = json_of(run("version", "-o", "json"))
-    assert (plain["version"], plain["compiled"]) == (__version__, False)
+    assert (plain["version"], plain["compiled"]) == (__version__, COMPILED)
     assert plain["openssl"].startswith("OpenSSL ")
 
 
@@ -483,7 +486,7 @@ def test_output_write_failure_is_a_one_line_error(admin_api: AdminHarness) -> No
             [sys.executable, "-m", "lb.cli", "status", "--admin", admin_api.address],
             stdout=full,
             stderr=subprocess.PIPE,
-            env={"PYTHONPATH": str(ROOT)},
+            env={"PYTHONPATH": str(IMPORT_PATH)},
             check=False,
             timeout=WAIT_TIMEOUT_S,
         )
@@ -651,7 +654,7 @@ def test_errors_under_systemd_are_logged_with_error_priority(tmp_path: Path) -> 
         subprocess.run(
             [sys.executable, "-m", "lb.cli", "run"],
             cwd=tmp_path,
-            env={"PYTHONPATH": str(ROOT), "JOURNAL_STREAM": f"{about.st_dev}:{about.st_ino}"},
+            env={"PYTHONPATH": str(IMPORT_PATH), "JOURNAL_STREAM": f"{about.st_dev}:{about.st_ino}"},
             stderr=journal,
             timeout=WAIT_TIMEOUT_S,
             check=False,

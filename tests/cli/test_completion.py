@@ -15,8 +15,8 @@ from fake_admin import FakeAdmin, fake_admin
 
 from admin import dashboard_fixture
 from lb.cli.root import lb
+from tested_build import IMPORT_PATH
 
-ROOT = Path(__file__).resolve().parents[2]
 LINE = '#!/bin/sh\nPYTHONPATH="{root}" exec "{python}" -m lb.cli "$@"\n'
 BACKENDS = [{"name": None, "address": f"127.0.0.1:900{i}"} for i in (1, 2)]
 
@@ -65,7 +65,7 @@ def test_completions_come_from_the_running_instance(
 )
 def test_bash_completes_addresses(fake: FakeAdmin, tmp_path: Path, line: str, reply: str) -> None:
     command = tmp_path / "lb"
-    command.write_text(LINE.format(root=ROOT, python=sys.executable))
+    command.write_text(LINE.format(root=IMPORT_PATH, python=sys.executable))
     command.chmod(0o755)
     script = 'eval "$(lb completion bash)"; COMP_LINE=$1 COMP_POINT=${#1}; _lb_completion lb; '
     done = subprocess.run(

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,8 +21,8 @@ from lb.control.parser_process import (
 )
 from lb.ipc.build_id import BUILD_ID
 from lb.ipc.message import decode_message
+from tested_build import IMPORT_PATH
 
-ROOT = Path(__file__).resolve().parents[2]
 PLUGIN = """
 from lb.plugin import Plugin
 {code}
@@ -42,7 +41,7 @@ def parser() -> Iterator[Parse]:
         [sys.executable, "-m", "lb.control.parser_process"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(IMPORT_PATH)},
     ) as process:
         stdin, stdout = process.stdin, process.stdout
         assert stdin is not None

@@ -23,14 +23,13 @@ from lb.control import parser_client as module
 from lb.control.parser_client import ParserClient, ParserProcess
 from lb.control.parser_process import ForkedParser, ParseRequest, fork_parser, send_parse_request
 from lb.errors import InternalError, OperatorError
+from tested_build import IMPORT_PATH
 from waiting import async_until
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConfigDir:
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setenv("PYTHONPATH", str(IMPORT_PATH))
     monkeypatch.chdir(tmp_path)
     return ConfigDir(tmp_path)
 

@@ -16,7 +16,7 @@ from admin.dashboard_harness import WAIT_TIMEOUT_MS, chromium, view_of
 from e2e.harness import ROOT
 from e2e.programs import file_server, serving
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long("tests the documentation site in a browser")
 
 TERMS = tomllib.loads(Path(__file__).with_name("search_terms.toml").read_text())
 # The dialog shows "No results" while a search is running, so this script records the number of

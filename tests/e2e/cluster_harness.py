@@ -218,10 +218,9 @@ class Cluster:
 
 @contextlib.contextmanager
 def running(group: Cluster) -> Iterator[Cluster]:
-    """Run a cluster for a whole test file, and check that no traceback is logged."""
+    """Run a cluster for a whole test file."""
     try:
         yield group.start()
-        assert "Traceback" not in group.log(10_000)
     finally:
         group.end()
 

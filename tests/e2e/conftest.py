@@ -75,7 +75,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
                 return made[0].start()
             [one] = made
             for each in (NO_BACKENDS, config):
-                one.err.write_text("")
+                one.clear_log()
                 one.write(each)
                 assert one.admin("/v1/config/reload", "POST").status == 200, one.log()
             return one
@@ -106,9 +106,6 @@ def group(tmp_path: Path) -> Iterator[MakeGroup]:
             return made
 
         yield make
-        # No foreseeable fault may cause a traceback.
-        for log in sorted(tmp_path.glob("*/err.log")):
-            assert "Traceback" not in log.read_text(), f"{log.parent.name}\n{log.read_text()}"
 
 
 @pytest.fixture

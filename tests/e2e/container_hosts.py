@@ -6,8 +6,8 @@ import os
 import shutil
 import sys
 
-from e2e.harness import ROOT
 from e2e.systemd_machine import Machine, cgroups
+from tested_build import IMPORT_PATH
 
 SOCKETS = {"docker": "/run/docker.sock", "podman": "/run/podman/podman.sock"}
 NGINX_CONFIG = """\
@@ -77,5 +77,5 @@ def start_engine(host: Machine, engine: str = "docker") -> None:
 
 def install_checkout(host: Machine) -> None:
     """Make `lb` on the machine run the code of this checkout."""
-    host.put("/usr/bin/lb", f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} -m lb.cli "$@"\n')
+    host.put("/usr/bin/lb", f'#!/bin/sh\nPYTHONPATH={IMPORT_PATH} exec {sys.executable} -m lb.cli "$@"\n')
     host.run("chmod +x /usr/bin/lb")

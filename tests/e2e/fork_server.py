@@ -26,13 +26,13 @@ from importlib import import_module
 from pathlib import Path
 
 import lb.cli
+from crash_watcher import WATCHER
 from lb.ipc.forked_process import ForkedProcess
 from lb.supervisor.fork_server import _double_fork
 from lb.support.linux import close_fds_except, open_pidfd, set_process_title, set_subreaper
+from tested_build import IMPORT_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
-# Daemons run the package that the tests import, which is the wheel in `make test-compiled`.
-IMPORT_PATH = Path(lb.__file__).resolve().parents[1]
 IMPORTED = (
     *("lb.supervisor", "lb.control.__main__", "lb.control.lifecycle", "lb.proxy.worker"),
     "cryptography.x509",  # Each config parser process imports it when it starts.
@@ -94,6 +94,7 @@ class ForkServer:
         self, words: Sequence[str], directory: Path, environ: Mapping[str, str], out: int, err: int
     ) -> Fork:
         """Start `lb` with these arguments in a new session; `environ` extends the environment."""
+        WATCHER.watch_fd(err)
         asked = json.dumps([words, str(directory), {**os.environ, **environ}]).encode()
         with self._lock, self._namespaces() as spaces:
             set_subreaper(True)  # Its parent exits immediately, so this process adopts it.

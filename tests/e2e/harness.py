@@ -20,9 +20,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from e2e.fork_server import IMPORT_PATH, Fork, fork_server
+from crash_watcher import WATCHER
+from e2e.fork_server import Fork, fork_server
 from lb.control.worker_links import QUERY_TIMEOUT_S
 from lb.proxy.sockets.deadlines import TICK_S
+from tested_build import IMPORT_PATH
 from waiting import until as until  # noqa: PLC0414  # Tests import it with the rest of the harness.
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -67,10 +69,18 @@ def started(
     workdir: Path,
     environ: Mapping[str, str],
     out: int = subprocess.DEVNULL,
-    err: int = subprocess.DEVNULL,
+    err: int | None = None,
     fds: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
-    """Start a program in a new session, as a shell would, with the package importable."""
+    """
+    Start a program in a new session, as a shell would, with the package importable.
+
+    Its stderr is watched for crashes. By default, that is the file stderr.log in `workdir`.
+    """
+    if err is None:
+        with open(workdir / "stderr.log", "ab") as log:
+            return started(command, workdir, environ, out, log.fileno(), fds)
+    WATCHER.watch_fd(err)
     return subprocess.Popen(
         command,
         cwd=workdir,
@@ -240,6 +250,10 @@ class Daemon:
         """Return the daemon's stderr output so far."""
         return self.err.read_text() if self.err.exists() else ""
 
+    def clear_log(self) -> None:
+        """Discard the daemon's stderr output so far, after it has been checked for crashes."""
+        WATCHER.clear(self.err)
+
     def ask(self, path: str = "/", method: str = "GET", **more: Any) -> HttpResponse:
         """Send a request to the listener."""
         return ask(self.port, path, method, **more)
@@ -309,6 +323,7 @@ class Daemon:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(WAIT_TIMEOUT_S)
+        WATCHER.read_logs()  # The test may remove or unmount the directory next.
 
     def _running(self) -> subprocess.Popen[bytes] | Fork:
         assert self.process is not None, "launch it first"
@@ -317,9 +332,9 @@ class Daemon:
 
 def copy_of_package(workdir: Path) -> Path:
     """Copy the package so that a test can modify it, and return the copy's location."""
-    for name in ("lb", "conf"):
-        # Include the compiled files, which take seconds to regenerate.
-        shutil.copytree(ROOT / name, workdir / name)
+    # Include the bytecode, which takes seconds to regenerate.
+    shutil.copytree(IMPORT_PATH / "lb", workdir / "lb")
+    shutil.copytree(ROOT / "conf", workdir / "conf")
     return workdir
 
 

@@ -1,4 +1,4 @@
-"""Wrappers for real programs: nginx, Python's file server, curl, wrk and `lb` itself."""
+"""Wrappers for real programs: nginx, Python's file server, curl, wrk, locust and `lb` itself."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from crash_watcher import WATCHER
 from e2e.fork_server import Fork, fork_server
 from e2e.harness import WAIT_TIMEOUT_S, Daemon, ask, free_ports, started, until
 
@@ -24,12 +26,14 @@ ASKED = (
     *("$http_connection", "$http_x_forwarded_for", "$http_host"),
 )
 TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+LOCUST = Path(sys.prefix, "tools/bin/locust")  # `make test-full` installs it.
+LOCUST_USERS = 120  # Each sends one request per second.
 
 
 def program(name: str) -> str:
     """Return a program's path. Debian installs servers in /usr/sbin."""
     found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
-    assert found is not None, f"{name} is not installed: `make test` does that"
+    assert found is not None, f"{name} is not installed: `make test-full` does that"
     return found
 
 
@@ -234,6 +238,23 @@ def pressed(
         wrk.end()
 
 
+@contextlib.contextmanager
+def under_locust(ports: Mapping[str, int], directory: Path) -> Iterator[dict[str, Counter[str]]]:
+    """Run locust during the block. Afterwards, the result has the "requests" and "failures" for each name."""
+    names = {f"http://127.0.0.1:{port}": name for name, port in ports.items()}
+    totals: dict[str, Counter[str]] = {name: Counter() for name in names.values()}
+    command = [str(LOCUST), "-f", str(Path(__file__).with_name("deploy_locustfile.py")), "--headless"]
+    command += [f"--host={next(iter(names))}", f"--users={LOCUST_USERS}", f"--spawn-rate={LOCUST_USERS}"]
+    command += ["--stop-timeout=10", "--only-summary", f"--json-file={directory / 'locust'}"]
+    with subprocess.Popen(command, env=os.environ | {"LOAD_HOSTS": " ".join(names)}) as locust:
+        try:
+            yield totals
+        finally:
+            locust.terminate()
+    for entry in json.loads((directory / "locust.json").read_text()):
+        totals[names[entry["name"]]].update(requests=entry["num_requests"], failures=entry["num_failures"])
+
+
 @dataclass(frozen=True)
 class CommandResult:
     """What a command printed, and its exit status."""
@@ -296,5 +317,5 @@ def lb(daemon: Daemon, *words: str, config: bool = True) -> CommandResult:
         for each in (out, err):
             each.seek(0)
         result = CommandResult(status, out.read(), err.read())
-    assert "Traceback" not in result.err, result.err
+    WATCHER.read_text(f"lb {' '.join(words)}", result.err)
     return result

@@ -86,7 +86,6 @@ def test_three_instances_serve_a_wildcard_from_one_order(
     assert "cannot obtain a certificate" not in three.log(1000)
 
 
-@pytest.mark.long
 def test_errors_keep_the_current_certificate_until_a_reload_fixes_them(
     zone: ReplicatedZone, ca: Pebble, daemon: Make
 ) -> None:
@@ -120,7 +119,6 @@ def test_errors_keep_the_current_certificate_until_a_reload_fixes_them(
     assert wrong_secret not in visible
 
 
-@pytest.mark.long
 def test_shutdown_removes_the_challenge_record(zone: ReplicatedZone, ca: Pebble, daemon: Make) -> None:
     one = daemon(ca.section + zone.section + listener(WILDCARD), workers=1).start()
     until(lambda: zone.primary.lookup(CHALLENGE), one.log)
@@ -130,7 +128,6 @@ def test_shutdown_removes_the_challenge_record(zone: ReplicatedZone, ca: Pebble,
     assert "Traceback" not in one.log()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("zone", [False], indirect=True, ids=["prompt secondary"])
 def test_cluster_obtains_a_domain_its_wildcard_and_a_listed_name(
     zone: ReplicatedZone, ca: Pebble, group: MakeGroup
@@ -146,7 +143,6 @@ def test_cluster_obtains_a_domain_its_wildcard_and_a_listed_name(
     assert three.log(1000).count("resolves only through a wildcard DNS record") == 1
 
 
-@pytest.mark.long
 def test_members_outlast_the_cache_of_the_ca_between_a_domain_and_its_wildcard(
     tmp_path: Path, group: MakeGroup
 ) -> None:
@@ -166,7 +162,6 @@ def test_members_outlast_the_cache_of_the_ca_between_a_domain_and_its_wildcard(
         assert "cannot obtain a certificate" not in three.log(1000)
 
 
-@pytest.mark.long
 def test_another_member_takes_over_only_after_the_ordering_member_is_killed(
     zone: ReplicatedZone, ca: Pebble, group: MakeGroup
 ) -> None:
@@ -209,7 +204,6 @@ def lifetime_s(certificate: dict[str, Any]) -> int:
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("zone", [False], indirect=True, ids=["prompt secondary"])
 def test_cluster_replaces_a_revoked_certificate_and_changes_its_profile(
     zone: ReplicatedZone, ca: Pebble, group: MakeGroup

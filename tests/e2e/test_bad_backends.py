@@ -17,6 +17,7 @@ import pytest
 
 from e2e.conftest import Make, Shared, config_of
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Daemon, free_ports, under_load, until
+from tested_build import IMPORT_PATH
 
 REFUSING = "127.0.0.1:1"
 
@@ -34,7 +35,7 @@ class Process:
         )
         self.process = subprocess.Popen(
             [sys.executable, "-c", program, name, str(port)],
-            env={**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}"},
+            env={**os.environ, "PYTHONPATH": f"{IMPORT_PATH}:{ROOT / 'tests'}"},
             stdout=subprocess.PIPE,
         )
         assert self.process.stdout is not None

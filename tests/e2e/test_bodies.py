@@ -60,8 +60,8 @@ def in_front_of(daemon: Make, port: int) -> Daemon:
     [
         ("upload", "chunked"),
         ("download", "length"),
-        pytest.param("upload", "length", marks=pytest.mark.long),
-        pytest.param("download", "chunked", marks=pytest.mark.long),
+        ("upload", "length"),
+        ("download", "chunked"),
     ],
 )
 def test_huge_body_is_streamed_in_bounded_memory(daemon: Make, tmp_path: Path, kind: str, how: str) -> None:

@@ -18,9 +18,12 @@ from dataclasses import dataclass, field
 from email.message import Message
 
 import bcrypt
+import pytest
 
 from e2e.conftest import Make, config_of
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, until
+
+pytestmark = pytest.mark.core
 
 PAGE = b"It is all the same to me. " * 200
 

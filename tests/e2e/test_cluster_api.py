@@ -53,7 +53,6 @@ def next_of(stream: http.client.HTTPResponse, *kinds: str) -> dict[str, Any]:
     raise EOFError
 
 
-@pytest.mark.long
 def test_cluster_views_as_members_stop_one_by_one(three: Cluster) -> None:
     survivor = three.followers()[0]
     lost = [each for each in three if each is not survivor]

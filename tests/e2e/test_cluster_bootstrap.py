@@ -49,7 +49,6 @@ def test_three_instances_started_concurrently_form_a_cluster(group: MakeGroup, p
     assert len(three.wait_for_agreement("source")) == 2
 
 
-@pytest.mark.long
 def test_instances_started_in_sequence_serve_immediately(group: MakeGroup, plain: str) -> None:
     three = group(plain)
     for name in "cba":  # The bootstrapping member starts last.
@@ -85,7 +84,6 @@ def test_missing_member_is_reported_and_need_not_be_awaited(group: MakeGroup, pl
     assert len(ids(three)) == 1
 
 
-@pytest.mark.long
 def test_cluster_grows_by_join(group: MakeGroup, plain: str) -> None:
     one = group(plain, "a").start()
     four = Cluster(one["a"].directory.parent, plain, "bcd")
@@ -125,7 +123,6 @@ def test_wiped_machine_rejoins_with_a_new_id(group: MakeGroup, plain: str) -> No
     assert len(ids(three)) == 1
 
 
-@pytest.mark.long
 def test_duplicate_member_name_is_not_admitted(group: MakeGroup, alone: Alone, plain: str) -> None:
     three = group(plain).start()
     before = member_id(three["a"], "c")
@@ -141,7 +138,6 @@ def test_duplicate_member_name_is_not_admitted(group: MakeGroup, alone: Alone, p
 # --- Rejected instances ---
 
 
-@pytest.mark.long
 def test_members_of_different_clusters_reject_each_other(group: MakeGroup, alone: Alone, plain: str) -> None:
     three = group(plain).start()
     other = alone("x")
@@ -160,7 +156,6 @@ def test_members_of_different_clusters_reject_each_other(group: MakeGroup, alone
     assert three["b"].put("127.0.0.1:9", state="disabled").status == 201
 
 
-@pytest.mark.long
 def test_a_wrong_secret_is_logged_once(tmp_path: Path, alone: Alone, plain: str) -> None:
     proxy = Proxy(tmp_path)
     three = Cluster(tmp_path, plain, network=proxy)
@@ -201,7 +196,6 @@ def test_neither_secret_nor_tls_is_for_loopback_only(alone: Alone, plain: str, w
     assert "tls" in one.log()
 
 
-@pytest.mark.long
 def test_loopback_needs_no_secret(group: MakeGroup, plain: str) -> None:
     three = group(plain, secret="").start()
     assert three["c"].put("127.0.0.1:9", state="disabled").status == 201

@@ -3,12 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import os
-import subprocess
-import sys
-from collections import Counter
-from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -17,16 +11,13 @@ from store_servers import Etcd
 from e2e.cluster_harness import Instance
 from e2e.conftest import MakeGroup, config_of
 from e2e.harness import Backend, connection_to, under_load, until
+from e2e.programs import LOCUST_USERS, under_locust
 from e2e.test_deploy import HEALTH, PATH, run_lb, start
 from e2e.test_deploy_interactions import deploy_command
 from lb.errors import ExitCode
 
-pytestmark = pytest.mark.long
-
 OPTIONS = ("--steps=50", "--step-time=4s", "--by=request")
 DEPLOY_TIMEOUT_S = 60
-LOCUST = Path(sys.prefix, "tools/bin/locust")
-USERS = 120  # Each sends one request per second.
 
 
 def wait_for(instance: Instance, stage: str, percentage: int) -> None:
@@ -37,24 +28,6 @@ def wait_for(instance: Instance, stage: str, percentage: int) -> None:
     until(is_reached, lambda: f"{stage} at {percentage}%: {instance.admin(PATH).text}", DEPLOY_TIMEOUT_S)
 
 
-@contextlib.contextmanager
-def under_locust(instances: Iterable[Instance], directory: Path) -> Iterator[dict[str, Counter[str]]]:
-    """Run locust during the block. Afterwards, the result has each instance's "requests" and "failures"."""
-    names = {f"http://127.0.0.1:{each.port}": each.name for each in instances}
-    totals: dict[str, Counter[str]] = {name: Counter() for name in names.values()}
-    command = [str(LOCUST), "-f", str(Path(__file__).with_name("deploy_locustfile.py")), "--headless"]
-    command += [f"--host={next(iter(names))}", f"--users={USERS}", f"--spawn-rate={USERS}"]
-    command += ["--stop-timeout=10", "--only-summary", f"--json-file={directory / 'locust'}"]
-    with subprocess.Popen(command, env=os.environ | {"LOAD_HOSTS": " ".join(names)}) as locust:
-        try:
-            yield totals
-        finally:
-            locust.terminate()
-    for entry in json.loads((directory / "locust.json").read_text()):
-        totals[names[entry["name"]]].update(requests=entry["num_requests"], failures=entry["num_failures"])
-
-
-@pytest.mark.skipif(not LOCUST.exists(), reason="locust is not installed; `make load-short` installs it")
 @pytest.mark.parametrize(
     ("stage", "percentage", "is_good"),
     [
@@ -75,8 +48,8 @@ def test_killing_the_command_and_the_leader_changes_no_outcome(
     watched = cluster.followers()[0]
 
     with contextlib.ExitStack() as stack:
-        totals = stack.enter_context(under_locust(cluster, tmp_path))
-        until(lambda: old.requests > USERS, "requests from locust")
+        totals = stack.enter_context(under_locust({each.name: each.port for each in cluster}, tmp_path))
+        until(lambda: old.requests > LOCUST_USERS, "requests from locust")
         held = stack.enter_context(contextlib.closing(connection_to(watched.port, DEPLOY_TIMEOUT_S)))
         held.request("GET", "/hold")  # This request keeps the deploy from finishing its drain.
         assert old.holding.wait(DEPLOY_TIMEOUT_S)
@@ -98,7 +71,7 @@ def test_killing_the_command_and_the_leader_changes_no_outcome(
         cluster.wait_on_all(lambda each: each.routes() == {"b" if is_good else "a"}, "one version")
 
     del totals[leader.name]
-    assert all(each["requests"] > USERS for each in totals.values()), totals
+    assert all(each["requests"] > LOCUST_USERS for each in totals.values()), totals
     assert any(each["failures"] for each in totals.values()) is not is_good, totals
 
 

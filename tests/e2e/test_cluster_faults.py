@@ -71,6 +71,7 @@ def is_past(moment: float) -> bool:
 # --- Leader loss ---
 
 
+@pytest.mark.core
 def test_the_leader_is_killed(three: Cluster) -> None:
     leader = three.leader()
     followers = three.followers()
@@ -198,6 +199,7 @@ def test_a_cold_start_without_the_others(three: Cluster, farm: list[Backend]) ->
         extra.close()
 
 
+@pytest.mark.core
 def test_all_are_restarted_and_nothing_is_lost(three: Cluster) -> None:
     keys = [f"10.9.0.{number}:80" for number in range(1, 31)]
     for number, key in enumerate(keys):
@@ -215,7 +217,6 @@ def test_all_are_restarted_and_nothing_is_lost(three: Cluster) -> None:
     assert three.leader().status()["revision"] == revision
 
 
-@pytest.mark.long
 def test_all_are_stopped_gracefully_and_started_one_by_one(three: Cluster) -> None:
     assert writes(three["b"], "10.9.0.1:80")
     for each in three:
@@ -240,7 +241,6 @@ def flip_a_byte(instance: Instance) -> Path:
     return log
 
 
-@pytest.mark.long
 def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Cluster) -> None:
     extra = Backend("extra")
     try:
@@ -277,7 +277,6 @@ def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Cluster) -> N
         extra.close()
 
 
-@pytest.mark.long
 def test_data_directory_restored_from_an_old_copy(three: Cluster, tmp_path: Path) -> None:
     """As after reverting a VM snapshot, the member has forgotten its later promises."""
     victim = three.followers()[0]

@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
 from click.testing import CliRunner, Result
 
 from e2e.cluster_harness import Instance, suspended
 from e2e.conftest import MakeGroup, config_of
 from e2e.harness import Backend, until
 from lb.cli.root import lb
+
+pytestmark = pytest.mark.core
 
 
 def run(instance: Instance, *words: str) -> Result:

@@ -38,7 +38,6 @@ def serves(member: Instance, name: str) -> bool:
     return member.ask(fields={"Host": name}).status == 204
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["members", "etcd"])
 def test_largest_backup_reaches_all_members_and_a_wiped_one(tmp_path: Path, store: str) -> None:
     cluster, file = Cluster(tmp_path, CONFIG, token=TOKEN), tmp_path / "backup.json"

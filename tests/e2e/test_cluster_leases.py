@@ -51,7 +51,6 @@ class Service(threading.Thread):
         self.join()
 
 
-@pytest.mark.long
 def test_lease_renews_through_any_instance_and_then_expires(three: Cluster) -> None:
     key = "10.9.5.1:80"
     made = three.followers()[0].put(key, ttl=f"{TTL_SECONDS}s")
@@ -82,7 +81,6 @@ def test_registering_again_does_not_undo_a_drain(three: Cluster) -> None:
     assert three["a"].admin(path, "DELETE").status == 200
 
 
-@pytest.mark.long
 def test_new_leader_expires_no_lease_early(three: Cluster) -> None:
     key = "10.9.5.3:80"
     assert three["a"].put(key, ttl=f"{TTL_SECONDS}s").status == 201

@@ -77,7 +77,6 @@ def test_the_cron_job_of_the_docs_runs_once(three: Cluster, tmp_path: Path) -> N
             job.wait(WAIT_TIMEOUT_S)
 
 
-@pytest.mark.long
 def test_lock_queue_survives_leader_loss(three: Cluster) -> None:
     """The new leader serves the waiters on surviving instances in order."""
     leader = three.leader()
@@ -166,7 +165,6 @@ def add_all(three: Cluster, fenced_resource: FencedResource, lock: str) -> set[s
         return set[str]().union(*pool.map(work, range(3)))
 
 
-@pytest.mark.long
 def test_fencing_loses_no_update_when_a_lock_expires_mid_write(three: Cluster) -> None:
     fenced, bare = FencedResource(fenced=True), FencedResource(fenced=False)
     with ThreadPoolExecutor(2) as pool:

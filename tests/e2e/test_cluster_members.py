@@ -205,7 +205,6 @@ def certificate_files(tmp_path: Path) -> CertificateFiles:
     return CertificateFiles(tmp_path / "papers")
 
 
-@pytest.mark.long
 def test_members_authenticate_each_other_with_certificates(
     group: MakeGroup, alone: Alone, certificate_files: CertificateFiles, plain: str, tmp_path: Path
 ) -> None:

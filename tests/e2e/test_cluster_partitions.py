@@ -143,7 +143,6 @@ def test_any_link_of_three_fails(web: Callable[[str], PartitionableCluster]) -> 
         one, other = sorted(set("abc") - {leader})
 
 
-@pytest.mark.long
 def test_only_one_of_five_reaches_the_others(web: Callable[[str], PartitionableCluster]) -> None:
     """
     Quorum loss, then constrained election: the leader loses its quorum and then disappears.

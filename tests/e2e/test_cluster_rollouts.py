@@ -15,6 +15,8 @@ from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
 from e2e.harness import TOKEN, Backend, HttpResponse, ask, free_ports, until
 
+pytestmark = pytest.mark.core
+
 CA = trustme.CA()
 GOOD, OTHER = CA.issue_cert("web.example"), CA.issue_cert("other.example")
 DECIDED_SECONDS = 90.0

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, free_ports, started, until
+from tested_build import IMPORT_PATH
 
 PAGE = ROOT / "docs/tutorials/cluster.md"
 PORT = re.compile(r"\b(?:808|900|991|992)\d\b")
@@ -40,7 +41,7 @@ class Terminal:
         return subprocess.run(
             ["sh", "-c", command],
             cwd=self.directory,
-            env={**self.environ, "PYTHONPATH": str(ROOT)},
+            env={**self.environ, "PYTHONPATH": str(IMPORT_PATH)},
             capture_output=True,
             text=True,
             timeout=WAIT_TIMEOUT_S,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
 from next_version import NEXT
 
 from e2e.cluster_harness import Cluster, Instance
@@ -36,7 +35,6 @@ def take(instance: Instance, name: str) -> HttpResponse:
     return instance.admin(f"/v1/locks/{name}", "PUT", body=body, timeout=20.0)
 
 
-@pytest.mark.long
 def test_two_versions_form_one_cluster(group: MakeGroup, plain: str, tmp_path: Path) -> None:
     """New kinds of writes wait until every member supports them; other writes continue."""
     three, newer = group(plain), make_next_version(tmp_path / "next")

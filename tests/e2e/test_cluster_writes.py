@@ -14,6 +14,8 @@ from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import config_of
 from e2e.harness import WAIT_TIMEOUT_S, Backend, HttpResponse, until
 
+pytestmark = pytest.mark.core
+
 UNUSED = "127.0.0.1:9"
 MORE = """
 [upstream.spare]

@@ -38,7 +38,9 @@ def run_benchmark(directory: Path, script: str, *arguments: str) -> subprocess.C
     ("sizes", "options"),
     [
         pytest.param(["1k", "half"], [], id="identical"),
-        pytest.param(["1k", "64k"], ["--vary", "--tls"], id="varied", marks=pytest.mark.long),
+        pytest.param(
+            ["1k", "64k"], ["--vary", "--tls"], id="varied", marks=pytest.mark.long("runs a benchmark")
+        ),
     ],
 )
 def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], options: list[str]) -> None:
@@ -53,7 +55,7 @@ def test_table_has_a_row_for_each_proxy(tmp_path: Path, sizes: list[str], option
     assert all(float(row[2]) > 0 for row in rows)
 
 
-@pytest.mark.long
+@pytest.mark.long("runs a benchmark")
 def test_tcp_table_has_a_row_for_each_workload(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / "bench" / "tcp.py"), "--rounds", "1", "--seconds", "3"]
 
@@ -70,7 +72,7 @@ def test_unknown_argument_is_rejected(tmp_path: Path) -> None:
     assert "apache" in done.stderr
 
 
-@pytest.mark.long
+@pytest.mark.long("runs a benchmark")
 def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
     done = run_benchmark(tmp_path, "scale.py", "--sizes", "3")
 
@@ -79,7 +81,7 @@ def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
     assert rows == [["| backends", "3"], ["| upstreams", "3"]]
 
 
-@pytest.mark.long
+@pytest.mark.long("runs a benchmark")
 @pytest.mark.parametrize(
     "rows", ["grpc-unary", "h2-1k,h1-1k,plugins-1k,sse,tls-resumed,mem-ws,resume-4w,certs-start"]
 )
@@ -97,9 +99,13 @@ def test_edge_benchmark_reports_each_selected_row(tmp_path: Path, rows: str) -> 
     "rows",
     [
         "scrape",
-        pytest.param("overload-tls,overload-h1,overload-h2,https-start,https-memory", marks=pytest.mark.long),
         pytest.param(
-            "gzip,regex-1000,health,cache-pass,backend-down,add,add-stall,change-one", marks=pytest.mark.long
+            "overload-tls,overload-h1,overload-h2,https-start,https-memory",
+            marks=pytest.mark.long("runs a benchmark"),
+        ),
+        pytest.param(
+            "gzip,regex-1000,health,cache-pass,backend-down,add,add-stall,change-one",
+            marks=pytest.mark.long("runs a benchmark"),
         ),
     ],
 )

@@ -14,7 +14,7 @@ from e2e.container_hosts import SOCKETS, install_checkout, missing_requirement, 
 from e2e.harness import ROOT, until
 from e2e.systemd_machine import Machine, machine
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long("needs Docker and Podman")
 
 CONFIG = """\
 [node]

@@ -49,7 +49,7 @@ print(handle.perform_rs(), end="")
 PID = "systemctl show --property MainPID --value lb"
 
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.long("needs a Debian machine with systemd"),
     pytest.mark.skipif(os.geteuid() != 0 or cgroups() is None, reason="namespaces are for root"),
 ]
 

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, ask, free_ports, is_alive, until
-from e2e.programs import Command
+from e2e.harness import WAIT_TIMEOUT_S, Backend, ask, command_line, free_ports, is_alive, until
+from e2e.programs import LOCUST_USERS, Command, under_locust
+from tested_build import IMPORT_PATH
 
 CLUSTER_TIMEOUT_S = 60.0  # Three instances start concurrently on a possibly busy machine.
 
@@ -67,6 +68,33 @@ def test_the_demo_serves_and_ends_with_ctrl_c(start: list[Command], tmp_path: Pa
     assert "Traceback" not in each.said
 
 
+def test_no_process_exits_while_backends_are_killed_under_load(start: list[Command], tmp_path: Path) -> None:
+    each, proxy, admin = demo(start, tmp_path)
+
+    def processes(*modules: str) -> set[int]:
+        return {pid for pid in session(each) if any(f" {name} " in command_line(pid) for name in modules)}
+
+    def served(name: str) -> float:
+        prefix = f'lb_backend_requests_total{{backend="{name}",code="2xx"'
+        return sum(float(row.split()[-1]) for row in ask(admin, "/metrics").text.split("\n") if prefix in row)
+
+    accord = ("lb.cli.demo", "lb.control", "lb.proxy.worker")
+    before = processes(*accord)
+    with under_locust({"demo": proxy}, tmp_path) as totals:
+        until(lambda: served("a") > LOCUST_USERS / 2, "requests from locust")
+        for pid in processes("lb.cli.demo_backend b", "lb.cli.demo_backend c"):
+            os.kill(pid, signal.SIGKILL)
+        until(lambda: "is ejected" in each.said, lambda: f"an ejection\n{each.said}")
+        until(lambda: each.said.count("restarted; to kill it again") == 2, "the restarts")
+        earlier = {name: served(name) for name in "bc"}
+        until(lambda: all(served(name) > count for name, count in earlier.items()), "their return")
+
+    assert len(before) >= len(accord)
+    assert processes(*accord) == before
+    assert totals["demo"]["requests"] > LOCUST_USERS
+    assert totals["demo"]["failures"] == 0
+
+
 def test_suggested_commands_work_in_the_starting_directory(start: list[Command], tmp_path: Path) -> None:
     each, _, _ = demo(start, tmp_path)
     tried = [
@@ -81,14 +109,13 @@ def test_suggested_commands_work_in_the_starting_directory(start: list[Command],
             line,
             shell=True,
             cwd=tmp_path,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            env={**os.environ, "PYTHONPATH": str(IMPORT_PATH)},
             capture_output=True,
             check=False,
         )
         assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.long
 def test_the_suggested_bad_release_is_rolled_back_and_the_good_one_is_kept(
     start: list[Command], tmp_path: Path
 ) -> None:
@@ -96,7 +123,7 @@ def test_the_suggested_bad_release_is_rolled_back_and_the_good_one_is_kept(
     bad, good = (line.strip() for line in each.said.splitlines() if " deploy demo " in line)
 
     for line, exit_code in ((bad, 9), (good, 0)):
-        env = {**os.environ, "PYTHONPATH": str(ROOT)}
+        env = {**os.environ, "PYTHONPATH": str(IMPORT_PATH)}
         done = subprocess.run(
             line, shell=True, cwd=tmp_path, env=env, capture_output=True, check=False, timeout=300
         )
@@ -105,7 +132,7 @@ def test_the_suggested_bad_release_is_rolled_back_and_the_good_one_is_kept(
     assert ask(proxy).text == "d\n"
 
 
-@pytest.mark.parametrize("number", [pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_demo_cleans_up_however_it_exits(
     start: list[Command], tmp_path: Path, number: signal.Signals
 ) -> None:
@@ -227,7 +254,7 @@ def tried(line: str, directory: Path) -> subprocess.CompletedProcess[str]:
         line,
         shell=True,
         cwd=directory,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(IMPORT_PATH)},
         capture_output=True,
         text=True,
         check=False,
@@ -264,7 +291,6 @@ def test_cluster_demo_replicates_survives_leader_loss_and_stops_on_ctrl_c(
     assert "Traceback" not in each.said
 
 
-@pytest.mark.long
 def test_killed_cluster_demo_leaves_no_processes(start: list[Command], tmp_path: Path) -> None:
     each, _, _ = group_demo(start, tmp_path)
 
@@ -274,7 +300,6 @@ def test_killed_cluster_demo_leaves_no_processes(start: list[Command], tmp_path:
     until(lambda: not session(each), "the end of every process")
 
 
-@pytest.mark.long
 def test_cluster_demo_reports_which_port_is_in_use(
     start: list[Command], tmp_path: Path, backends: list[Backend]
 ) -> None:

@@ -23,6 +23,8 @@ from lb.cli.root import lb
 from lb.errors import ExitCode
 from waiting import until
 
+pytestmark = pytest.mark.core
+
 HEALTH = 'health = { path = "/healthz", interval = "200ms" }'
 PATH = "/v1/deploys/app"
 
@@ -425,7 +427,6 @@ def test_a_deploy_token_is_limited_to_its_upstreams_and_networks(
     assert serving(instance) == {"b"}
 
 
-@pytest.mark.long
 def test_a_broken_release_is_rolled_back_within_15_seconds_at_20_requests_per_second(
     daemon: Make, backends: list[Backend]
 ) -> None:

@@ -231,7 +231,6 @@ def test_a_bad_release_is_rolled_back_after_the_death_of_all_workers(
     assert "Traceback" not in instance.log()
 
 
-@pytest.mark.long
 def test_a_deploy_continues_through_an_upgrade_and_waits_for_the_old_workers(
     daemon: Make, backends: list[Backend]
 ) -> None:
@@ -260,7 +259,7 @@ def test_a_deploy_continues_through_an_upgrade_and_waits_for_the_old_workers(
 
 @pytest.mark.parametrize(
     ("action", "status"),
-    [("promote", ExitCode.OK), pytest.param("abort", ExitCode.ABORTED, marks=pytest.mark.long)],
+    [("promote", ExitCode.OK), ("abort", ExitCode.ABORTED)],
 )
 def test_a_deploy_says_that_it_waits_for_the_old_workers(
     daemon: Make, backends: list[Backend], tmp_path: Path, action: str, status: ExitCode

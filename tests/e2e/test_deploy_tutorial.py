@@ -11,7 +11,7 @@ from e2e.container_hosts import install_checkout, missing_requirement, start_eng
 from e2e.harness import ROOT
 from e2e.systemd_machine import machine
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long("needs a container engine")
 
 PAGE = (ROOT / "docs/tutorials/deploy.md").read_text()
 BLOCKS: list[tuple[str, str]] = re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)

@@ -13,6 +13,7 @@ import pytest
 
 from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import ROOT, TOKEN, WAIT_TIMEOUT_S
+from tested_build import IMPORT_PATH
 
 PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
 # Other tests run the commands on these pages, which cannot share one setup.
@@ -77,7 +78,7 @@ def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProces
     line = line.replace("127.0.0.1:9900", f"127.0.0.1:{instance.admin_port}")
     environ = {
         "PATH": f"{desk}:{os.environ['PATH']}",
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": str(IMPORT_PATH),
         "CURL_HOME": str(desk),
         "LB_TOKEN": instance.token,
         "LB_CONFIG": str(instance.path),

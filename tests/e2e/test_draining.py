@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from concurrent.futures import Future, ThreadPoolExecutor
 
+import pytest
+
 from e2e.conftest import Shared, config_of
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, until
 from e2e.programs import Command
+
+pytestmark = pytest.mark.core
 
 
 def command(one: Daemon, *words: str) -> Command:

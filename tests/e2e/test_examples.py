@@ -20,12 +20,12 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import ROOT, free_ports, started, until
+from tested_build import IMPORT_PATH
 
 EXAMPLES = ROOT / "examples"
 NAMES = sorted(page.parent.name for page in EXAMPLES.glob("*/README.md"))
-# These examples download packages, or need a server that only `make soak` installs. The cluster
-# example is expensive, and the test of the cluster tutorial runs similar commands.
-LONG = {"cluster", "django", "grpc", "postgresql"}
+# These examples download packages, or need a server that only `make soak` installs.
+LONG = {"django", "grpc", "postgresql"}
 PORT = re.compile(r"\b(?:643|808|900|990)\d\b")
 COMMANDS = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
 COMMAND_SECONDS_MAX = 240.0
@@ -39,7 +39,7 @@ class Shell:
         self.directory = directory
         self.jobs: list[subprocess.Popen[bytes]] = []
         path = [Path(sys.executable).parent, *Path("/usr/lib/postgresql").glob("*/bin"), os.environ["PATH"]]
-        self._environ = {"PATH": ":".join(map(str, path)), "PYTHONPATH": str(ROOT)}
+        self._environ = {"PATH": ":".join(map(str, path)), "PYTHONPATH": str(IMPORT_PATH)}
         unprivileged = directory.name == "postgresql" and os.geteuid() == 0
         self._shell = [*(AS_NOBODY if unprivileged else ()), "sh", "-c"]
         self.last_output = ""
@@ -107,7 +107,13 @@ def shell(name: str, tmp_path: Path) -> Iterator[Shell]:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in NAMES]
+    "name",
+    [
+        pytest.param(
+            name, marks=[pytest.mark.long("downloads packages, or needs PostgreSQL")] * (name in LONG)
+        )
+        for name in NAMES
+    ],
 )
 def test_example_works_as_its_readme_says(shell: Shell) -> None:
     commands = "".join(COMMANDS.findall((shell.directory / "README.md").read_text()))

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from e2e.conftest import Shared, config_of
 from e2e.harness import Backend, until
 from e2e.programs import lb
+
+pytestmark = pytest.mark.core
 
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 

@@ -35,7 +35,7 @@ from e2e.tcp_servers import (
     write_certificate,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.long("needs Patroni, Galera and RabbitMQ"), pytest.mark.timeout(1200)]
 
 HOSTS = ("127.0.0.5", "127.0.0.6", "127.0.0.7")  # The guides' addresses, on loopback.
 SLOW_S = 4 * WAIT_TIMEOUT_S  # Databases take long to start, and to elect a primary.

@@ -441,7 +441,6 @@ def test_admin_api_rejects_oversized_and_stale_requests(field: FullInstance) -> 
     assert one.admin(BACKEND, "DELETE").status == 200
 
 
-@pytest.mark.long
 def test_admin_api_times_out_slow_requests(field: FullInstance) -> None:
     """Fault 53: the error comes after ten seconds, and other clients are served meanwhile."""
     head = f"PUT {BACKEND} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"

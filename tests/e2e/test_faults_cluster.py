@@ -22,6 +22,7 @@ from e2e.cluster_harness import Cluster, Instance, running
 from e2e.conftest import MakeGroup, config_of
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Load, copy_of_package, under_load, until
 from lb.cluster.transport.handshake import PROTOCOL
+from tested_build import IMPORT_PATH
 
 UNUSED = "127.0.0.1:9"
 DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
@@ -30,7 +31,7 @@ BULKS_MAX = 60  # Enough such writes to fill a segment.
 SLOW_S = 0.3  # Duration of one sync on a slow disk.
 HOUR = 3600
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace")]
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace")
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +46,7 @@ def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> It
             stack.callback(subprocess.run, ["umount", "-l", str(each.data_dir)], check=True)
             set_clock(each, 0)
             each.environ |= {
-                "PYTHONPATH": f"{ROOT / 'tests/soak/stepped_clock'}{os.pathsep}{ROOT}",
+                "PYTHONPATH": f"{ROOT / 'tests/soak/stepped_clock'}{os.pathsep}{IMPORT_PATH}",
                 "LB_CLOCK_OFFSET_FILE": str(clock_file(each)),
             }
         yield stack.enter_context(running(made))
@@ -80,7 +81,7 @@ def slow_disk(*instances: Instance) -> Iterator[None]:
     """Delay every sync call of these instances' controllers."""
     tracer = shutil.which("strace")
     if tracer is None:
-        pytest.skip("strace is not installed: it comes with `make test`")
+        pytest.skip("strace is not installed: it comes with `make test-full`")
     delay = f"inject=fsync,fdatasync:delay_exit={int(SLOW_S * 1e6)}"
     fixed = [tracer, "-f", "-e", "trace=fsync,fdatasync", "-e", delay, "-o", "/dev/null"]
     tracers = [

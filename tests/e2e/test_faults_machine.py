@@ -22,9 +22,10 @@ import pytest
 import trustme
 
 from e2e.conftest import Make, config_of
-from e2e.harness import ROOT, WAIT_TIMEOUT_S, Backend, Daemon, free_ports, under_load, until
+from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, free_ports, under_load, until
 from e2e.programs import nginx, pressed, program, serving
 from e2e.test_overload import memory
+from tested_build import IMPORT_PATH
 
 # Network namespaces are per thread on Linux. The thread's sockets and child processes use the new
 # namespace, while other threads are unaffected.
@@ -258,7 +259,7 @@ def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain
     if not os.geteuid():  # Root can read any file unless its capabilities are dropped.
         rights = "-dac_override,-dac_read_search"
         words = [program("setpriv"), f"--bounding-set={rights}", f"--inh-caps={rights}", *words]
-    environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
+    environ = {**os.environ, "PYTHONPATH": str(IMPORT_PATH), "PYTHONDONTWRITEBYTECODE": "1"}
     result = subprocess.run(words, capture_output=True, text=True, env=environ, check=False)
     assert result.returncode == 3, result.stderr
     assert "a.key" in result.stderr
@@ -319,7 +320,6 @@ def waiting_ends() -> int:
     return sum(line.split()[3] == TIME_WAIT for line in lines[1:])
 
 
-@pytest.mark.long
 def test_thousands_of_connections_in_time_wait(tmp_path: Path) -> None:
     """They cost the daemon no memory or file descriptors, and do not block its ports."""
     in_namespace(lambda: with_ends_waiting(tmp_path))

@@ -236,7 +236,6 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(daemon: Make, bac
     assert "Traceback" not in one.log()
 
 
-@pytest.mark.long
 def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends)).start()
     responses: list[HttpResponse] = []
@@ -382,7 +381,6 @@ def test_unread_log_pipes_do_not_block_the_daemon(
         os.close(ours)
 
 
-@pytest.mark.long
 def test_logs_are_rotated_under_load(daemon: Make, plain: str, tmp_path: Path) -> None:
     access, own = tmp_path / "access.log", tmp_path / "lb.log"
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'

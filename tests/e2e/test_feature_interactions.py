@@ -254,7 +254,6 @@ def test_rollout_and_rollback_keep_the_state_of_each_feature(features: Features)
         assert waiter.result().text == "a"
 
 
-@pytest.mark.long
 def test_rollback_brings_a_removed_site_back_with_its_names_and_its_maintenance(features: Features) -> None:
     cluster, member = features.cluster, features.cluster.followers()[0]
     renamed = cluster.config.replace("site.shop", "site.store").replace("site.closed", "site.open")
@@ -268,7 +267,6 @@ def test_rollback_brings_a_removed_site_back_with_its_names_and_its_maintenance(
     cluster.wait_on_all(features.are_on, "the state before the rollout")
 
 
-@pytest.mark.long
 def test_upgrade_of_the_leader_keeps_the_state_of_each_feature(features: Features) -> None:
     member = features.cluster.leader()
     old_workers = member.workers()
@@ -322,7 +320,6 @@ def check_without_a_quorum(features: Features, member: Instance, error_codes: se
     assert until(lambda: features.observe(member), member.log) == features.ON
 
 
-@pytest.mark.long
 def test_member_without_a_quorum_keeps_the_state_of_each_feature(features: Features) -> None:
     cluster = features.cluster
     member, other = cluster.followers()
@@ -337,7 +334,6 @@ def test_member_without_a_quorum_keeps_the_state_of_each_feature(features: Featu
         assert waiter.result().text == "a"
 
 
-@pytest.mark.long
 def test_recovery_from_a_lost_quorum_keeps_the_state_of_each_feature(
     tmp_path: Path, farm: list[Backend]
 ) -> None:
@@ -360,7 +356,6 @@ def test_recovery_from_a_lost_quorum_keeps_the_state_of_each_feature(
             assert waiter.result().text == "a"
 
 
-@pytest.mark.long
 def test_each_feature_moves_to_an_external_store_and_survives_its_outage(
     tmp_path: Path, farm: list[Backend]
 ) -> None:

@@ -27,7 +27,7 @@ from e2e.cluster_harness import Cluster, Instance
 from e2e.harness import WAIT_TIMEOUT_S, Backend, until
 from lb.admin.server import openapi_document
 
-# `make test` installs the generator in the tools environment, inside the virtual environment.
+# `make test-full` installs the generator in the tools environment, inside the virtual environment.
 GENERATOR = Path(sys.prefix, "tools/bin/openapi-python-client")
 PACKAGE = "accord_client"
 DOCUMENT = openapi_document()
@@ -116,7 +116,7 @@ class GeneratedClient:
 @pytest.fixture
 def generated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Generate the client, and make it importable. A warning means that a schema was dropped."""
-    assert GENERATOR.exists(), f"{GENERATOR} is missing; `make test` installs it"
+    assert GENERATOR.exists(), f"{GENERATOR} is missing; `make test-full` installs it"
     (tmp_path / "openapi.json").write_text(json.dumps(DOCUMENT))
     (tmp_path / "generator.yml").write_text("post_hooks: []")  # Do not format the code.
     options = f"--path openapi.json --config generator.yml --output-path {PACKAGE} --meta none"
@@ -300,7 +300,6 @@ def upgrade_and_stop(call: GeneratedClient) -> None:
     call.succeeded |= watcher.succeeded
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("generated")
 def test_generated_client_calls_every_operation(cluster: Cluster) -> None:
     call = GeneratedClient(cluster["a"])

@@ -13,6 +13,8 @@ import pytest
 from e2e.harness import Daemon, HttpResponse, free_ports, until
 from lb.registry.host_backends import VACANT_S
 
+pytestmark = pytest.mark.core
+
 CONFIG = """
 [listener.web]
 address = "127.0.0.1:{port}"

@@ -75,7 +75,6 @@ def test_added_name_is_served_over_https(web: Web, daemon: Make, backends: list[
     assert "Traceback" not in one.log()
 
 
-@pytest.mark.long
 def test_guide_works_as_written(web: Web, daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
     """Only the addresses and the CA differ from the guide. `www.example.net` points elsewhere at first."""
     page, root = ROOT / "docs/how-to/customer-domains.md", web.authority.root()
@@ -154,7 +153,6 @@ def assert_same_certificates(members: Sequence[Instance], names: Sequence[str], 
         assert len({serves(each, name, root)["serialNumber"] for each in members}) == 1, name
 
 
-@pytest.mark.long
 @pytest.mark.timeout(3 * BULK_TIMEOUT_S)
 def test_cluster_orders_each_name_once(web: Web, group: MakeGroup, backends: list[Backend]) -> None:
     """The second 200 names are added just before the leader is killed. It then returns with an empty disk."""
@@ -183,7 +181,6 @@ def test_cluster_orders_each_name_once(web: Web, group: MakeGroup, backends: lis
     assert ca.count_log_lines(ISSUED) == issued
 
 
-@pytest.mark.long
 def test_members_of_an_external_store_share_orders(
     web: Web, group: MakeGroup, backends: list[Backend], tmp_path: Path
 ) -> None:
@@ -208,7 +205,6 @@ def snapshots_of(instance: Instance) -> set[str]:
     return {path.name for path in instance.data_dir.glob("raft/snap-*") if not path.suffix}
 
 
-@pytest.mark.long
 @pytest.mark.timeout(3 * BULK_TIMEOUT_S)
 def test_largest_number_of_names_survives_a_restart_and_a_snapshot_transfer(
     group: MakeGroup, backends: list[Backend]

@@ -170,7 +170,6 @@ def test_requests_uploads_and_alt_svc(daemon: Make, config: str) -> None:
     assert_no_errors(instance)
 
 
-@pytest.mark.long
 def test_downloads_survive_a_reload_and_upgrades_that_change_the_worker_count(
     daemon: Make, config: str
 ) -> None:

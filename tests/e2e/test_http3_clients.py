@@ -89,7 +89,6 @@ def test_chromium_discovers_http3(daemon: Make, config: str, tmp_path: Path) -> 
     assert_no_errors(instance)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_lossy", [False, True])
 def test_chromium_transfers(daemon: Make, config: str, tmp_path: Path, is_lossy: bool) -> None:
     instance = daemon(config).start()
@@ -108,7 +107,6 @@ def test_chromium_transfers(daemon: Make, config: str, tmp_path: Path, is_lossy:
     assert_no_errors(instance)
 
 
-@pytest.mark.long
 def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_path: Path) -> None:
     """
     Every request that Chromium sends succeeds.
@@ -134,7 +132,6 @@ def test_chromium_loses_nothing_in_an_upgrade(daemon: Make, config: str, tmp_pat
     assert_no_errors(instance)
 
 
-@pytest.mark.long
 def test_libcurl_on_a_lossy_network(daemon: Make, config: str) -> None:
     instance, upload = daemon(config).start(), os.urandom(MIB) * LOSSY_UPLOAD_MIB
     with lossy_relay(instance.port) as (port, _):

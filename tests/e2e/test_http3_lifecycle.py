@@ -102,7 +102,7 @@ def upgrade(instance: Daemon, workers: int) -> None:
     until(lambda: not any(map(is_alive, old)), "the old workers to exit")
 
 
-@pytest.mark.parametrize("counts", [(2,), pytest.param((3, 1, 2), marks=pytest.mark.long)])
+@pytest.mark.parametrize("counts", [(2,), (3, 1, 2)])
 def test_reloads_and_upgrades_under_load(daemon: Make, config: str, counts: tuple[int, ...]) -> None:
     instance = daemon(config, workers=1).start()
     with lossless_load(instance.port) as load:
@@ -114,7 +114,6 @@ def test_reloads_and_upgrades_under_load(daemon: Make, config: str, counts: tupl
     assert_no_errors(instance)
 
 
-@pytest.mark.long
 def test_failed_upgrade_under_load(daemon: Make, config: str, tmp_path: Path) -> None:
     package = copy_of_package(tmp_path)
     instance = daemon(config, environ=of(package)).start()
@@ -223,8 +222,7 @@ def test_addresses(daemon: Make, config: str) -> None:
     assert_no_errors(instance)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("upgrades", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("upgrades", [False, True])
 def test_change_between_overlapping_addresses(daemon: Make, config: str, upgrades: bool) -> None:
     instance = daemon(config).start()
     if upgrades:

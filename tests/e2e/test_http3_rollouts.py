@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 
-import pytest
 import trustme
 
 from e2e.conftest import MakeGroup
@@ -33,7 +32,6 @@ def bind_udp_port(member: Daemon) -> socket.socket:
     return sock
 
 
-@pytest.mark.long
 def test_rollout_needs_the_udp_port_on_every_member(group: MakeGroup) -> None:
     cluster = group(CONFIG, "ab", token=TOKEN)
     pem = trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem

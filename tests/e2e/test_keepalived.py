@@ -17,6 +17,7 @@ from soak.netns import NETWORK, MemberNamespace, isolate_thread_network
 
 from e2e.harness import ROOT, WAIT_TIMEOUT_S, until
 from e2e.programs import program
+from tested_build import IMPORT_PATH
 
 CONFIG = """\
 [node]
@@ -47,7 +48,7 @@ def machines() -> Iterator[dict[str, MemberNamespace]]:
 
 @contextlib.contextmanager
 def running(place: MemberNamespace, log: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
-    environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environ = {**os.environ, "PYTHONPATH": str(IMPORT_PATH)}
     with log.open("ab") as out:
         process = place.within(
             lambda: subprocess.Popen(command, stdout=out, stderr=out, env=environ, start_new_session=True)
@@ -60,7 +61,7 @@ def running(place: MemberNamespace, log: Path, *command: str) -> Iterator[subpro
         process.wait(WAIT_TIMEOUT_S)
 
 
-@pytest.mark.long
+@pytest.mark.long("needs keepalived")
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces are for root")
 def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: Path) -> None:
     address = f"{NETWORK}.100"

@@ -99,7 +99,7 @@ def events(path: str) -> Iterator[dict[str, Any]]:
         yield {"type": "message_stop"}
 
 
-@pytest.mark.long
+@pytest.mark.long("needs the client libraries of language models")
 def test_sdk_clients_receive_slow_model_responses(daemon: Make) -> None:
     if not CLIENTS.exists():
         pytest.skip("openai, anthropic and ollama are not there: `make soak-packages`")

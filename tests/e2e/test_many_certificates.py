@@ -33,7 +33,6 @@ class Visit:
             self.resumed = sock.session_reused
 
 
-@pytest.mark.long
 def test_sessions_resume_on_every_worker_across_restarts(daemon: Make, tmp_path: Path) -> None:
     issue(tmp_path, 0)
     one = daemon(sites_config(tmp_path, "{port}", 1, 1), workers=2).start()
@@ -60,7 +59,13 @@ def test_sessions_resume_on_every_worker_across_restarts(daemon: Make, tmp_path:
 
 
 @pytest.mark.parametrize(
-    "sites", [40, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
+    "sites",
+    [
+        40,
+        pytest.param(
+            10_000, marks=[pytest.mark.long("only varies the number of sites"), pytest.mark.timeout(900)]
+        ),
+    ],
 )
 def test_start_reload_and_renew(daemon: Make, tmp_path: Path, sites: int) -> None:
     issued = [issue(tmp_path, number) for number in range(sites)]

@@ -105,7 +105,7 @@ def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, 
     assert known.headers["X-Content-Type-Options"] == "nosniff"
 
 
-@pytest.mark.long
+@pytest.mark.long("needs Traefik")
 def test_traefik_behaves_the_same(servers: dict[str, Backend], tmp_path: Path) -> None:
     traefik = shutil.which("traefik", path=f"{os.environ['PATH']}:{ROOT}/out/traefik/bin")
     if traefik is None:

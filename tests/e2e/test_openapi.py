@@ -128,7 +128,6 @@ def test_every_response_matches_the_document(alone: Daemon, label: str) -> None:
     hold_to(alone, label)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("label", OPERATIONS)
 def test_every_response_matches_the_document_in_a_cluster(member: Daemon, label: str) -> None:
     hold_to(member, label)

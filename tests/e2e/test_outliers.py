@@ -6,8 +6,12 @@ import os
 import signal
 from typing import Any
 
+import pytest
+
 from e2e.conftest import Make, Shared, config_of
 from e2e.harness import Backend, Daemon, is_alive, under_load, until
+
+pytestmark = pytest.mark.core
 
 REFUSING = "127.0.0.1:1"
 BUSY = "503 Service Unavailable"

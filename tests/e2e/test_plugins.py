@@ -15,6 +15,7 @@ import pytest
 from e2e.conftest import Make, config_of
 from e2e.harness import ROOT, Backend, Daemon, under_load, until
 from e2e.programs import lb
+from tested_build import IMPORT_PATH
 
 PAGE = ROOT / "docs" / "how-to" / "writing-plugins.md"
 FILE = re.compile(r'^```(\w+) title="(\S+)"\n(.*?)^```', re.MULTILINE | re.DOTALL)
@@ -94,7 +95,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     checked = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-c", os.devnull, "plugins"],
         cwd=made.directory, capture_output=True, text=True, check=False,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(IMPORT_PATH)},
     )  # fmt: skip
     assert checked.returncode == 0, checked.stdout
     assert "2 passed" in checked.stdout
@@ -177,7 +178,6 @@ def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[B
     assert "Traceback" not in made.log()
 
 
-@pytest.mark.long
 def test_worker_blocked_or_terminated_by_a_plugin_is_replaced(daemon: Make, backends: list[Backend]) -> None:
     made = daemon(with_trouble(backends))
     write_plugin(made, "trouble", TROUBLE)

@@ -224,9 +224,7 @@ def test_connections_leave_an_address_that_dns_has_dropped(
             until(lambda: write(sock) == "", "the reset")
 
 
-@pytest.mark.parametrize(
-    ("keys", "health"), [(FOLLOW, ""), pytest.param(NO_PANIC, CLOSE, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize(("keys", "health"), [(FOLLOW, ""), (NO_PANIC, CLOSE)])
 def test_draining_workers_of_an_upgrade_leave_a_demoted_primary(
     daemon: Make, db: Databases, keys: str, health: str
 ) -> None:
@@ -289,7 +287,6 @@ def test_cluster_agrees_although_its_checks_differ(group: MakeGroup, db: Databas
     assert db.sequence() == "ab"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 def test_stop_covers_a_member_that_has_lost_the_cluster(group: MakeGroup, db: Databases, victim: str) -> None:
     db.only_pass(db.a)
@@ -304,7 +301,6 @@ def test_stop_covers_a_member_that_has_lost_the_cluster(group: MakeGroup, db: Da
     assert db.sequence() == "ab"
 
 
-@pytest.mark.long
 def test_serve_fails_over_without_a_quorum_and_keeps_the_result(group: MakeGroup, db: Databases) -> None:
     cluster = group(db.config(ELECT), workers=1).start()
     await_candidates(cluster["a"], 3)
@@ -322,7 +318,6 @@ def test_serve_fails_over_without_a_quorum_and_keeps_the_result(group: MakeGroup
     until(lambda: "primary-disputed" not in alarms(cluster["a"]), "the end of the alarm")
 
 
-@pytest.mark.long
 def test_old_primary_that_claims_the_role_again_gets_no_writes(group: MakeGroup, db: Databases) -> None:
     db.only_pass(db.a)
     cluster = group(db.config(FOLLOW), workers=1).start()
@@ -339,7 +334,6 @@ def test_old_primary_that_claims_the_role_again_gets_no_writes(group: MakeGroup,
     assert db.sequence() == "ab"
 
 
-@pytest.mark.long
 def test_instances_on_an_external_store_agree(tmp_path: Path, db: Databases) -> None:
     store, pair = Etcd(tmp_path), [Instance(tmp_path / name, name, workers=1) for name in "ab"]
 

@@ -249,6 +249,23 @@ def test_a_second_signal_stops_now(daemon: Make, backends: list[Backend], second
         assert one.wait() == 0  # Long before the drain would end.
 
 
+@pytest.mark.expects_crash("Fatal Python error: Aborted")
+def test_crash_during_a_drain_is_logged(daemon: Make, backends: list[Backend]) -> None:
+    """The worker is not restarted, but its requests are lost, and the operator must learn why."""
+    one = daemon(config_of(backends[:1]), workers=1, node='shutdown_delay = "0s"').start()
+    [worker] = one.workers()
+    with socket.create_connection(("127.0.0.1", one.port)) as held:
+        held.sendall(b"GET /hold HTTP/1.1\r\nHost: a\r\n\r\n")
+        assert backends[0].holding.wait(WAIT_TIMEOUT_S)
+        one.send(signal.SIGTERM)
+        until(lambda: refuses(one.port), "the drain")
+
+        os.kill(worker, signal.SIGABRT)
+        one.wait()
+
+    assert f"worker 0 (pid {worker}) was killed by SIGABRT while it was stopping" in one.log()
+
+
 def test_immediate_stop_aborts_partial_responses(daemon: Make) -> None:
     """A response delimited by connection close would look complete after a normal close."""
     with socket.create_server(("127.0.0.1", 0)) as server:

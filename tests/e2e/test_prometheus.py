@@ -18,7 +18,6 @@ ALERTS = ROOT / "conf/prometheus/alerts.yml"
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 
 
-@pytest.mark.long
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="there is no prometheus here")
 def test_alert_fires_when_backends_are_down(tmp_path: Path, daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, HEALTH)).start()

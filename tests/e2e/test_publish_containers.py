@@ -13,7 +13,7 @@ from e2e.container_hosts import install_checkout, missing_requirement, start_eng
 from e2e.harness import ROOT, until
 from e2e.systemd_machine import Machine, machine
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long("needs Docker and Compose")
 
 COMPOSE = ROOT / "out/compose/bin/docker-compose"
 NODE = '[node]\nworkers = 1\ndata_dir = "/var/lib/lb"\nshutdown_delay = "0s"\n'

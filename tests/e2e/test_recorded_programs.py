@@ -11,9 +11,10 @@ import pytest
 
 from e2e.cluster_harness import Instance
 from e2e.conftest import Make, MakeGroup, config_of
-from e2e.harness import ROOT, Backend, under_load, until
+from e2e.harness import Backend, under_load, until
 from e2e.programs import lb
 from lb import __version__
+from tested_build import IMPORT_PATH
 from versions.record import SECOND_BUILD, program_of, versions
 
 pytestmark = pytest.mark.parametrize("version", versions(), scope="module")
@@ -36,7 +37,7 @@ def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     before = one.admin("/v1/status").json()["version"]
     assert before == (version.name.removesuffix(".tar.xz") if version else SECOND_BUILD)
     with under_load(one.port, fresh=True) as load:
-        for source, expected in ((ROOT / "lb", __version__), (shared_program / "lb", before)):
+        for source, expected in ((IMPORT_PATH / "lb", __version__), (shared_program / "lb", before)):
             shutil.rmtree(program / "lb")
             shutil.copytree(source, program / "lb")
             until(lambda: lb(one, "upgrade").status == 0, "the previous version's clients have left")

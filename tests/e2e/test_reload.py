@@ -19,6 +19,8 @@ from e2e.conftest import Make, Shared, config_of
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, ask, free_ports, under_load, until
 from e2e.programs import lb, refuses
 
+pytestmark = pytest.mark.core
+
 LISTENER = '[listener.{name}]\naddress = "127.0.0.1:{port}"\nupstream = "app"\n'
 ROUTE = '[route.{name}]\npath = "/{name}"\nrespond = {{ status = 204 }}\n'
 
@@ -215,7 +217,6 @@ def test_undone_watched_file_is_not_reapplied(daemon: Make, backends: list[Backe
     assert config()["generation"] == 4, "start, the wrong one, back, the right one"
 
 
-@pytest.mark.long
 def test_a_watched_file_goes_live_once_its_port_is_free(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("", node="watch = true")
     kept_on = upstream(backends) + listener(one.port)
@@ -242,7 +243,6 @@ def test_a_file_that_is_not_watched_shows_as_changed(shared: Shared, backends: l
 # --- Listeners ------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_unchanged_listener_never_refuses_while_others_change(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("")
     (other,) = free_ports(1)
@@ -315,7 +315,6 @@ def read_to_end(sock: socket.socket) -> bytes:
     return data
 
 
-@pytest.mark.long
 def test_clients_of_a_closing_listener_are_served_or_refused(daemon: Make, backends: list[Backend]) -> None:
     one = daemon("")
     (other,) = free_ports(1)

@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import signal
 
-import pytest
 from dns_server import DnsServer
 
 from e2e.conftest import Make
 from e2e.harness import Backend, until
 
 
-@pytest.mark.long
 def test_starting_backends_cause_no_panic(daemon: Make, backends: list[Backend]) -> None:
     old = backends[0]
     config = (

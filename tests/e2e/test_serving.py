@@ -18,6 +18,8 @@ from e2e.conftest import Make, Shared, config_of
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, ask, free_ports, until
 from e2e.programs import lb, refuses
 
+pytestmark = pytest.mark.core
+
 NAMES = ("app", "api", "canary", "blog")
 ROUTES = """
 [listener.web]

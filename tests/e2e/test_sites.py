@@ -16,6 +16,8 @@ import trustme
 from e2e.conftest import Make
 from e2e.harness import WAIT_TIMEOUT_S, Backend, Daemon, HttpResponse, ask, free_ports, until
 
+pytestmark = pytest.mark.core
+
 FILES = {
     "spa/index.html": "home",
     "spa/app.js": "script",

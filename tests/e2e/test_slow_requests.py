@@ -206,7 +206,6 @@ def test_tail_reports_every_line_that_it_drops(shared: Shared, backend: SlowBack
         until(accounted_for, "each request is printed or counted")
 
 
-@pytest.mark.long
 def test_tail_follows_all_members_and_names_a_missing_one(
     group: MakeGroup, backend: SlowBackend, tmp_path: Path
 ) -> None:
@@ -234,7 +233,6 @@ def send(cluster: Cluster, path: str, count: int) -> None:
     assert statuses <= {200, 503}
 
 
-@pytest.mark.long
 def test_guide_finds_five_causes_of_slowness(group: MakeGroup, request: pytest.FixtureRequest) -> None:
     section = GUIDE.read_text().partition("## The site is slow")[2].partition("\n## ")[0]
     assert re.findall(r"^\d\. `lb (.*?)`", section, re.MULTILINE) == ["status", "slow", "explain ID"]

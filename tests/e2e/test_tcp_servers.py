@@ -34,7 +34,7 @@ from e2e.tcp_servers import (
     write_certificate,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.long("needs database, SSH and message servers")
 
 GUIDE = (ROOT / "docs/how-to/drain-postgresql-replica.md").read_text()
 NAME = "SHOW cluster_name"

@@ -122,7 +122,7 @@ def follow_line(shell: RootShell, line: str) -> None:
         print(f"$ {command}\n{shell.run(command)}", end="")
 
 
-@pytest.mark.long
+@pytest.mark.long("needs three Debian machines with systemd")
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
 def test_every_step_has_the_documented_result(shells: dict[str, RootShell], ca: Pebble) -> None:

@@ -79,7 +79,7 @@ class Terminal:
     def _run(self, command: str) -> tuple[int, str]:
         environ = {"PATH": f"{self.tools}:{os.environ['PATH']}", "CURL_HOME": str(self.tools)}
         # A pipe would stay open for as long as a background process runs.
-        with tempfile.TemporaryFile("w+") as output:
+        with tempfile.NamedTemporaryFile("w+", dir=self.tools, delete=False) as output:
             descriptor = output.fileno()
             process = started(["sh", "-c", command], self.directory, environ, descriptor, descriptor)
             self._process_groups.append(process.pid)

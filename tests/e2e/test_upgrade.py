@@ -87,6 +87,7 @@ def requests_in_flight(daemon: Daemon, backends: list[Backend]) -> Iterator[list
 # --- Successful upgrades ---
 
 
+@pytest.mark.core
 def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, HOLD), node='drain_timeout = "5m"').start()
     before = [one.controller(), *one.workers()]
@@ -185,7 +186,6 @@ def test_invalidations_hold_while_both_versions_serve(daemon: Make, package: Pat
         assert 1 not in pages()
 
 
-@pytest.mark.long
 def test_wrk_notices_nothing_of_upgrades(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends), node='drain_timeout = "2s"').start()
     with pressed(one.port, seconds=300) as wrk:
@@ -216,7 +216,6 @@ def supervisors(daemon: Daemon) -> list[int]:
     return found
 
 
-@pytest.mark.long
 def test_a_websocket_lives_until_its_worker_has_drained(daemon: Make) -> None:
     def echo(connection: ServerConnection) -> None:
         for message in connection:
@@ -256,7 +255,6 @@ def test_unix_socket_files_survive_an_upgrade(daemon: Make, backends: list[Backe
     until(lambda: not path.exists(), "the last one takes it away")
 
 
-@pytest.mark.long
 def test_workers_change_with_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends), node='drain_timeout = "1s"').start()
     with under_load(one.port, fresh=True) as load:
@@ -319,7 +317,6 @@ def listening_for(supervisor: int, port: int) -> list[int]:
     return found
 
 
-@pytest.mark.long
 def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three = group(plain).start()
     leader = three.leader()
@@ -334,7 +331,6 @@ def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three.wait_for_agreement()
 
 
-@pytest.mark.long
 def test_reloads_and_drains_continue_during_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.send(signal.SIGUSR2)
@@ -371,7 +367,7 @@ def changed(one: Daemon, module: str, *, old: str = "", new: str) -> Iterator[li
     """Temporarily replace the package on disk, and yield the processes that must survive."""
     package = Path(one.environ["PYTHONPATH"])
     original = (package / "lb" / module).read_text()
-    one.err.write_text("")
+    one.clear_log()
     before = [one.controller(), *one.workers()]
     change(package, module, old=old, new=new)
     try:
@@ -412,13 +408,11 @@ def test_a_version_with_another_upgrade_protocol(lasting: Daemon) -> None:
             "control/__main__.py",
             '    daemon_log.start("controller")\n',
             "    sys.exit(3)\n",
-            marks=pytest.mark.long,
         ),
         pytest.param(
             "cli/run.py",
             "    validate_run_options(",
             "    ctx.exit(3)\n    validate_run_options(",
-            marks=pytest.mark.long,
         ),
     ],
 )
@@ -439,7 +433,6 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
     untouched(one, before)
 
 
-@pytest.mark.long
 def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Path) -> None:
     one = daemon(plain, environ=of(package)).start()
     workers = one.workers()
@@ -462,7 +455,6 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
 # --- A package replaced on disk -------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     daemon: Make, plain: str, package: Path
 ) -> None:
@@ -503,8 +495,8 @@ def test_upgrade_is_automatic_when_no_worker_would_be_left(daemon: Make, plain: 
 MOMENTS = (
     "checking the installed version",
     "taking over from",
-    pytest.param("the new workers are serving", marks=pytest.mark.long),
-    pytest.param("upgrade: done", marks=pytest.mark.long),
+    "the new workers are serving",
+    "upgrade: done",
 )
 
 
@@ -548,7 +540,6 @@ def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:
     assert one.ask().status == 200
 
 
-@pytest.mark.long
 def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_path: Path) -> None:
     port, admin = free_ports(2)
     words = ("--listen", f"127.0.0.1:{port}", "--to", backends[0].address)

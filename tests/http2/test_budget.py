@@ -34,6 +34,8 @@ from lb.http2.sender import (
 )
 from lb.http2.settings import CLIENT_ENTRIES_MAX, new_downstream_connection
 
+pytestmark = pytest.mark.pure_only("subclasses a compiled class; test_client_memory.py covers it")
+
 KIB = 1024
 GET = b"\x82\x86\x84\x01\x01a"
 OK = [(b":status", b"200")]

@@ -22,6 +22,7 @@ from lb.http2.settings import new_downstream_connection, new_upstream_connection
 from lb.model import ListenerTimeouts, Respond, Route
 from lb.proxy.clients.http2 import RESETS_PER_TURN_MAX
 from lb.proxy.worker_state import BUFFERED_BYTES_MAX
+from tested_build import IMPORT_PATH
 from wire.clients_harness import backend
 from wire.harness import LISTENER, Connection, Origin, Proxy, read_all, response, until
 from wire.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99
@@ -251,7 +252,6 @@ def answer_all(connection: Connection, body: bytes) -> None:
         connection.send(response(body))
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_connection_has_no_request_limit() -> None:
     """Send a million requests. Other servers close after a thousand, or detect a flood."""
@@ -278,7 +278,6 @@ def test_connection_has_no_request_limit() -> None:
         assert proxy.reading.refresh().total("lb_http2_streams_total") == requests
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("attack", [rapid_reset, made_you_reset, continuations, settings, pings])
 def test_flood_barely_affects_the_latency_of_other_clients(
     tmp_path: Path, attack: Callable[[int], bytes]
@@ -290,7 +289,7 @@ def test_flood_barely_affects_the_latency_of_other_clients(
         daemon.start()
         before = p99(daemon)
         flood = [sys.executable, "-m", "http2.test_floods", str(daemon.port), attack.__name__]
-        path = f"{ROOT}:{ROOT / 'tests'}"
+        path = f"{IMPORT_PATH}:{ROOT / 'tests'}"
         with subprocess.Popen(
             flood, env={**os.environ, "PYTHONPATH": path}, stdout=subprocess.PIPE
         ) as process:

@@ -104,7 +104,6 @@ def test_queued_uploads_share_one_limit_per_worker() -> None:
         silent.set()
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_a_thousand_uploads_are_bounded_in_memory(tmp_path: Path) -> None:
     if shutil.which("h2load") is None:

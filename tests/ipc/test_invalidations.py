@@ -10,7 +10,6 @@ from time import monotonic
 
 import pytest
 
-from lb.http1.fast_parser import COMPILED
 from lb.ipc import invalidations
 from lb.ipc.invalidations import CELLS_MAX, Invalidations, create_invalidation_memory
 
@@ -57,7 +56,7 @@ def test_many_writes_invalidate_few_other_urls() -> None:
         assert sum(table.is_invalidated(b"b/%d" % number, fetched_at) for number in range(1000)) < 20
 
 
-@pytest.mark.skipif(COMPILED, reason="the clock of a compiled module cannot be replaced")
+@pytest.mark.pure_only("the clock of a compiled module cannot be replaced")
 def test_suspended_writer_does_not_undo_a_later_write(monkeypatch: pytest.MonkeyPatch) -> None:
     with mappings(OLD, cells=1) as (table,):
         monkeypatch.setattr(invalidations, "monotonic", lambda: 30.0)

@@ -159,7 +159,7 @@ def append_with_interruption(ring: RecordRing, nth: int, interrupt: Callable[[],
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(RecordRing.append, "__code__"), reason="compiled code cannot be traced")
+@pytest.mark.pure_only("compiled code cannot be traced")
 @pytest.mark.parametrize("how", ["killed", "preempted", "stopped for a lap"])
 def test_writer_is_interrupted_at_every_line(how: str) -> None:
     def interrupt() -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 import lb.plugin
 from reference.plugin_api import PAGE, page
+
+pytestmark = pytest.mark.pure_only("compiled classes have no docstrings")
 
 
 def test_the_committed_page_is_current() -> None:

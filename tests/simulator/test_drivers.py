@@ -23,6 +23,7 @@ def test_production_driver_satisfies_its_invariants(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("mutant", "rule"), CAUGHT, ids=lambda each: getattr(each, "name", ""))
+@pytest.mark.pure_only("mutants patch the source code")
 def test_directed_scenarios_catch_their_mutants(mutant: Mutant, rule: Callable[[], None]) -> None:
     if rule is not reads_are_fresh:  # That scenario runs seeds, which the test above covers.
         rule()

@@ -93,7 +93,12 @@ def test_rollouts_survive_crashes_at_every_stage() -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [1, pytest.param(7, marks=pytest.mark.long), pytest.param(30, marks=pytest.mark.long)]
+    "seed",
+    [
+        1,
+        pytest.param(7, marks=pytest.mark.long("only varies the seed")),
+        pytest.param(30, marks=pytest.mark.long("only varies the seed")),
+    ],
 )
 def test_seed_is_deterministic_across_processes(seed: int) -> None:
     """Even with another hash seed: nothing may depend on set order or object addresses."""
@@ -122,6 +127,7 @@ def test_seed_is_deterministic_across_processes(seed: int) -> None:
     [(mutant, rule) for mutant, rule in HUNTS if SOAK or rule == "raft" or mutant not in MUTANTS],
     ids=lambda each: getattr(each, "name", each),
 )
+@pytest.mark.pure_only("mutants patch the source code")
 def test_mutants_are_caught(mutant: Mutant, rule: ElectionAlgorithm) -> None:
     """Each is caught by the invariant for its hazard, or by a stronger one."""
     caught = catch(mutant, rule)

@@ -30,7 +30,7 @@ from chaos.faults import NETWORK, PROCESSES, FaultInjection, FaultSchedule, Faul
 from chaos.operators import Operators, operators_config, servers
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms, restart_the_ended
 from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import ROOT, until
+from e2e.harness import until
 from soak.clients import pass_time
 from soak.netns import NamespaceNetwork, isolate_process, run
 from soak.ttl_checks import (
@@ -42,6 +42,7 @@ from soak.ttl_checks import (
     check_leases,
     check_locks,
 )
+from tested_build import IMPORT_PATH
 
 MEMBERS = ("abc", "abcde")
 REPLACEMENTS = 2  # Replacements per member.
@@ -64,7 +65,7 @@ class Member(Instance):
         self._place = network.places[name]
         self._slow = directory / "slow"
         here = Path(__file__).parent / "slow_disk"
-        self.environ = {"PYTHONPATH": f"{here}{os.pathsep}{ROOT}", "LB_SLOW_DISK": str(self._slow)}
+        self.environ = {"PYTHONPATH": f"{here}{os.pathsep}{IMPORT_PATH}", "LB_SLOW_DISK": str(self._slow)}
         self.data_dir.mkdir(mode=0o700)
         size = f"size={DISK_MIB}m,mode=700"
         run("mount", "-t", "tmpfs", "-o", size, "tmpfs", str(self.data_dir))

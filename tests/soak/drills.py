@@ -25,8 +25,9 @@ from pathlib import Path
 
 from chaos.runner import CONFIG, ClientPool, LeaderPoller, alarms
 from e2e.cluster_harness import Cluster, Instance
-from e2e.harness import ROOT, until
+from e2e.harness import until
 from soak.clients import pass_time
+from tested_build import IMPORT_PATH
 
 SNAPSHOT_ENTRIES = 50
 REST_SECONDS = 0.2  # Between two calls of a client.
@@ -152,7 +153,7 @@ def drill(seed: int, seconds: float) -> bool:
         here = Path(__file__).parent / "many_snapshots"
         for each in cluster:
             each.environ = {
-                "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
+                "PYTHONPATH": f"{here}{os.pathsep}{IMPORT_PATH}",
                 "LB_SNAPSHOT_ENTRIES": str(SNAPSHOT_ENTRIES),
             }
         cluster.start()

@@ -24,8 +24,9 @@ from pathlib import Path
 from dns_server import DnsServer
 
 from e2e.cluster_harness import NODE, Cluster
-from e2e.harness import ROOT, Backend, until
+from e2e.harness import Backend, until
 from soak.churn import Churn
+from tested_build import IMPORT_PATH
 
 ROUNDS = 300  # The cluster log is longest just before its second snapshot, after about 180 rounds.
 # The change history fills for as long as the test runs, by about 25 KiB per round.
@@ -95,7 +96,7 @@ def main() -> int:
         dns = stack.enter_context(DnsServer())
         churn = Churn(directory, stack.enter_context(contextlib.closing(Backend("app"))), dns)
         environ = {
-            "PYTHONPATH": f"{Path(__file__).parent / 'heap_census'}{os.pathsep}{ROOT}",
+            "PYTHONPATH": f"{Path(__file__).parent / 'heap_census'}{os.pathsep}{IMPORT_PATH}",
             "LB_HEAP_CENSUS": str(directory),
         }
         cluster = Cluster(directory, "", node=f'{NODE}\nresolver = ["{dns.address}"]', environ=environ)

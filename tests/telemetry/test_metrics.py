@@ -368,7 +368,6 @@ def test_counts_over_the_limit_are_recorded_as_dropped(memory: int, monkeypatch:
     assert reading.histogram("lb_request_duration_seconds").observations == 0
 
 
-@pytest.mark.long
 def test_table_fills_up_to_the_slot_limit(memory: int) -> None:
     meters = MetricsWriter(memory)
     count = 0

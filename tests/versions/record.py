@@ -74,7 +74,7 @@ def versions() -> list[ParameterSet]:
     """
     names = {path: path.name.removesuffix(".tar.xz") for path in archives()}
     return [
-        pytest.param(path, id=name, marks=[pytest.mark.long] if number else [])
+        pytest.param(path, id=name, marks=[pytest.mark.long("only varies the version")] if number else [])
         for number, (path, name) in enumerate([*names.items(), (None, SECOND_BUILD)])
     ]
 

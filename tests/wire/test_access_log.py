@@ -11,6 +11,8 @@ import pytest
 from lb.model import AccessLog, Endpoint
 from wire.harness import Origin, Proxy, response, response_script
 
+pytestmark = pytest.mark.core
+
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
 
 

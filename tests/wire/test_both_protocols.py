@@ -22,7 +22,7 @@ from wire.harness import DEADLINE_S, LISTENER, Proxy, until
 from wire.peers import LONG_TIMEOUTS, Http1Client, ProtocolPair, ReceivedRequest, pairs, reset_connection
 from wire.plugin_harness import plugin, proxy_with_hooks
 
-pytestmark = pairs
+pytestmark = [pytest.mark.core, pairs]
 BIG = bytes(range(256)) * 4000
 
 

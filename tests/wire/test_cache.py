@@ -28,6 +28,8 @@ from wire.cache_harness import (
 from wire.harness import DEADLINE_S, Connection, read_all, read_response, response, response_script, until
 from wire.plugin_harness import install
 
+pytestmark = pytest.mark.core
+
 # Storing and serving responses.
 
 

@@ -13,6 +13,8 @@ from lb.model import RouteCache
 from wire.cache_harness import MINUTE, ROUTE, age_cache, background_count, body, caching
 from wire.harness import DEADLINE_S, Connection, Proxy, read_all, response, until
 
+pytestmark = pytest.mark.core
+
 SAID = b"max-age=0", b"max-age=60", b"public, max-age=60", b"private", b"s-maxage=1"
 FIELDS = "", "", "Cookie: a=b\r\n", "Range: bytes=5-\r\n", "X-Leaves: 1\r\n", 'If-None-Match: "1"\r\n'
 

@@ -28,6 +28,8 @@ from wire.cache_harness import ROUTE, age_cache, await_background, purge
 from wire.harness import Connection, Proxy, read_response, response
 from wire.test_cache_shared import two_workers
 
+pytestmark = pytest.mark.pure_only("a compiled build cannot switch to the plain parser")
+
 STEPS = 150
 SMALL, LARGE = 40, 70_000  # A large body is streamed, and a short range of it is copied alone.
 ROUTES = {
@@ -252,8 +254,6 @@ def results_with_all_memos(route: str, size: int) -> list[tuple[Result, bool]]:
 @pytest.fixture(autouse=True)
 def fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the fast parser, as a compiled build does. It has its own way to collect the conditions."""
-    if fast_parser.COMPILED:
-        pytest.skip("a compiled build cannot switch to the plain parser")
     monkeypatch.setattr(fast_parser, "COMPILED", True)
 
 

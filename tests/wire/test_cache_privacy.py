@@ -14,6 +14,8 @@ from wire.cache_harness import MINUTE, ROUTE, age_cache, ask, body, caching
 from wire.harness import LISTENER, Connection, read_response, response
 from wire.plugin_harness import install
 
+pytestmark = pytest.mark.core
+
 STANDS_IN = b"Cache-Control: max-age=60, stale-if-error=9999"
 
 

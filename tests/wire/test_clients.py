@@ -37,7 +37,7 @@ SIZE: Final = len(DATA)
 def program(name: str) -> str:
     path = shutil.which(name)
     if path is None:
-        pytest.skip(f"{name} is not installed: it comes with `make test`")
+        pytest.skip(f"{name} is not installed: it comes with `make test-full`")
     return path
 
 

@@ -23,6 +23,8 @@ from wire.harness import (
     until,
 )
 
+pytestmark = pytest.mark.core
+
 HEAD = GET.replace(b"GET", b"HEAD")
 DELETE = GET.replace(b"GET", b"DELETE")
 UPLOAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)

@@ -29,6 +29,8 @@ from wire.harness import (
 )
 from wire.plugin_harness import proxy_with_hooks
 
+pytestmark = pytest.mark.core
+
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 

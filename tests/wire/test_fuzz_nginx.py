@@ -39,7 +39,7 @@ def nginx(workdir: Path) -> Iterator[int]:
     """Run an nginx that logs each request as JSON, and yield its port."""
     path = program("nginx")
     if path is None:
-        pytest.skip("nginx is not installed: it comes with `make test`")
+        pytest.skip("nginx is not installed: it comes with `make test-full`")
     port, inner = free_ports(2)
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     directories = "\n  ".join(f"{kind}_temp_path {workdir}/{kind};" for kind in kinds)

@@ -24,6 +24,8 @@ from wire.harness import (
 )
 from wire.plugin_harness import install, plugin, proxy_with_hooks
 
+pytestmark = pytest.mark.core
+
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 CLOSE = b"GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 

@@ -14,6 +14,8 @@ from lb.plugin.loader import source_digest
 from wire.harness import Connection, Origin, Proxy, read_all, read_response, response, response_script, until
 from wire.plugin_harness import install, plugin, proxy_with_hooks, source_of
 
+pytestmark = pytest.mark.core
+
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 CLOSE = b"GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 SAYS_NO = """

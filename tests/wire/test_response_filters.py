@@ -12,6 +12,8 @@ from lb.proxy.worker_state import BUFFERED_BYTES_MAX
 from wire.harness import Connection, Origin, Proxy, read_response, response, response_script, until
 from wire.plugin_harness import proxy_with_hooks
 
+pytestmark = pytest.mark.core
+
 GET = b"GET /file HTTP/1.1\r\nHost: a\r\n\r\n"
 BODY = random.Random(3).randbytes(DOWNLOAD_SPLICE_MIN * 12 + 4321)
 AT_ONCE = """

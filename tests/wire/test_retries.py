@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from lb.ipc.build_id import is_compiled
 from lb.model import Endpoint, Retries, Upstream, UpstreamLimits
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
@@ -24,6 +23,8 @@ from wire.harness import (
     until,
 )
 from wire.plugin_harness import plugin, proxy_with_hooks
+
+pytestmark = pytest.mark.core
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 4\r\n\r\nbody"
 PUT = GET_CLOSE.replace(b"GET", b"PUT")
@@ -283,7 +284,7 @@ def test_queued_request_uses_a_newly_added_backend() -> None:
         assert read_response(first)[1] == b"held"
 
 
-@pytest.mark.skipif(is_compiled(), reason="a compiled method cannot be replaced")
+@pytest.mark.pure_only("a compiled method cannot be replaced")
 def test_queued_request_keeps_its_hash_key(monkeypatch: pytest.MonkeyPatch) -> None:
     go = threading.Event()
 

@@ -27,6 +27,8 @@ from wire.harness import (
     until,
 )
 
+pytestmark = pytest.mark.core
+
 DUTIES = 37
 HERE = ("wire.test_rfc_requests", "wire.test_rfc_responses")
 ELSEWHERE = {

@@ -27,6 +27,8 @@ from wire.harness import (
     until,
 )
 
+pytestmark = pytest.mark.core
+
 CLOSE = b"Connection: close\r\n\r\n"
 GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a\r\n" + CLOSE
 OLD = b"GET / HTTP/1.0\r\n\r\n"

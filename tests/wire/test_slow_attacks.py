@@ -40,7 +40,7 @@ backends = ["%s"]
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:
     if shutil.which("slowhttptest") is None:
-        pytest.skip("slowhttptest is not installed: it comes with `make test`")
+        pytest.skip("slowhttptest is not installed: it comes with `make test-full`")
     with backend() as address:
         made = Daemon(tmp_path, CONFIG % address, workers=1)
         try:
@@ -70,9 +70,7 @@ def open_connections(daemon: Daemon) -> float:
     return sum(float(line.split()[-1]) for line in lines if line.startswith("lb_connections{"))
 
 
-@pytest.mark.parametrize(
-    "mode", [pytest.param(mode, marks=[] if mode == "slow headers" else [pytest.mark.long]) for mode in MODES]
-)
+@pytest.mark.parametrize("mode", MODES)
 def test_other_clients_are_served_during_an_attack(daemon: Daemon, mode: str) -> None:
     before = p99(daemon)
     url = f"http://127.0.0.1:{daemon.port}/bytes"

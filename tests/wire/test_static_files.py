@@ -39,6 +39,8 @@ from wire.harness import (
 from wire.plugin_harness import install, plugin
 from wire.tls_harness import PEM_FILES, TLS, connected
 
+pytestmark = pytest.mark.core
+
 CSS = b"body { color: green }\n"
 MANY = random.Random(5).randbytes(3_000_000)
 

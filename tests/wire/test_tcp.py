@@ -50,6 +50,8 @@ from wire.test_reference_cycles import objects
 from wire.tls_harness import CLIENT, REQUIRE, TLS, connected, tls_endpoint, tls_origin, trusting_context
 from wire.tls_harness import upstream as tls_upstream
 
+pytestmark = pytest.mark.core
+
 APP = Upstream("app")
 REFUSING = Endpoint("dead", "127.0.0.1:1")
 

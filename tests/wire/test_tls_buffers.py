@@ -151,7 +151,7 @@ def fail_at_line(number: int, action: Callable[[], object]) -> bool:
     [
         check_download,
         check_upload,
-        *(pytest.param(each, marks=pytest.mark.long) for each in (check_close, check_handshake)),
+        *(each for each in (check_close, check_handshake)),
     ],
 )
 @pytest.mark.parametrize("action", ACTIONS)

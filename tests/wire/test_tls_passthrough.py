@@ -38,6 +38,8 @@ from wire.tls_harness import (
     trusting_context,
 )
 
+pytestmark = pytest.mark.core
+
 VAULT = "vault.wild.example"  # The listener's wildcard certificate covers this name too.
 VAULT_CERT = CA.issue_cert(VAULT)
 PASS = Route("vault", ("web",), (VAULT,), upstream="vault", passthrough=True)
@@ -352,7 +354,6 @@ def trusted_keys() -> str:
     return ",".join(hashes)
 
 
-@pytest.mark.long
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium")
 def test_chromium_reaches_a_passthrough_host_after_a_coalesced_request() -> None:
     """Chromium sends its large ClientHello, and first tries the HTTP/2 connection that it already has."""

@@ -12,6 +12,8 @@ from lb.model import Endpoint, Route, Upstream, UpstreamTimeouts
 from lb.proxy.clients import http1
 from wire.harness import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 
+pytestmark = pytest.mark.core
+
 ASK = (
     b"GET /chat HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n"
     b"Sec-WebSocket-Key: x\r\n\r\n"

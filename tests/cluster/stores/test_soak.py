@@ -86,7 +86,7 @@ def strike(server: Server, rng: random.Random) -> None:
             ask(server, "kv/compaction", revision=revision, physical=True)
 
 
-@pytest.mark.long
+@pytest.mark.long("injects faults for minutes")
 @pytest.mark.timeout(SECONDS * 4 + 600)
 @pytest.mark.parametrize("kind", SERVERS)
 def test_no_acknowledged_write_is_lost(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
