@@ -6,7 +6,7 @@ The policy is the same for every protocol, and covers every state of a connectio
 1. While clients wait in the backlog, connections that serve no purpose are evicted. Idle keep-alive
    connections follow, if their network holds many of them.
 2. A client that would still be refused takes a slot from the network that holds the most, if its own
-   network holds far fewer. Only this step can end a request or a relayed connection.
+   network holds far fewer. Only this step can end a request, or a relayed connection that is in use.
 
 This module does no I/O and reads no clock. Times are monotonic, in seconds.
 """
@@ -32,7 +32,7 @@ UNUSED_GRACE_S: Final = 0.5  # The time that a new connection gets for its hands
 class Activity(Enum):
     """What a connection is doing, in ascending order of the harm that closing it causes."""
 
-    UNUSED = 1  # It has not sent a request or any data to relay, or it is only waiting to be closed.
+    UNUSED = 1  # It has not sent a request or any data to relay, or it has stalled or is about to be closed.
     IDLE = 2  # It is between two requests.
     BUSY = 3  # It has a request, a tunnel or relayed data in progress, or a response that is not yet sent.
 

@@ -79,7 +79,10 @@ OUTCOME_DESCRIPTIONS: Final = {
         "Only in `tries`: the backend returned a status listed in `retries.statuses`, so the "
         "request was retried."
     ),
-    "tunnel_idle": "A tunnel, such as a WebSocket or a TCP connection, was idle for `timeouts.tunnel`.",
+    "tunnel_idle": (
+        "A tunnel, such as a WebSocket or a TCP connection, was idle for `timeouts.tunnel`, or the client of"
+        " a TCP connection stayed idle after the backend had closed."
+    ),
     "shutdown": (
         "Accord aborted the request because the instance was shutting down, or because the "
         "backend was being drained or removed (503)."

@@ -308,7 +308,7 @@ class ClientConnection(Client):
                 self.deadline = monotonic() + DISCONNECT_POLL_S
             return True
         if phase is _BODY and self.exchange is not None and self.exchange.is_tunnel:
-            self.exchange.on_tunnel_client_eof()
+            self._half_close_tunnel(self.exchange)
             return True
         if phase is _BODY:
             self._abort_exchange()
@@ -361,6 +361,8 @@ class ClientConnection(Client):
         elif phase is _IDLE:
             self.deadline = now + DISCONNECT_POLL_S
             self.close_when_idle()
+        elif phase is _BODY and self._half_closed:
+            self._poll_half_closed_tunnel(now)
         elif phase is _PIPELINED or self._read_paused:
             self._poll_disconnect(now)
         elif self._watching_pause and self.exchange is not None:
@@ -540,6 +542,15 @@ class ClientConnection(Client):
         data, self._buffer = self._buffer, b""
         if data:
             self._process_body(data)
+        if self._half_closed and self.exchange is not None:  # A TLS transport reports EOF only once.
+            self._half_close_tunnel(self.exchange)
+
+    def _half_close_tunnel(self, exchange: ClientExchange) -> None:
+        """Pass on the client's EOF, and start polling for its reset."""
+        self._half_closed = True
+        if not self.write_paused:
+            self.deadline = monotonic() + DISCONNECT_POLL_S
+        exchange.on_tunnel_client_eof()
 
     def abort(self) -> None:
         self.exchange = None
@@ -822,7 +833,16 @@ class ClientConnection(Client):
             self._abort_exchange()
             self._transport.abort()
         elif self._phase is _PIPELINED and self.exchange is not None:
-            self.exchange.on_client_half_close()
+            if not (self._buffer and self.exchange.upgrade):  # Early tunnel data must precede the FIN.
+                self.exchange.on_client_half_close()
+            self.deadline = now + DISCONNECT_POLL_S
+
+    def _poll_half_closed_tunnel(self, now: float) -> None:
+        """Poll for a reset or a failed TCP keepalive, which the event loop does not report after EOF."""
+        if any(events & select.POLLERR for _, events in self._poll_socket(select.POLLERR)):
+            self._abort_exchange()
+            self._transport.abort()
+        else:
             self.deadline = now + DISCONNECT_POLL_S
 
     def _dup_socket(self) -> socket.socket:
@@ -915,5 +935,5 @@ class ClientConnection(Client):
 
     def _stall_timeout(self) -> float:
         if self.exchange is not None and self.exchange.is_tunnel and not self.write_paused:
-            return NEVER  # The tunnel has its own idle timeout.
+            return DISCONNECT_POLL_S if self._half_closed else NEVER  # The tunnel has its own idle timeout.
         return self.listener.timeouts.stall

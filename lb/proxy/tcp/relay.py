@@ -4,9 +4,10 @@ The life cycle of one relayed TCP connection: choosing a backend, copying bytes,
 To the upstream, a connection is one request, so balancing, limits, ejection and draining work as
 they do for HTTP. A failed attempt to connect is retried, and nothing is retried afterwards.
 
-A half-close is passed on, and the connection ends when both directions have ended. A reset is passed
-on as a reset, and a connection that Accord cuts is also reset, so that a truncated stream does not
-look complete. Every `now` argument is monotonic time in seconds.
+A half-close is passed on, and the connection ends when both directions have ended. `lb.net.half_close`
+limits how long a client can stay after the backend's direction has ended. A reset is passed on as a
+reset, and a connection that Accord cuts is also reset, so that a truncated stream does not look
+complete. Every `now` argument is monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from lb.balance.retry import (
 from lb.errors import InternalError
 from lb.model import HTTPS, Route, sni_from_host
 from lb.net import postgres
+from lb.net.half_close import TransferProgress, timeout_after_backend_close
 from lb.net.listen_table import UNIX_PREFIX, ForbiddenBackendError
 from lb.proxy.backends.connection import DEFAULT_KEY, PoolKey
 from lb.proxy.backends.endpoint import LiveEndpoint
@@ -52,13 +54,14 @@ if TYPE_CHECKING:
 EARLY_BYTES_MAX: Final = 64 * 1024  # Reading pauses once this much is waiting for a backend.
 GREETING_BYTES_MAX: Final = 4096  # An SSH server sends about 1 KiB before it hears from the client.
 # TCP keepalive is enabled only for connections that last this long, which saves eight system calls.
-# Not Final: tests patch it.
+# This time and the next two are not Final, because tests patch them.
 KEEPALIVE_AFTER_S = 5.0
-ERROR_POLL_S: Final = 1.0  # The interval for detecting the reset of a socket that is not being read.
-RESET_DELAY_MAX_S: Final = 2.0  # How long a reset waits for a peer that accepts none of the remaining data.
+ERROR_POLL_S = 1.0  # The interval for detecting the FIN or reset of a socket that is not being read.
+RESET_DELAY_MAX_S = 2.0  # How long a reset waits for a peer that accepts none of the remaining data.
 EMPTY_CLOSE_S: Final = 1.0  # A backend that closes this soon after accepting, without any data, is reported.
 CONNECTED_STATUS: Final = 200
 CLIENT_CLOSED_STATUS: Final = 499
+_NO_FIN: Final = -1
 
 
 class StreamKind(Enum):
@@ -91,7 +94,8 @@ class Relay(SocketOwner):
     __slots__ = (
         "_attempt_started", "_backend", "_connection", "_early", "_endpoint", "_hop", "_keepalive_at",
         "_key", "_kind", "_logged", "_progress_at", "_queue_entry", "_record", "_state", "_stats", "_task",
-        "_tried", "_unacked", "_upstream", "_wait_ends_at", "_worker", "client", "deadline", "excluded",
+        "_transfer", "_tried", "_unacked", "_uploaded_at_fin", "_upstream", "_wait_ends_at", "_worker",
+        "client", "deadline", "excluded",
     )  # fmt: skip
 
     _upstream: LiveUpstream  # Set by `start`.
@@ -120,6 +124,8 @@ class Relay(SocketOwner):
         self._attempt_started = self._progress_at = connection.started
         self._keepalive_at = self.deadline = NEVER
         self._unacked = 0  # The unacknowledged bytes at `_progress_at`.
+        self._uploaded_at_fin = _NO_FIN  # The bytes that the client had sent when the backend finished.
+        self._transfer: TransferProgress | None = None  # See `_follow_transfer`.
         self._backend: RelaySocket | None = None
         client = self.client = RelaySocket(self, stats.bytes_in, connection.started)
         client.transport = connection.transport
@@ -177,14 +183,18 @@ class Relay(SocketOwner):
 
     @property
     def is_used(self) -> bool:
-        """Whether the client has sent data, or has received more than a backend's greeting."""
+        """Whether the client has sent data or received more than a greeting, and has not stalled since."""
         backend = self._backend
+        if self._transfer is not None and self._transfer.is_stalled:
+            return False
         return self.client.received > 0 or (backend is not None and backend.received > GREETING_BYTES_MAX)
 
     @property
     def active_at(self) -> float:
-        """The monotonic time at which either side last sent data."""
+        """The monotonic time at which either side last sent data, not counting a stalled client's trickle."""
         backend = self._backend
+        if self._transfer is not None and self._transfer.is_stalled:
+            return self._transfer.progress_at
         return self.client.active_at if backend is None else max(self.client.active_at, backend.active_at)
 
     def _hold_early_data(self, data: bytes) -> None:
@@ -215,8 +225,17 @@ class Relay(SocketOwner):
         self._queue_entry = self._upstream.enqueue(self, self._key, self._wait_ends_at, unreachable)
         if self._queue_entry is None:
             return False
+        self.deadline = now + ERROR_POLL_S
         self._finish_if_abandoned()
         return True
+
+    def _poll_queued_client(self, now: float) -> None:
+        """Detect the reset of a client that is not being read, because it has half-closed or sent a lot."""
+        client = self.client
+        if (client.eof or client.paused) and client.has_error():
+            client.connection_lost(None)
+        else:
+            self.deadline = now + ERROR_POLL_S
 
     def _finish_if_abandoned(self) -> None:
         """
@@ -398,7 +417,14 @@ class Relay(SocketOwner):
     def _idle_timeout_s(self) -> float:
         if self._kind is StreamKind.POSTGRES_CANCEL:  # A PostgreSQL server closes immediately.
             return self._connection.listener.timeouts.header
-        return self._upstream.policy.timeouts.tunnel
+        timeout = self._upstream.policy.timeouts.tunnel
+        if self._uploaded_at_fin == _NO_FIN:
+            return timeout
+        client = self.client
+        may_send_more = client.received > self._uploaded_at_fin and not client.eof
+        is_uploading = may_send_more or unacked_bytes(self._opposite(client).transport) > 0
+        limit = timeout_after_backend_close(is_uploading=is_uploading, has_unread=self._unacked > 0)
+        return min(timeout, limit)
 
     def _opposite(self, sock: RelaySocket) -> RelaySocket:
         assert self._backend is not None, "internal error: no backend is connected"
@@ -423,12 +449,19 @@ class Relay(SocketOwner):
             self._finish_if_abandoned()
             return  # If the connection opens later, `_open` calls this again.
         receiver = self._opposite(sock)
+        if receiver is self.client:
+            self._record_backend_fin()
         # The last plain socket needs no shutdown(2), because it is about to be closed.
         if (not receiver.eof or receiver.is_tls) and not receiver.transport.is_closing():
             receiver.transport.write_eof()
         self.deadline = min(self.deadline, monotonic() + ERROR_POLL_S)
         if receiver.eof:
             self._close_when_flushed(sock, receiver)
+
+    def _record_backend_fin(self) -> None:
+        if self._uploaded_at_fin == _NO_FIN:
+            self._uploaded_at_fin = self.client.received
+            self._transfer = None  # Its time starts again.
 
     def _close_when_flushed(self, one: RelaySocket, other: RelaySocket) -> None:
         """End a connection whose directions have both ended, once the kernel has all of its data."""
@@ -492,13 +525,15 @@ class Relay(SocketOwner):
             self._check_open_connection(now)
         elif self._state is _RESETTING:
             self._reset_when_delivered(now)
+        elif self._queue_entry is not None:
+            self._poll_queued_client(now)
         elif self._endpoint is not None:
             self._fail_attempt(Failure.CONNECT_TIMEOUT)
         else:
             self._try_or_enqueue(None, now)
 
     def _check_open_connection(self, now: float) -> None:
-        """Enable TCP keepalive, detect resets, and apply the idle timeout of both directions."""
+        """Enable TCP keepalive, detect what reading cannot, and apply the idle timeout of both directions."""
         client, backend = self.client, self._opposite(self.client)
         if now >= self._keepalive_at:
             self._keepalive_at = NEVER
@@ -513,12 +548,34 @@ class Relay(SocketOwner):
                 return
             if sock.eof or sock.paused:
                 next_check = min(next_check, now + ERROR_POLL_S)
+        if backend.paused and not backend.eof and backend.has_fin():
+            self._record_closer(backend)
+            self._record_backend_fin()
+        self._follow_transfer(backend, now)
         active_at = max(client.active_at, backend.active_at, self._progress_at)
+        if self._transfer is not None:
+            active_at = max(active_at, self._transfer.progress_at)
         idle_at = active_at + self._idle_timeout_s()
-        if now >= idle_at:
-            self.cut("tunnel_idle")
-        else:
+        if now < idle_at:
             self.deadline = min(next_check, idle_at)
+            return
+        if backend.eof and not client.transport.get_write_buffer_size():
+            client.close(reset=False)  # Its stream is complete, and the kernel can still deliver the rest.
+        self.cut("tunnel_idle")
+
+    def _follow_transfer(self, backend: RelaySocket, now: float) -> None:
+        """
+        Measure the progress of a connection whose backend has finished, or may have.
+
+        While the client does not read, the backend's FIN can be stuck behind its data.
+        """
+        delivered = self.client.received + backend.received - self._unacked
+        if self._uploaded_at_fin == _NO_FIN and not backend.paused:
+            self._transfer = None
+        elif self._transfer is None:
+            self._transfer = TransferProgress(delivered, now)
+        else:
+            self._transfer.update(delivered, self._unacked, now)
 
     # DONE: release resources, update metrics, and log.
 

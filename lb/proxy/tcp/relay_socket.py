@@ -138,10 +138,17 @@ class RelaySocket:
 
     def has_error(self) -> bool:
         """Whether the connection was reset or has timed out, even if the socket is not being read."""
+        return self._has_event(select.POLLERR)
+
+    def has_fin(self) -> bool:
+        """Whether the peer has finished sending, even if some of its data has not been read."""
+        return self._has_event(select.POLLRDHUP)
+
+    def _has_event(self, event: int) -> bool:
         poll = select.poll()
-        poll.register(self.transport.get_extra_info("socket").fileno(), 0)
+        poll.register(self.transport.get_extra_info("socket").fileno(), event)
         events = poll.poll(0)
-        return bool(events) and bool(events[0][1] & select.POLLERR)
+        return bool(events) and bool(events[0][1] & event)
 
     def close(self, *, reset: bool) -> None:
         """Close the socket and stop reporting events. With `reset`, unsent data is lost and RST is sent."""
