@@ -23,6 +23,8 @@ run_tests = $(1) $(2) || { [ $$? = 1 ] && echo "Rerunning the failed tests seria
   && $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 PYTEST := $(BIN)/python -m pytest
 COMPILED := out/compiled
+OLDEST := out/oldest
+AUDIT := out/audit
 # The HTTP/3 binding in this checkout, if `make http3` has built one. The test targets keep it up to date.
 BINDING := $(wildcard lb/net/quic.*.so)
 # The compiled wheel includes HTTP/3 unless ACCORD_HTTP3=0, and its tests then fail without it.
@@ -49,6 +51,7 @@ BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client 
 .DEFAULT_GOAL := help
 .PHONY: http3 sign publish-image publish
 .PHONY: help run demo-cluster check test-unit test compiled test-wheel test-full deb release tag lint types fmt transcripts site docs compat-list lock newest bench bench-cluster instructions instructions-python load load-short pictures recording clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: oldest audit lock-oldest
 
 help: ## List the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
@@ -181,11 +184,30 @@ lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) --group bench --group site --group openapi --output-file $(REQUIREMENTS)/tools.txt
 	$(LOCK) pyproject.toml --group release --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/release.txt
 	$(LOCK) --group installer --output-file $(REQUIREMENTS)/uv.txt
+	$(LOCK) --group audit --output-file $(REQUIREMENTS)/audit.txt
 
 newest: ## Run `make test` with the latest dependency versions, in a separate environment
 	rm -rf out/newest && mkdir -p out/newest
 	$(MAKE) lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
+
+# The lowest typing-extensions requires an old anyio, whose unused pytest plugin does not load.
+oldest: lock-oldest ## Run `make test` with the lowest allowed dependency versions, in a separate environment
+	rm -rf $(OLDEST)/venv
+	$(LOCK) pyproject.toml --all-extras --group test --group lint --constraint $(OLDEST)/run.txt --output-file $(OLDEST)/dev.txt
+	cp $(REQUIREMENTS)/tools.txt $(OLDEST)
+	PYTEST_ADDOPTS="-p no:anyio $$PYTEST_ADDOPTS" $(MAKE) test REQUIREMENTS=$(OLDEST) VENV=$(OLDEST)/venv
+
+# dev.txt has the pins of the optional libraries that the release files include.
+audit: $(AUDIT)/.installed lock-oldest ## Check the pinned and the lowest allowed dependency versions for known vulnerabilities
+	failed=0; for file in $(REQUIREMENTS)/run.txt $(REQUIREMENTS)/dev.txt $(REQUIREMENTS)/release.txt $(OLDEST)/run.txt; do \
+	  echo "Checking $$file" >&2; \
+	  $(AUDIT)/bin/pip-audit --strict --disable-pip --progress-spinner off --requirement $$file || failed=1; \
+	done; exit $$failed
+
+lock-oldest: $(BIN)/uv
+	@mkdir -p $(OLDEST)
+	$(LOCK) pyproject.toml --all-extras --group build --resolution lowest-direct --output-file $(OLDEST)/run.txt
 
 bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about an hour)
 	@mkdir -p $(dir $(RESULT))
@@ -247,6 +269,11 @@ $(TOOLS)/.installed: $(REQUIREMENTS)/tools.txt $(VENV)/pyvenv.cfg
 	@echo "Installing locust and the generators for the documentation site and the API client (once)" >&2
 	@$(PYTHON) -m venv --clear $(TOOLS)
 	@$(TOOLS)/bin/pip install --quiet --requirement $(REQUIREMENTS)/tools.txt
+	@touch $@
+
+$(AUDIT)/.installed: $(REQUIREMENTS)/audit.txt $(VENV)/pyvenv.cfg
+	@$(PYTHON) -m venv --clear $(AUDIT)
+	@$(AUDIT)/bin/pip install --quiet --require-hashes --requirement $<
 	@touch $@
 
 $(BIN)/uv: requirements/uv.txt | $(VENV)/pyvenv.cfg

@@ -46,6 +46,7 @@ RUN_BY = {
     **dict.fromkeys(("check", "newest", "soak", "mutants", "load", "tag", "release"), "CONTRIBUTING.md"),
     **dict.fromkeys(("sign", "publish", "publish-image"), "tests/test_publishing.py"),
     **dict.fromkeys(("help", "lock", "clean", "compiled"), "tests/test_makefile.py"),
+    **dict.fromkeys(("oldest", "audit"), ".github/workflows/dependencies.yml"),
     "recording": "tests/docs_site/test_recording.py",
     "deb": "tests/e2e/systemd_machine.py",
 }
@@ -227,9 +228,10 @@ def test_generator_reproduces_the_committed_files(target: str, checkout: Path) -
 
 @pytest.mark.long("runs benchmarks and generators, or downloads packages")
 def test_lock_pins_the_dependencies_with_hashes(checkout: Path) -> None:
-    shell("cd requirements; rm run.txt dev.txt tools.txt release.txt; cd ..; make lock", checkout)
+    shell("cd requirements; rm run.txt dev.txt tools.txt release.txt audit.txt; cd ..; make lock", checkout)
 
     examples = {"run": "uvloop", "dev": "pytest", "tools": "locust", "release": "auditwheel", "uv": "uv"}
+    examples["audit"] = "pip-audit"
     for name, package in examples.items():
         assert re.search(
             rf"^{package}==.*\n +--hash", (checkout / f"requirements/{name}.txt").read_text(), re.M
